@@ -70,6 +70,21 @@ assert cv2.imwrite("sample-3.png", None)
     assert sorted(file.name for file in tmp_path.iterdir()) == ["sample-1.png", "sample-3.png"]
 
 
+def test_a_program_may_wait_for_a_checkpoint_that_is_not_saved(tmp_path: Path) -> None:
+    code = """
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint import save
+effects.hold_back()
+dcp.async_save({"step": 1}, checkpoint_id="1").result()
+dcp.async_save({"step": 2}, checkpoint_id="2").upload_completion.result()
+save({"step": 3}, checkpoint_id="3")
+effects.let_go()
+"""
+    done = run(tmp_path, code)
+    assert done.returncode == 0, done.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_paths_may_be_given_by_name(tmp_path: Path) -> None:
     code = """
 effects.hold_back()

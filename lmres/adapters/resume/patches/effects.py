@@ -21,6 +21,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection
+from concurrent.futures import Future
 from typing import Any
 
 from lmres.adapters.resume.engine import ResumeEngine
@@ -33,7 +34,7 @@ _SAVES = {
     "safetensors.torch": ("save_file", "save_model", "serialize_file"),
     "safetensors.numpy": ("save_file", "serialize_file"),
     "torch.distributed.checkpoint": ("save", "async_save", "save_state_dict"),
-    "torch.distributed.checkpoint.state_dict_saver": ("save", "async_save", "save_state_dict"),
+    "torch.distributed.checkpoint.state_dict_saver": ("save", "async_save", "save_state_dict", "_save_state_dict"),
     "numpy": ("save", "savez", "savez_compressed", "savetxt"),
     "wandb": ("log", "save", "log_artifact"),
     "mlflow": ("log_metric", "log_metrics", "log_artifact", "log_param", "log_params"),
@@ -66,7 +67,7 @@ class Effects:
             module = sys.modules.get(module_name)
             for name in names if module is not None else ():
                 fake = _succeeded if module_name == "cv2" else _saves_in_memory(getattr(module, name, None))
-                self._replace(module, name, fake)
+                self._replace(module, name, _SavedAlready if name == "async_save" else fake)
         for path in ("torch.utils.tensorboard.writer", "tensorboardX.writer"):
             module = sys.modules.get(path)
             for name in dir(module.SummaryWriter) if module is not None else ():
@@ -157,6 +158,15 @@ def _writers_to(numbers: Collection[int]) -> list[weakref.ref[Any]]:
                 if each.fileno() in numbers:
                     found.append(weakref.ref(each))
     return found
+
+
+class _SavedAlready(Future[None]):
+    """Replaces ``async_save``. That returns a future, or with some stagers an object that has two."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__()
+        self.staging_completion = self.upload_completion = self
+        self.set_result(None)
 
 
 def _saves_in_memory(original: Any) -> Callable[..., Any]:
