@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 import pytest
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from lmres.cli.main import main
 from tests.e2e.cluster import free_port, wait_until, without_numpy
@@ -104,7 +105,7 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         assert not run.agents.all_events("fault_detected")
 
 
-@pytest.mark.parametrize(("program", "shards"), [("quorum_ddp.py", 1), ("quorum_hsdp.py", 2)])
+@pytest.mark.parametrize(("program", "shards"), [("quorum_ddp.py", 1), ("quorum_lanes.py", 2)])
 def test_all_workers_of_a_node_come_back(tmp_path: Path, program: str, shards: int) -> None:
     with training(tmp_path, "a", "b", nproc=2, program=program) as run:
         pids = [run.pid(slot) for slot in range(4)]
@@ -113,6 +114,35 @@ def test_all_workers_of_a_node_come_back(tmp_path: Path, program: str, shards: i
         run.wait_back(3, pids[3])
         run.end(shards=shards)
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
+
+
+def test_sharded_replicas_save_and_load_distributed_checkpoints(tmp_path: Path) -> None:
+    notes = tmp_path / "notes"
+    with training(tmp_path, "a", "b", nproc=2, program="quorum_hsdp.py", max_restarts=8) as run:
+        pids = [run.pid(rank) for rank in range(4)]
+        (notes / "save").touch()
+        wait_until("a checkpoint", lambda: list(notes.glob("step */.metadata")))
+        (notes / "save").rename(notes / "load")
+        steps = len(run.notes(0))
+        wait_until("the end of the last save", lambda: run.notes(0)[steps + 2 :])
+        os.kill(pids[3], signal.SIGKILL)
+        for rank in (2, 3):
+            run.wait_back(rank, pids[rank])
+        assert {note["pid"] for note in run.notes(0)} == {pids[0]}
+        run.check(4, shards=2)
+
+        pids = [run.pid(rank) for rank in range(4)]
+        (notes / "load").rename(notes / "save")
+        (notes / "wait").touch()
+        os.kill(pids[3], signal.SIGKILL)
+        wait_until("a save without slot 1", lambda: "but slot 1 is missing" in run.holder(pids[0]).log)
+        (notes / "wait").unlink()
+        for rank, pid in enumerate(pids):
+            run.wait_back(rank, pid)
+        run.stop()
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
+    for saved in notes.glob("step */.metadata"):
+        dcp_to_torch_save(saved.parent, tmp_path / "whole.pt")  # fails if a part is missing
 
 
 def test_a_replica_of_two_nodes_loses_one(tmp_path: Path) -> None:

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -20,6 +22,7 @@ from torch._C._distributed_c10d import Work
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
+from lmres.quorum.edge import checkpoints
 from lmres.quorum.edge.program_group import ProgramGroup, in_backward
 from lmres.quorum.edge.reductions import LaterWork, Reduction, Reductions
 from lmres.quorum.edge.replicas import Replicas
@@ -91,6 +94,12 @@ def _refuse_join(self: Any, **settings: Any) -> Any:
     )
 
 
+def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any, *args: Any, **settings: Any) -> Any:
+    """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
+    the bytes of its player, which may be more. A pickle marks its own end."""
+    return unpickle(data, data.numel(), *args, **settings)
+
+
 def install(store: dist.Store, rank: int, size: int) -> None:
     """From now on the program gets groups that outlive their replicas. ``store``: what ``env://`` leads to.
 
@@ -118,17 +127,34 @@ def install(store: dist.Store, rank: int, size: int) -> None:
     @functools.wraps(create_ddp)
     def create_elastic(self: Any, *args: Any, **settings: Any) -> None:
         nonlocal elastic
+        call = inspect.signature(create_ddp).bind(self, *args, **settings)
+        mesh = call.arguments.get("device_mesh")
+        wanted = mesh.get_group(0) if mesh is not None else call.arguments.get("process_group") or dist.group.WORLD
+        if not isinstance(wanted, ProgramGroup):  # its ranks are all in this replica
+            create_ddp(self, *args, **settings)
+            return
         elastic = GradientGroup
         try:
-            group = dist.new_group()
+            group = dist.new_group(dist.get_process_group_ranks(wanted), use_local_synchronization=True)
         finally:
             elastic = ProgramGroup
-        create_ddp(self, *args, **{**settings, "process_group": group, "gradient_as_bucket_view": False})
+        call.arguments["gradient_as_bucket_view"] = False
+        if mesh is None:
+            call.arguments["process_group"] = group
+        else:
+            mesh.get_group = lambda mesh_dim=None: group  # DDP accepts no group beside a mesh
+        try:
+            create_ddp(*call.args, **call.kwargs)
+        finally:
+            if mesh is not None:
+                del mesh.get_group
         group.ddp, group.keeps_own = self, replicas.trains_alone
 
     distributed_c10d._new_process_group_helper = create_fitting
     DistributedDataParallel.__init__ = create_elastic
     DistributedDataParallel.join_hook = _refuse_join
+    distributed_c10d._tensor_to_object = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
+    checkpoints.install()
 
 
 def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:

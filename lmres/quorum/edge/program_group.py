@@ -8,6 +8,7 @@ answer is one that a complete group could have given:
 ``all_gather``      the player's entry stands in the missing place
 ``broadcast``       a value that only the missing source has can not be played: all replicas
                     begin again from their newest stored state, with a new source
+``scatter``         as ``broadcast``; the part of a missing rank is dropped
 ``barrier``         the living
 gradients of DDP    the mean over the living members (``gradients.py``)
 ==================  ==================================================================
@@ -22,7 +23,8 @@ another, and all ranks here must get the same.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -57,7 +59,6 @@ REFUSED = (
     "reduce_scatter_single_coalesced",
     "reduce_scatter_tensor_coalesced",
     "_reduce_scatter_base",
-    "scatter",
     "send",
     "recv",
     "recv_anysource",
@@ -92,6 +93,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._slots = self.replicas.size
         self._local = self.replicas.local if size != self._slots else None
         self._ranks = self._local.size if self._local is not None else 1
+        self._needs_all: str | None = None
         self.units: Units = self.replicas.new_group()
         # torch asks which backend serves a device. No collective reaches this one.
         placeholder = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout=timedelta(days=1))
@@ -105,6 +107,15 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def _set_sequence_number_for_group(self) -> None:
         """Do nothing: units are counted instead."""
+
+    @contextmanager
+    def needing_all(self, why: str) -> Iterator[None]:
+        """Play no missing slot within this block: all replicas begin again instead."""
+        self._needs_all = why
+        try:
+            yield
+        finally:
+            self._needs_all = None
 
     # -- collectives --------------------------------------------------------------------------------------------------
 
@@ -167,8 +178,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
         def attempt(group: GlooGroup) -> None:
             if not (self.has_equal_values or may_come_from_any()) and self.replicas.is_missing(slot):
-                group.wait([group.start("barrier")])  # end together, so that none gets the state of another one
-                self.replicas.begin_again(f"the program broadcasts from rank {opts.rootRank}, which is missing")
+                self._begin_again(group, f"the program broadcasts from rank {opts.rootRank}, which is missing")
             options.rootRank = self._played(group)[slot]
             group.wait([group.start("broadcast", tensors, options)])
             group.wait([group.start("barrier")])  # else the source could run ahead by more than one unit
@@ -178,6 +188,16 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         options.rootRank = rank
         self._in_replica("broadcast", tensors, options)
         return _done(tensors)
+
+    def scatter(self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], opts: Any) -> Work:
+        """Send all parts to all ranks, so that any replica can hand on the result."""
+        (own,) = outputs
+        parts = torch.stack(inputs[0]) if inputs else own.new_zeros((self.size(), *own.shape))
+        options = dist.BroadcastOptions()
+        options.rootRank = opts.rootRank
+        self.broadcast([parts], options)
+        own.copy_(parts[self.rank()])
+        return _done(outputs)
 
     def reduce(self, tensors: list[torch.Tensor], opts: Any) -> Work:
         """All ranks get the result, not only the destination."""
@@ -212,12 +232,29 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def _played(self, group: GlooGroup) -> tuple[int, ...]:
         return players(self.replicas.slots, self._slots)
 
+    def _begin_again(self, group: GlooGroup, why: str) -> None:
+        group.wait([group.start("barrier")])  # end together, so that none gets the state of another one
+        self.replicas.begin_again(why)
+
+    def _connected(self) -> GlooGroup:
+        """Return the group of the living replicas, if they are enough for what the program does."""
+        group = self.replicas.connected(self.units)
+        if self._needs_all is not None and group.size < self._slots:
+            missing = next(filter(self.replicas.is_missing, range(self._slots)), None)
+            if missing is None:
+                raise RuntimeError(
+                    f"{self._needs_all} in its set-up, which a new replica runs without the others. Do that after the"
+                    " first step, or use mode: restart"
+                )
+            self._begin_again(group, f"{self._needs_all}, but slot {missing} is missing")
+        return group
+
     def _run(self, attempt: Callable[[GlooGroup], None], writes: list[torch.Tensor]) -> None:
         units, first = self.units, self.replicas.first_results
         units.begin(writes)
         if first is not None and first.take(units.group, units.begun, writes):
             units.finished = units.begun
-        units.finish(lambda: attempt(self.replicas.connected(units)))
+        units.finish(lambda: attempt(self._connected()))
         if first is not None:
             first.note(units.group, units.begun, writes)
 

@@ -55,6 +55,7 @@ def test_the_answers_of_collectives_are_those_of_a_whole_run_while_a_slot_is_mis
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STAY_AWAY", "1")
+    monkeypatch.setenv("DIES_IN_GATHER", "1")
     digests = train("variants.py", tmp_path, 3, 20, "0@5")
     assert different(digests) == []
     assert sorted(digests[max(digests)]) == [1, 2]

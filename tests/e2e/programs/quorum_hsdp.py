@@ -1,5 +1,6 @@
 """An ordinary HSDP program: each node has a copy of the model, in shards. Each rank notes every step.
-It ends when there is a file ``stop``.
+It ends when there is a file ``stop``. While there is a file ``save``, it saves a checkpoint after every tenth step.
+With a file ``load`` it begins at the newest one. A file ``wait`` holds up the set-up.
 """
 
 import hashlib
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -27,7 +29,13 @@ fully_shard(model, mesh=mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 torch.manual_seed(rank)
 notes = open(f"{out}/{rank}.jsonl", "a", buffering=1)  # noqa: SIM115
-for step in itertools.count(1):
+while Path(out, "wait").exists():
+    time.sleep(0.01)
+first = {"step": 0}
+if Path(out, "load").exists():
+    first["model"] = model.state_dict()
+    dcp.load(first, checkpoint_id=max(Path(out).glob("step */.metadata")).parent)
+for step in itertools.count(first["step"] + 1):
     batch = torch.randn(8, 64)
     loss = (model(batch) - 1).square().mean()
     optimizer.zero_grad()
@@ -40,9 +48,11 @@ for step in itertools.count(1):
     digest = hashlib.sha256(state).hexdigest()[:12]
     note = {"time": time.time(), "step": step, "pid": os.getpid(), "digest": digest, "loss": mean.item() / world}
     notes.write(json.dumps(note) + "\n")
-    told = torch.tensor(int(Path(out, "stop").exists()))
+    told = torch.tensor([int(Path(out, name).exists()) for name in ("stop", "save")])
     dist.all_reduce(told, dist.ReduceOp.MAX)
-    if told:
+    if told[0]:
         break
+    if told[1] and step % 10 == 0:
+        dcp.async_save({"model": model.state_dict(), "step": step}, checkpoint_id=f"{out}/step {step:06}").result()
     time.sleep(pause)
 dist.barrier()

@@ -1,6 +1,6 @@
 """A program that uses DDP in several ways, and collectives of its own whose answers it checks. It ends like
 ``quorum_ddp.py``. If there is a file ``broadcast``, rank 0 tells the others something after each step. A file
-``wait RANK`` holds up the set-up of a rank.
+``wait RANK`` holds up the set-up of a rank. With ``DIES_IN_GATHER`` rank 0 sends only the size of an object in step 5.
 """
 
 import hashlib
@@ -51,6 +51,11 @@ optimizer = torch.optim.SGD(models.parameters(), lr=1e-2, momentum=0.9)
 generator = torch.Generator().manual_seed(rank)
 
 
+def note(step):
+    digest = hashlib.sha256(b"".join(p.detach().cpu().numpy().tobytes() for p in models.parameters())).hexdigest()[:12]
+    notes.write(json.dumps({"time": time.time(), "step": step, "pid": os.getpid(), "digest": digest, **drawn}) + "\n")
+
+
 def check_collectives(step):
     ones = torch.ones(3, device=device)
     dist.all_reduce(ones)
@@ -60,6 +65,10 @@ def check_collectives(step):
     dist.all_reduce(mean, dist.ReduceOp.AVG)
     assert (least.item(), mean.item()) == (step, step + 0.5)
     entries = [None] * world
+    if rank == 0 and step == 5 and os.environ.get("DIES_IN_GATHER"):
+        dist.all_gather(list(torch.zeros(world, 1, dtype=torch.int64)), torch.tensor([1]))
+        note(step)  # now it is killed
+        time.sleep(1000)
     dist.all_gather_object(entries, {"step": step, "tells": Path(out, "broadcast").exists()})
     assert [entry["step"] for entry in entries] == [step] * world
     dist.barrier()
@@ -85,8 +94,7 @@ while True:
     optimizer.step()
     step += 1
     check_collectives(step)
-    digest = hashlib.sha256(b"".join(p.detach().cpu().numpy().tobytes() for p in models.parameters())).hexdigest()[:12]
-    notes.write(json.dumps({"time": time.time(), "step": step, "pid": os.getpid(), "digest": digest, **drawn}) + "\n")
+    note(step)
     told = torch.tensor(int(Path(out, "stop").exists()), device=device)
     dist.all_reduce(told, dist.ReduceOp.MAX)
     if told:
