@@ -161,6 +161,8 @@ class Arrival:
         except (CaptureError, KeyError, TypeError, ValueError) as error:
             raise ResumeError(f"the state of step {step} cannot be restored: {error}. {WAYS_OUT}") from error
         self._engine.iterators = int(then["iterators"])
+        self._restored = None
+        del self._loaded  # the state of another replica lies in this process's memory
 
     def _own_generators(self, held: frames.FrameContents) -> list[Callable[[], object]]:
         """Return what sets those random generators to their present state that this process must keep."""

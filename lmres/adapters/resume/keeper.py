@@ -445,6 +445,7 @@ class StateKeeper:
         began = time.perf_counter()
         self._arrival.put(step, arguments, mark)
         restored, replay = self._restored, self._engine.replay
+        self._restored = None
         start = replay.start if replay is not None else 0
         self._engine.journal = ResumeJournal(self._vault.log, restored.log_length, start)
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it

@@ -10,6 +10,7 @@ near, the others hand it their state too, and wait until its loop has reached th
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -219,6 +220,7 @@ class Follower(Replay):
         self._replicas.first_results = None
         if self._has_joined:
             self._learn(self._received)
+            self._received = None
             return
         if not self._begun:  # the others wait for this replica to begin together
             self._engine.end_return()
@@ -316,7 +318,9 @@ class Follower(Replay):
         already: to create them takes longer than to receive the state, and the others wait for that."""
         assert self._engine.keeper is not None
         size = sum(Joined(part).size for part in self._engine.keeper.image(((), {})))
-        memory = mmap.mmap(-1, size + size // 8 + LOG_ROOM)
+        memory = mmap.mmap(-1, size + size // 8 + LOG_ROOM, flags=mmap.MAP_PRIVATE)
+        with contextlib.suppress(OSError):  # not every kernel has them
+            memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
         tensor = torch.frombuffer(memory, dtype=torch.uint8)
         if not populate(memoryview(memory)):
             tensor.zero_()

@@ -23,10 +23,11 @@ from types import SimpleNamespace
 import torch
 import torch._dynamo  # optimizers import it, and then each replica would need seconds for that
 from torch.distributed import distributed_c10d
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.resume import frames
 from lmres.adapters.resume.attach import build
-from lmres.quorum.edge import gradients
+from lmres.quorum.edge import gradients, parcel
 from lmres.quorum.edge.endpoint import ENDPOINT, Place, join_replicas, leave
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
@@ -55,6 +56,16 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     give(engine, replicas)
     shared = RunStore(store.clone(), "/lmres/test/program/")
     follower = Follower(engine, replicas, membership, memory, Begun(shared))
+    received: list[StorageWeakRef] = []
+    allocate = follower._allocate
+
+    def allocate_and_note() -> torch.Tensor:
+        state = allocate()
+        received.append(StorageWeakRef(state.untyped_storage()))
+        return state
+
+    follower._allocate = allocate_and_note
+    parcel.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
     if is_new:
         follower.follow()
     else:
@@ -73,6 +84,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     except BaseException:
         engine.end_return()  # else the traceback would be muted
         raise
+    assert all(state.expired() for state in received), "the state of another replica must not stay in memory"
 
 
 def fail(error: Exception) -> None:
