@@ -32,6 +32,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         run.wait_back(1, victim)
         run.end()
         assert {note["pid"] for note in run.notes(0)} == {first}, "slot 0 was never stopped"
+        assert "program: rank 0 begins" in run.holder(first).log, "the program sets up its own logging"
         assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")
         assert {note["run"] for note in run.notes(1)} == {f"run {first}"}, "what the set-up has agreed on still holds"
         last = [run.notes(slot)[-1] for slot in (0, 1)]

@@ -73,9 +73,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     """Take part in the training with the rank that torchrun has given. ``text``: the encoded ``ReplicaSettings``.
     ``state``: the encoded ``ResumeSettings``, None if no states are kept."""
     settings = msgspec.json.decode(text, type=ReplicaSettings)
-    if not logging.getLogger().handlers:
-        logging.basicConfig(format="[lmres %(asctime)s] %(message)s", datefmt="%H:%M:%S")
-        logging.getLogger("lmres").setLevel(logging.INFO)
+    _set_up_log()
     rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     ranks = local_ranks * settings.nodes
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
@@ -129,6 +127,15 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     ProgramGroup.replicas = replicas
     gradients.install(program, rank, size)
     atexit.register(leave, replicas, membership)
+
+
+def _set_up_log() -> None:
+    """Leave the root logger to the program: its ``basicConfig`` does nothing if there is a handler already."""
+    log, handler = logging.getLogger("lmres"), logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
+    log.addHandler(handler)
+    log.setLevel(logging.INFO)
+    log.propagate = False
 
 
 def _open_vault(

@@ -6,6 +6,7 @@ file ``RANK saves`` a rank is not ready to end.
 import hashlib
 import itertools
 import json
+import logging
 import os
 import sys
 import time
@@ -19,6 +20,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 out, pause = sys.argv[1], float(sys.argv[2])
 dist.init_process_group("gloo")
 rank, world = dist.get_rank(), dist.get_world_size()
+logging.basicConfig(level=logging.INFO, format="program: %(message)s")
+logging.info("rank %d begins", rank)
 run = [f"run {os.getpid()}"]
 dist.broadcast_object_list(run, src=0)
 torch.manual_seed(0)
