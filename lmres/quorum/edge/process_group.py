@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from datetime import timedelta
 
 
@@ -19,6 +20,21 @@ class ProcessGroupGloo:
         """Do nothing: ``Manager.shutdown`` closes the connections."""
 
 
+class ProcessGroupNCCL(ProcessGroupGloo):
+    """Accepted for torchft's programs, with a warning: the replicas communicate with gloo all the same."""
+
+    def __init__(self, timeout: timedelta = timedelta(seconds=60)) -> None:
+        super().__init__(timeout)
+        warnings.warn(
+            "lmres.quorum has no NCCL between replicas. It uses gloo, which is slower: gradients go through the hosts'"
+            " memory",
+            stacklevel=2,
+        )
+
+
+ProcessGroupBabyNCCL = ProcessGroupNCCL
+
+
 class _Unavailable:
     """Can be imported, so that a program can choose its group by the device."""
 
@@ -28,15 +44,7 @@ class _Unavailable:
         )
 
 
-class ProcessGroupNCCL(_Unavailable):
-    """Not available in this version: raises RuntimeError."""
-
-
 class ProcessGroupXCCL(_Unavailable):
-    """Not available in this version: raises RuntimeError."""
-
-
-class ProcessGroupBabyNCCL(_Unavailable):
     """Not available in this version: raises RuntimeError."""
 
 
