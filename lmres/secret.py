@@ -46,7 +46,7 @@ class Secret:
         return hmac.digest(self.key, text, "sha256")
 
 
-class Answer:
+class ChallengeAnswer:
     """The end that connects, after it has read ``CHALLENGE_BYTES``. Send ``sent``, then read ``PROOF_BYTES`` and give
     them to ``check``."""
 
@@ -89,7 +89,7 @@ def connect_with(secret: Secret | None, sock: socket.socket, purpose: str) -> No
         challenge = b""
     if not challenge.startswith(MAGIC):
         raise NotTrusted("the other end does not ask for the run's secret: it is frozen, or was given no secret_file")
-    answer = Answer(secret, purpose, challenge)
+    answer = ChallengeAnswer(secret, purpose, challenge)
     sock.sendall(answer.sent)
     answer.check(_read(sock, PROOF_BYTES, end_s))
     sock.settimeout(before)

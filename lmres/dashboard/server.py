@@ -58,7 +58,7 @@ class HoldRequest(msgspec.Struct, forbid_unknown_fields=True):
     reason: str | None = None
 
 
-class Refused(Exception):
+class RequestRefused(Exception):
     """The request is answered with this status and message."""
 
     def __init__(self, status: HTTPStatus, message: str) -> None:
@@ -144,7 +144,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/":
             return "text/html; charset=utf-8", build_page(f"run {dashboard.run.view.run_id}").encode()
         if self.path not in ("/status", "/incidents"):
-            raise Refused(HTTPStatus.NOT_FOUND, "no such page")
+            raise RequestRefused(HTTPStatus.NOT_FOUND, "no such page")
         if not dashboard.may_read_freely:
             self._check_token()
         value = dashboard.run.view if self.path == "/status" else dashboard.run.incidents
@@ -153,30 +153,30 @@ class Handler(BaseHTTPRequestHandler):
     def _post(self) -> tuple[str, bytes]:
         self._check_token()
         if self.path != "/hold":
-            raise Refused(HTTPStatus.NOT_FOUND, "no such action")
+            raise RequestRefused(HTTPStatus.NOT_FOUND, "no such action")
         length = self.headers.get("Content-Length", "")
         if not length.isdecimal() or int(length) > MAX_BODY_BYTES:
-            raise Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a request has at most {MAX_BODY_BYTES} bytes")
+            raise RequestRefused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a request has at most {MAX_BODY_BYTES} bytes")
         try:
             wanted = msgspec.json.decode(self.rfile.read(int(length)), type=HoldRequest)
             result = self.server.hold(wanted.node_id, wanted.kind, wanted.reason)
         except (msgspec.MsgspecError, LmresError) as error:
-            raise Refused(HTTPStatus.BAD_REQUEST, str(error)) from error
+            raise RequestRefused(HTTPStatus.BAD_REQUEST, str(error)) from error
         return "application/json", msgspec.json.encode(result)
 
     def _check_token(self) -> None:
         given = self.headers.get(TOKEN_HEADER, "")
         if not hmac.compare_digest(given.encode(), self.server.token.encode()):
             message = "wrong token: lmres dashboard has printed the right one" if given else "this needs the token"
-            raise Refused(HTTPStatus.FORBIDDEN, message)
+            raise RequestRefused(HTTPStatus.FORBIDDEN, message)
 
     def _answer(self, respond: Callable[[], tuple[str, bytes]]) -> None:
         status = HTTPStatus.OK
         try:
             if self.server.may_read_freely and not is_address_or_localhost(self.headers.get("Host", "")):
-                raise Refused(HTTPStatus.MISDIRECTED_REQUEST, "open this page as localhost or by its address")
+                raise RequestRefused(HTTPStatus.MISDIRECTED_REQUEST, "open this page as localhost or by its address")
             kind, body = respond()
-        except Refused as refused:
+        except RequestRefused as refused:
             status, kind, body = refused.status, "text/plain; charset=utf-8", str(refused).encode()
         self.send_response(status)
         for name, value in (

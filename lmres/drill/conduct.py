@@ -16,7 +16,7 @@ from lmres.drill.faults import KINDS
 from lmres.drill.nodes import START_S, DrillNodes, RunFailed, health_command, replace_text
 from lmres.drill.schedule import Due
 from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score
-from lmres.drill.watch import Watch
+from lmres.drill.watch import DrillWatch
 from lmres.errors import LmresError
 from lmres.observer.edge.observer import Observer, RunAddress
 from lmres.observer.edge.requests import stop_run
@@ -232,7 +232,7 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
         program=campaign.program or (str(shutil.copy(PROGRAM, folder)),),
         env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(STEP_S)},
     )
-    watch, observer = Watch(cluster), Observer(RunAddress(cluster.endpoint, cluster.run_id))
+    watch, observer = DrillWatch(cluster), Observer(RunAddress(cluster.endpoint, cluster.run_id))
     chance = random.Random(campaign.seed)
     nodes = DrillNodes(cluster=cluster, observer=observer, watch=watch, names=names, chance=chance)
     if campaign.program:

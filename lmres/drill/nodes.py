@@ -16,7 +16,7 @@ import psutil
 from lmres.drill.cluster import Cluster, ClusterError, Node, wait_until
 from lmres.drill.faults import KINDS
 from lmres.drill.score import Planted
-from lmres.drill.watch import Watch
+from lmres.drill.watch import DrillWatch
 from lmres.observer.edge.observer import NoSuchRun, Observer
 from lmres.observer.edge.requests import hold_node
 from lmres.observer.run import Role, RunSnapshot, all_members, node_role
@@ -52,7 +52,7 @@ class DrillNodes:
     """
 
     cluster: Cluster
-    watch: Watch
+    watch: DrillWatch
     names: tuple[str, ...]
     chance: random.Random
     observer: Observer

@@ -36,7 +36,7 @@ def parse_event(line: str) -> dict[str, Any] | None:
 
 
 @dataclass(slots=True)
-class Watch:
+class DrillWatch:
     """Reads each line once. A program that does not print its steps is asked with ``newest_step``."""
 
     cluster: Cluster

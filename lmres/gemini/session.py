@@ -104,7 +104,7 @@ class _Message(msgspec.Struct, tag=True):
     """The name of the class is sent with the fields."""
 
 
-class Refused(_Message):
+class ClientRefused(_Message):
     """The last message of a vault to a client that it does not serve, or no longer."""
 
     why: str
@@ -166,7 +166,7 @@ class NewLog(_Message):
     """The worker writes its log anew. So no earlier snapshot can be used."""
 
 
-class Replay(_Message):
+class ReplayReport(_Message):
     result: Replayed
 
 
@@ -248,11 +248,11 @@ class Load(_Message):
     prepare: Prepare
 
 
-class Freeze(_Message):
+class FreezeSnapshots(_Message):
     generation: Count
 
 
-class Save(_Message):
+class SaveSnapshots(_Message):
     key: Key
     ranks: tuple[Count, ...]
     sharing: tuple[Count, ...]
@@ -266,11 +266,11 @@ class GetStatus(_Message):
     pass
 
 
-class End(_Message):
+class EndVault(_Message):
     pass
 
 
-Order: TypeAlias = Assign | Load | Freeze | Save | Limit | GetStatus | End
+Order: TypeAlias = Assign | Load | FreezeSnapshots | SaveSnapshots | Limit | GetStatus | EndVault
 
 
 class Request(_Message):
@@ -299,7 +299,7 @@ class Status(_Message):
     fields: dict[str, Any]
 
 
-Result: TypeAlias = Frozen | Status | Refused | None
+Result: TypeAlias = Frozen | Status | ClientRefused | None
 
 
 class Answer(_Message):
@@ -402,14 +402,16 @@ class NoPart(_Message):
     """This vault does not have the part."""
 
 
-FromWorker: TypeAlias = WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | Replay | Pace | Await
+FromWorker: TypeAlias = (
+    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await
+)
 ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | Found | NotFound
 WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
 WithVault: TypeAlias = (
     VaultHello | VaultWelcome | Ping | Pong | Manifest | Held | NotHeld | Report | Verdict | WhoHas | Holders
 )
 Transfer: TypeAlias = GetPart | PartFollows | NoPart
-Message: TypeAlias = Refused | FromWorker | ToWorker | WithAgent | WithVault | Transfer
+Message: TypeAlias = ClientRefused | FromWorker | ToWorker | WithAgent | WithVault | Transfer
 
 _DECODER: Final = msgspec.msgpack.Decoder(Message)
 

@@ -41,7 +41,7 @@ from lmres.rendezvous.planning import (
 )
 from lmres.rendezvous.records import Done, Finished, RunConfig
 from lmres.rendezvous.resume import Checkpointing, Known, Resume, newest_trusted, resume, untold
-from lmres.rendezvous.vacancies import Assignment, Vacancy, assign, candidates, merged, missing, struck
+from lmres.rendezvous.vacancies import SlotChanges, Vacancy, assign, candidates, merged, missing, struck
 from lmres.rendezvous.view import View
 
 _OFF = Checkpointing()
@@ -414,7 +414,7 @@ def _fill(rules: _Rules, head: Plan, case: Case) -> Decision:
     return _restart(rules, head, case, slots, made, pause=pause)
 
 
-def _put_off(rules: _Rules, slots: Assignment, made: int) -> Wait | None:
+def _put_off(rules: _Rules, slots: SlotChanges, made: int) -> Wait | None:
     """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
     if slots.empty or not slots.filled:
         wanted = (slots.kept or slots.empty)[0]
@@ -427,13 +427,13 @@ def _put_off(rules: _Rules, slots: Assignment, made: int) -> Wait | None:
     return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}") if why else None
 
 
-def _can_shrink(rules: _Rules, head: Plan, slots: Assignment) -> bool:
+def _can_shrink(rules: _Rules, head: Plan, slots: SlotChanges) -> bool:
     """Return whether the other nodes go on without the empty slots."""
     is_allowed = rules.policy.on_no_standby == "shrink" and not any(v.dismissed for v in slots.empty)
     return is_allowed and len(slots.empty) < len(head.active)
 
 
-def _restart(rules: _Rules, head: Plan, case: Case, slots: Assignment, made: int, *, pause: bool) -> Decision:
+def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
     active = slots.nodes_after(head)
     if slots.empty and not case.fallback.reason:

@@ -15,7 +15,7 @@ from lmres.rendezvous.codec import encode
 from lmres.rendezvous.plan import Action, ActiveNode, Cause, Fallback, Plan, Quarantined, Streak, Strike
 from lmres.rendezvous.records import Member
 from lmres.rendezvous.resume import Resume
-from lmres.rendezvous.vacancies import Assignment, Vacancy, active_node, to_be_replaced
+from lmres.rendezvous.vacancies import SlotChanges, Vacancy, active_node, to_be_replaced
 from lmres.rendezvous.view import View
 
 Settle = Literal["now", "brief", "window"]
@@ -47,7 +47,7 @@ def recovery_plan(
     head: Plan,
     case: Case,
     active: tuple[ActiveNode, ...],
-    slots: Assignment,
+    slots: SlotChanges,
 ) -> Plan:
     """Return the plan for these active nodes. The run continues without the slots that stay empty."""
     generation = head.generation + 1
@@ -99,7 +99,7 @@ def recovery_plan(
     )
 
 
-def _reason(first: FaultWitness | None, slots: Assignment) -> str:
+def _reason(first: FaultWitness | None, slots: SlotChanges) -> str:
     parts = [first.cause.headline()] if first is not None else []
     for v in slots.filled:
         parts.append(
@@ -112,7 +112,7 @@ def _reason(first: FaultWitness | None, slots: Assignment) -> str:
     return "; ".join(dict.fromkeys(parts))
 
 
-def settle_time(view: View, case: Case, slots: Assignment) -> Settle:
+def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
     """Return how long to wait for more evidence, or for a standby if a slot is empty.
 
     A node that comes back may register just after an early standby. So the whole window applies if a standby that

@@ -31,7 +31,7 @@ ROOT = "/lmres"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class KeyPattern:
     """The key of a record class. ``path``: area and name, such as ``reg/ready``. ``parts``: the fields that complete
     the key.
 
@@ -52,7 +52,7 @@ class Place:
         return not {"node_id", "reporter", "by"} & set(self.parts)
 
 
-PLACES: dict[type, Place] = {}
+PLACES: dict[type, KeyPattern] = {}
 KINDS: dict[str, type] = {}
 """Record classes by path."""
 
@@ -63,7 +63,7 @@ def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]
     def declare(kind: type[T]) -> type[T]:
         parts = tuple(re.findall(r"\{(\w+)\}", key))
         path = key.partition("/{")[0]
-        PLACES[kind] = Place(path=path, parts=parts, is_lasting=is_lasting)
+        PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting)
         KINDS[path] = kind
         return kind
 

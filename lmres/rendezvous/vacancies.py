@@ -32,7 +32,7 @@ class Vacancy:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
+class SlotChanges:
     """What happens to the vacant slots.
 
     Those in ``filled`` go to the standbys in ``chosen``. There is no standby for the others: in ``kept`` the old node
@@ -184,7 +184,7 @@ def struck(
     return []
 
 
-def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str]) -> Assignment:
+def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str]) -> SlotChanges:
     """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late."""
     pool = candidates(view, silent)
     chosen: dict[int, Member] = {}
@@ -195,7 +195,7 @@ def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collect
             pool.remove(member)
             chosen[vacancy.node.slot] = member
     unfilled = [v for v in ordered if v.node.slot not in chosen]
-    return Assignment(
+    return SlotChanges(
         chosen=chosen,
         filled=tuple(v for v in ordered if v.node.slot in chosen),
         kept=tuple(v for v in unfilled if not v.hard),

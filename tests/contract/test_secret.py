@@ -17,8 +17,8 @@ from lmres.secret import (
     ANSWER_BYTES,
     CHALLENGE_BYTES,
     VAULT,
-    Answer,
     Challenge,
+    ChallengeAnswer,
     Secret,
     connect_with,
     listen_with,
@@ -83,7 +83,7 @@ def test_a_recorded_proof_has_no_effect() -> None:
         thread.join()
         assert bool(errors) is not is_trusted
     mine, thread, errors = listens()
-    answer = Answer(secret, VAULT, mine.recv(CHALLENGE_BYTES)).sent
+    answer = ChallengeAnswer(secret, VAULT, mine.recv(CHALLENGE_BYTES)).sent
     mine.sendall(answer)
     thread.join()
     assert not errors

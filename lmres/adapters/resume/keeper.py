@@ -31,7 +31,7 @@ from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
 from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.standing import CanNotSave, Standing
+from lmres.adapters.resume.standing import CanNotSave, WorkerPause
 from lmres.errors import LmresError, VaultAway, VaultError
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class StateKeeper:
         self._restored = restored
         self._loaders = loaders
         self._report = report
-        self._standing = Standing(report)
+        self._standing = WorkerPause(report)
         self._saved_step = self._nonfinite_step = -1
         self._copier = Copier()
         self._collector = Collector()

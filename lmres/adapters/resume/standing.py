@@ -31,7 +31,7 @@ class CanNotSave(Exception):
         self.problem = problem
 
 
-class Standing:
+class WorkerPause:
     """Pauses this worker when the agent requests it."""
 
     def __init__(

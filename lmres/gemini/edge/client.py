@@ -159,7 +159,7 @@ class WorkerVault:
     def replayed(self, *, step: int, part: int, parts: int, what: str, digest: str, steady: bool) -> None:
         """Report the result of computing one part of the model again after this step (``certify.Replayed``)."""
         result = Replayed(step=step, part=part, parts=parts, what=what, digest=digest, steady=steady)
-        self._send_or_skip(session.Replay(result))
+        self._send_or_skip(session.ReplayReport(result))
 
     def pace(self, *, interval: int, wanted: int, replay_interval: int, overhead: dict[str, float]) -> None:
         """Report the current interval, the ones this rank asks for (0 for none), and the overhead of protection."""
@@ -341,7 +341,7 @@ class WorkerVault:
                 self._gate = message.step
                 self.interval = message.interval or self.interval  # a new vault sends 0 until it knows
                 self.replay_interval = message.replay_interval or self.replay_interval
-            case session.Refused():
+            case session.ClientRefused():
                 self._end(message.why)
             case session.Found():
                 self._restored = Restored(

@@ -20,11 +20,11 @@ from lmres.gemini.edge.fetch import Fetched
 from lmres.gemini.edge.loop import Conditions
 from lmres.gemini.edge.persisting import Persister
 from lmres.gemini.edge.ranks import LocalRank
-from lmres.gemini.edge.replicas import Replicas
+from lmres.gemini.edge.replicas import PeerCopies
 from lmres.gemini.edge.replicator import Replicator
 from lmres.gemini.edge.restoring import Restoration
 from lmres.gemini.edge.saving import Saver
-from lmres.gemini.edge.seat import Seat, whole_keys
+from lmres.gemini.edge.seat import HubSeat, whole_keys
 from lmres.gemini.edge.services import Services
 from lmres.gemini.inventory import Copy, Key, in_past
 from lmres.gemini.session import Assignment, Prepare
@@ -54,11 +54,11 @@ class VaultCore:
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
         self._reported_safe = False
-        self.replicas = Replicas(services, local_passed=self._local_passed, on_change=self.changed)
+        self.replicas = PeerCopies(services, local_passed=self._local_passed, on_change=self.changed)
         self.replicator = Replicator(
             services, parts_port=parts_port, sealed_copies=self._own_copies, on_change=self.changed
         )
-        self.seat = Seat(services, on_verdict=self._on_verdict)
+        self.seat = HubSeat(services, on_verdict=self._on_verdict)
         self.persister = Persister(services, on_change=self.changed)
         self.saver = Saver(
             services,

@@ -101,7 +101,7 @@ class VaultLink:
                 self.reason = ""
                 self._last_reason = ""
                 self._on_up()
-            case session.Refused():
+            case session.ClientRefused():
                 channel.close(message.why)
             case session.Pong():
                 pass

@@ -253,7 +253,7 @@ class SegmentPool:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Place:
+class PartPlace:
     """Where a part is stored: in the first ``part.length`` bytes of the segment, for a snapshot of ``rank``."""
 
     part: StatePart
@@ -266,15 +266,15 @@ class PartIndex:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._places: dict[str, list[Place]] = {}
+        self._places: dict[str, list[PartPlace]] = {}
 
-    def add(self, part: StatePart, segment: Segment, rank: int) -> Place:
-        place = Place(part=part, segment=segment, rank=rank)
+    def add(self, part: StatePart, segment: Segment, rank: int) -> PartPlace:
+        place = PartPlace(part=part, segment=segment, rank=rank)
         with self._lock:
             self._places.setdefault(part.digest, []).append(place)
         return place
 
-    def remove(self, place: Place) -> None:
+    def remove(self, place: PartPlace) -> None:
         with self._lock:
             places = self._places.get(place.part.digest, [])
             if place in places:
@@ -292,7 +292,7 @@ class PartIndex:
             return sorted({place.rank for place in self._places.get(digest, ())})
 
     @contextmanager
-    def reading(self, digest: str, *, but: Segment | None = None) -> Iterator[Place | None]:
+    def reading(self, digest: str, *, but: Segment | None = None) -> Iterator[PartPlace | None]:
         """Yield a place that holds this part and keep it open meanwhile; None if there is none."""
         place = self.acquire(digest, but=but)
         try:
@@ -301,7 +301,7 @@ class PartIndex:
             if place is not None:
                 place.segment.release()
 
-    def acquire(self, digest: str, *, but: Segment | None = None) -> Place | None:
+    def acquire(self, digest: str, *, but: Segment | None = None) -> PartPlace | None:
         """Like ``reading``, but the caller releases the segment."""
         with self._lock:
             for place in self._places.get(digest, ()):

@@ -16,7 +16,7 @@ from typing import Protocol
 from lmres.gemini import session
 from lmres.gemini.certify import NOT_FINITE, Print, Replayed
 from lmres.gemini.edge.journal import VaultJournal
-from lmres.gemini.edge.memory import MemoryRefused, Place, Segment, digest_of
+from lmres.gemini.edge.memory import MemoryRefused, PartPlace, Segment, digest_of
 from lmres.gemini.edge.services import Services
 from lmres.gemini.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS, SlotState, SlotTable
@@ -38,14 +38,14 @@ class Worker(Protocol):
 
 
 @dataclass(slots=True)
-class SlotMemory:
+class SlotSegments:
     """The memory of a slot. ``coming``: larger segments that replace the current ones at the next grant."""
 
     segments: dict[str, Segment] = field(default_factory=dict)
     coming: dict[str, Segment] = field(default_factory=dict)
     copy: Copy | None = None
     print: Print | None = None
-    places: list[Place] = field(default_factory=list)
+    places: list[PartPlace] = field(default_factory=list)
     sent: tuple[int, ...] = ()
 
 
@@ -60,7 +60,7 @@ class LocalRank:
         self._on_sealed = on_sealed
         self.on_change = on_change
         self.table = SlotTable(SLOTS_WITH_ANCHORS if services.options.anchors else SLOTS_PER_RANK)
-        self.slots = [SlotMemory() for _ in range(len(self.table))]
+        self.slots = [SlotSegments() for _ in range(len(self.table))]
         self.journal = VaultJournal(services.memory)
         self.worker: Worker | None = None
         self.generation = 0
@@ -140,7 +140,7 @@ class LocalRank:
         number = self._reservation
         for index in range(len(self.slots)):
             self.replace_memory(index)
-        missing: list[tuple[SlotMemory, str]] = []
+        missing: list[tuple[SlotSegments, str]] = []
         self._use(count)
         for index in sorted(self._usable):
             slot = self.slots[index]
@@ -207,7 +207,7 @@ class LocalRank:
             self.table_clear(index)
             self._give_back(self.slots[index])
 
-    def _give_back(self, slot: SlotMemory) -> None:
+    def _give_back(self, slot: SlotSegments) -> None:
         for segment in (*slot.segments.values(), *slot.coming.values()):
             self._services.memory.give_back(segment)
         slot.segments.clear()
@@ -399,7 +399,7 @@ class LocalRank:
 
         self._services.loop.after(REFUSED_S, again)
 
-    def _fits(self, slot: SlotMemory, name: str, size: int) -> bool:
+    def _fits(self, slot: SlotSegments, name: str, size: int) -> bool:
         return name in slot.segments and slot.segments[name].capacity >= size
 
     def _drop_small(self, index: int, name: str, size: int) -> None:

@@ -104,7 +104,7 @@ class Reception:
     @staticmethod
     def _turn_away(channel: VaultChannel, why: str) -> None:
         if why:
-            channel.send(session.Refused(why))
+            channel.send(session.ClientRefused(why))
             channel.close(why)
 
     # -- other vaults
@@ -205,7 +205,7 @@ class Reception:
         try:
             self._carry_out(message.order, answer)
         except ValueError as error:
-            answer(session.Refused(str(error)))
+            answer(session.ClientRefused(str(error)))
 
     def _carry_out(self, order: session.Order, answer: Callable[[session.Result], None]) -> None:
         """Carry out an order. ``answer`` is called once, now or later. Raises ValueError if the order is refused."""
@@ -217,15 +217,15 @@ class Reception:
                 self._admit_early()
             case session.Load():
                 core.prepare(order.prepare)
-            case session.Save():
+            case session.SaveSnapshots():
                 core.saver.save(order.key, order.ranks, order.sharing)
             case session.Limit():
                 services.options = replace(services.options, memory_limit_fraction=order.fraction)
-            case session.End():
+            case session.EndVault():
                 services.loop.stop()
             case session.GetStatus():
                 result = session.Status(status_of(core, services.memory))
-            case session.Freeze():
+            case session.FreezeSnapshots():
                 core.freeze(answer)
                 return
         answer(result)

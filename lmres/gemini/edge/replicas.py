@@ -22,7 +22,7 @@ from lmres.errors import DigestMismatch, VaultError
 from lmres.gemini import session
 from lmres.gemini.edge.channel import VaultChannel
 from lmres.gemini.edge.journal import VaultJournal
-from lmres.gemini.edge.memory import MemoryRefused, Place, Segment
+from lmres.gemini.edge.memory import MemoryRefused, PartPlace, Segment
 from lmres.gemini.edge.ranks import MEMORY_PARTS
 from lmres.gemini.edge.services import Services
 from lmres.gemini.edge.transfer import Puller
@@ -41,7 +41,7 @@ class _Record:
 
     copy: Copy
     segments: dict[str, Segment] = field(default_factory=dict)
-    places: list[Place] = field(default_factory=list)
+    places: list[PartPlace] = field(default_factory=list)
 
 
 @dataclass(slots=True, eq=False)
@@ -68,7 +68,7 @@ class _HeldRank:
         self.alike = True  # whether local ranks have the same shared part, as far as is known
 
 
-class Replicas:
+class PeerCopies:
     """All copies for other vaults. ``local_passed``: returns whether no local rank can still seal a step."""
 
     def __init__(

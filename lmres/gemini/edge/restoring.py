@@ -111,7 +111,7 @@ class Restoration:
         if result is None:
             return None
         if isinstance(result, _ImageFailure):
-            return (session.NotFound if result.final else session.Refused)(result.why), ()
+            return (session.NotFound if result.final else session.ClientRefused)(result.why), ()
         copy, slot = result.copy, rank.slots[result.index]
         message = session.Found(
             step=copy.step,

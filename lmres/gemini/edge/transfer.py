@@ -295,7 +295,10 @@ class PartServer:
         if not isinstance(request, session.GetPart):
             raise RecordError(f"expected a request for a part, received {request!r:.100}")
         if request.run_id != self._run_id:
-            _send(sock, session.Refused(f"this vault belongs to the run {self._run_id!r}, not to {request.run_id!r}"))
+            _send(
+                sock,
+                session.ClientRefused(f"this vault belongs to the run {self._run_id!r}, not to {request.run_id!r}"),
+            )
             return
         with self._contents.reading(request.digest) as place:
             if place is None:

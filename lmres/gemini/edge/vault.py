@@ -130,7 +130,7 @@ class Vault:
 
     def freeze(self, generation: int) -> tuple[Copy, ...]:
         """Stop captures until the next ``assign``. Return all snapshots in memory and in files."""
-        frozen = self._call(session.Freeze(generation), FREEZE_S)
+        frozen = self._call(session.FreezeSnapshots(generation), FREEZE_S)
         if not isinstance(frozen, session.Frozen):
             raise VaultError(f"the vault did not list its snapshots: {frozen!r:.80}")
         self.ever = self.ever or frozen.ever
@@ -146,7 +146,7 @@ class Vault:
 
         ``sharing``: ranks whose shared part is written by another rank.
         """
-        self._call(session.Save(key=Key(step, origin), ranks=tuple(ranks), sharing=tuple(sharing)), CALL_S)
+        self._call(session.SaveSnapshots(key=Key(step, origin), ranks=tuple(ranks), sharing=tuple(sharing)), CALL_S)
 
     def limit(self, fraction: float) -> None:
         """Change how much of the host's memory the vault may use. This applies from the next request for memory on."""
@@ -181,7 +181,7 @@ class Vault:
         """End the process and wait for it. Kill it if it does not end in time."""
         self._ending = True
         try:
-            self._call(session.End(), timeout_s)
+            self._call(session.EndVault(), timeout_s)
         except VaultError as error:
             self.kill(str(error))
         self._thread.join(timeout_s)
@@ -229,7 +229,7 @@ class Vault:
                 why = f"the vault (process {self.pid}) did not answer {what} within {timeout_s:g} s"
                 raise VaultError(self._gone or why)
             result = self._answers.pop(number)
-        if isinstance(result, session.Refused):
+        if isinstance(result, session.ClientRefused):
             raise VaultError(f"the vault refused {what}: {result.why}")
         return result
 

@@ -105,6 +105,6 @@ class Whereabouts:
         found = reader.read()
         if found is None:
             raise RecordError("the connection ended before an answer")
-        if isinstance(found[0], session.Refused):
+        if isinstance(found[0], session.ClientRefused):
             raise RecordError(found[0].why)
         return found[0]

@@ -43,7 +43,7 @@ class WorkerLink:
 
     def close(self, reason: str) -> None:
         """Disconnect the worker for good: it does not connect again."""
-        self.send(session.Refused(reason))
+        self.send(session.ClientRefused(reason))
         self._channel.close(reason)
 
     def _receive(self, channel: VaultChannel, message: Message) -> None:
@@ -58,7 +58,7 @@ class WorkerLink:
                     self.rank.discard(message)
                 case session.Spoilt():
                     self.rank.report_not_finite(message)
-                case session.Replay():
+                case session.ReplayReport():
                     self.rank.replay(message.result)
                 case session.Pace():
                     before, self.rank.pace = self.rank.pace, message

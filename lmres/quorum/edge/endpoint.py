@@ -38,7 +38,7 @@ _TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class RankPlace:
     """Where this process is. ``slot``: the slot of its replica, -1 for any. ``rank`` and ``ranks``: its place in the
     replica, and how many processes the replica has. ``meeting``: a store for these alone, new to this start of them;
     None if there is only one."""
@@ -50,7 +50,7 @@ class Place:
 
 
 def join_replicas(
-    place: Place,
+    place: RankPlace,
     store: Store,
     root: str,
     address: str,
@@ -108,7 +108,7 @@ def endpoint() -> str:
     return found
 
 
-def connect_replica(place: Place, *, timeout_s: float) -> tuple[Membership, Replicas, StoreConnection]:
+def connect_replica(place: RankPlace, *, timeout_s: float) -> tuple[Membership, Replicas, StoreConnection]:
     """Join the replicas at the endpoint (see ``join_replicas``), and return its store too. Raises ConfigError and
     StoreLost."""
     run = os.environ.get(RUN, "quorum")
@@ -145,7 +145,7 @@ def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = Fals
     replicas.stop()
 
 
-def _introduce(place: Place, store: dist.Store, life: str, pulse: str) -> tuple[str, tuple[str, ...]]:
+def _introduce(place: RankPlace, store: dist.Store, life: str, pulse: str) -> tuple[str, tuple[str, ...]]:
     """Return the life and the pulses of all ranks of this replica, which they tell each other."""
     store.set_timeout(timedelta(seconds=_TIMEOUT_S))
     store.set(f"pulse/{place.rank}", pulse)

@@ -37,7 +37,7 @@ from lmres.rendezvous.codec import decode
 from lmres.rendezvous.edge import torch_agent
 from lmres.rendezvous.edge.connect import connect
 from lmres.rendezvous.edge.handler import LmresHandler
-from lmres.rendezvous.edge.node import Node
+from lmres.rendezvous.edge.node import AgentNode
 from lmres.rendezvous.options import AgentOptions, encode_run_id
 from lmres.rendezvous.records import Keys, RunConfig
 
@@ -64,7 +64,7 @@ class QuorumHandler(LmresHandler):
         self._life = ""
         self._leaving = threading.Lock()
 
-    def _started(self) -> Node:
+    def _started(self) -> AgentNode:
         if self._node is None:
             if not self._life:
                 self._join_agents()
@@ -186,7 +186,7 @@ class QuorumHandler(LmresHandler):
         first = dict.fromkeys(("LMRES_RESUME_STEP", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP"), "0")
         return {REPLICA_VARIABLE: settings.encode(), **first}  # the loop always begins anew
 
-    def _await_place(self, epoch: Epoch, node: Node) -> int:
+    def _await_place(self, epoch: Epoch, node: AgentNode) -> int:
         """Return the place that this agent gets, once it has one and is not drained."""
         size, reason = self._places, ""
         while True:
@@ -255,9 +255,9 @@ class QuorumHandler(LmresHandler):
         with self._leaving:
             self._node, self._place = None, -1
             self._is_asked = self._has_left = False
-        self._pending = Node(self._options, self._policy)
+        self._pending = AgentNode(self._options, self._policy)
 
-    def _await_others(self, node: Node) -> None:
+    def _await_others(self, node: AgentNode) -> None:
         """End this agent if its program can not begin, because the agents for some places do not come. After a complete
         loss that may happen again."""
         options, store = self._options, self._store.store.clone()

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from lmres.adapters.bootstrap import session as attached
 from lmres.errors import ConfigError
 from lmres.quorum.checkpointing import CheckpointTransport
-from lmres.quorum.edge.endpoint import Place, connect_replica, leave
+from lmres.quorum.edge.endpoint import RankPlace, connect_replica, leave
 from lmres.quorum.edge.process_group import ProcessGroupGloo
 from lmres.quorum.edge.program_group import in_backward
 from lmres.quorum.edge.reductions import LaterWork, Reduction, Reductions
@@ -101,7 +101,7 @@ class Manager:
             meeting = dist.PrefixStore(f"lmres/quorum/{attempt}/{number}", found)
         digits = re.search(r"\d+$", replica_id or "")
         self._membership, self.replicas, self._store = connect_replica(
-            Place(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, meeting=meeting),
+            RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, meeting=meeting),
             timeout_s=timeout.total_seconds(),
         )
         self.replicas.state = lambda newcomer, far: self._state()

@@ -19,7 +19,7 @@ from typing import NoReturn
 
 from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
 from lmres.ports import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
-from lmres.quorum.edge.pulse import Watch, is_alive
+from lmres.quorum.edge.pulse import PulseWatch, is_alive
 from lmres.quorum.epoch import (
     Epoch,
     Replica,
@@ -80,7 +80,7 @@ class Membership:
         """Whether this is a process that trains without an agent."""
         self.is_new = False
         """Whether this replica does not take part in the training yet."""
-        self._watch: Watch | None = None
+        self._watch: PulseWatch | None = None
         self._watched: Replica | None = None
         self._changed = threading.Condition()
         self._newest: Epoch | None = None
@@ -259,7 +259,7 @@ class Membership:
         self._watch, self._watched = None, neighbour
         if neighbour is not None:
             on_death = partial(self.remove, neighbour)
-            self._watch = Watch(neighbour.pulse(self._rank), self._timeout_s, on_death, self._patience_s)
+            self._watch = PulseWatch(neighbour.pulse(self._rank), self._timeout_s, on_death, self._patience_s)
 
     def _patience_s(self) -> float:
         return NEWCOMER_S if self.is_new else 0.0

@@ -58,7 +58,7 @@ def is_alive(address: str) -> bool:
         return False
 
 
-class Watch:
+class PulseWatch:
     """Watches one process and calls ``on_death`` with the reason if it ends or is silent for ``timeout_s``, or longer
     if ``patience_s`` returns more. Errors of this host, such as too many open files, are no sign of its death."""
 

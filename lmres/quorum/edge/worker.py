@@ -20,7 +20,7 @@ from lmres.adapters.resume.patches import loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.errors import LmresError, StateError
 from lmres.quorum.edge import gloo, gradients
-from lmres.quorum.edge.endpoint import Place, join_replicas, leave
+from lmres.quorum.edge.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.edge.equality import Equality
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
@@ -78,7 +78,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     ranks = local_ranks * settings.nodes
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
     start = f"{settings.root}starts/{settings.start}/{os.environ['LMRES_GENERATION']}/"
-    place = Place(
+    place = RankPlace(
         slot=rank // ranks,
         rank=rank % ranks,
         ranks=ranks,

@@ -1,4 +1,4 @@
-"""The rendezvous handler that torch calls: it translates between torch and ``Node``.
+"""The rendezvous handler that torch calls: it translates between torch and ``AgentNode``.
 
 - ``next_rendezvous`` blocks until the node is in a formed group.
 - ``num_nodes_waiting`` is positive exactly when a newer committed plan concerns this node and its old workers are gone.
@@ -29,7 +29,7 @@ from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.policy import Policy, diff_policies, policy_to_dict
 from lmres.rendezvous.edge import torch_agent
 from lmres.rendezvous.edge.log_lines import setup_logging
-from lmres.rendezvous.edge.node import Node
+from lmres.rendezvous.edge.node import AgentNode
 from lmres.rendezvous.edge.plugin import BACKEND
 from lmres.rendezvous.edge.policy_file import load_policy, unavailable
 from lmres.rendezvous.options import AgentOptions, parse_options
@@ -47,9 +47,9 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
         self._options = options
         self._policy = policy
-        self._node: Node | None = None
+        self._node: AgentNode | None = None
         self._agent: Any | None = None
-        self._pending: Node | None = Node(options, policy)
+        self._pending: AgentNode | None = AgentNode(options, policy)
         torch_agent.install_signal_handlers(self._on_signal)
 
     @classmethod
@@ -137,13 +137,13 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     # -- start and end ------------------------------------------------------------------------------------------------
 
-    def _started_unless_told_to_end(self) -> Node:
+    def _started_unless_told_to_end(self) -> AgentNode:
         try:
             return self._started()
         except SignalException as error:  # it still waits for the store, so torch has nothing to stop
             self._leave_with(ExitCode.TRAINING_FAILED, f"{error.sigval.name} received")
 
-    def _started(self) -> Node:
+    def _started(self) -> AgentNode:
         if self._node is None:
             self._agent = torch_agent.calling_agent()
             spec = getattr(getattr(self._agent, "_worker_group", None), "spec", None)

@@ -30,7 +30,7 @@ from lmres.listening import ANY, Ports, listen_on
 from lmres.rendezvous.codec import decode, encode
 from lmres.rendezvous.parting import Break, PeerAnswer, neighbours, speaks_of_death
 from lmres.rendezvous.records import Member, Parted
-from lmres.secret import ANSWER_BYTES, CHALLENGE_BYTES, NEIGHBOUR, PROOF_BYTES, Answer, Challenge, Secret
+from lmres.secret import ANSWER_BYTES, CHALLENGE_BYTES, NEIGHBOUR, PROOF_BYTES, Challenge, ChallengeAnswer, Secret
 
 log = logging.getLogger("lmres")
 
@@ -378,7 +378,7 @@ async def _send_hello(streams: Streams, secret: Secret | None, hello: bytes) -> 
     """Send a greeting, and return the first line of the other end. Raises NotTrusted."""
     reader, writer = streams
     if secret is not None:
-        answer = Answer(secret, NEIGHBOUR, await reader.readexactly(CHALLENGE_BYTES))
+        answer = ChallengeAnswer(secret, NEIGHBOUR, await reader.readexactly(CHALLENGE_BYTES))
         writer.write(answer.sent)
         answer.check(await reader.readexactly(PROOF_BYTES))
     writer.write(hello)

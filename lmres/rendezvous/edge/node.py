@@ -41,7 +41,7 @@ class FormedGroup:
     master_port: int
 
 
-class Node(Runtime):
+class AgentNode(Runtime):
     """One agent. Its public methods are called by torch's main thread."""
 
     def next_group(self, restarts_left: int | None) -> FormedGroup | End:

@@ -66,7 +66,7 @@ MIN_ROUND_S = 0.005
 
 
 class Runtime(ABC):
-    """The parts of one agent and the threads that drive them. ``Node`` adds the calls of torch's main thread."""
+    """The parts of one agent and the threads that drive them. ``AgentNode`` adds the calls of torch's main thread."""
 
     def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
         self.options = options

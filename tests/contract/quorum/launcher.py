@@ -28,7 +28,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from lmres.adapters.resume import frames
 from lmres.adapters.resume.attach import build
 from lmres.quorum.edge import gradients, parcel
-from lmres.quorum.edge.endpoint import ENDPOINT, Place, join_replicas, leave
+from lmres.quorum.edge.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
 from lmres.quorum.edge.program_group import ProgramGroup
@@ -47,7 +47,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     """Run ``program`` as a worker does. ``is_new``: the others have begun without this replica."""
     frames._users[__file__] = False
     store = TcpStore(("127.0.0.1", port), client_id=uuid.uuid4().hex)
-    place = Place(slot=slot, rank=0, ranks=1, meeting=None)
+    place = RankPlace(slot=slot, rank=0, ranks=1, meeting=None)
     membership, replicas = join_replicas(place, store, "/lmres/test/", "127.0.0.1", size=slots, timeout_s=30.0)
     memory = LogMemory()
     report = SimpleNamespace(off=print, restored=print, captured=print, armed=print, pause_at=lambda: 0)

@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 
 from lmres.quorum.edge import connections, gloo
-from lmres.quorum.edge.endpoint import Place, join_replicas, leave
+from lmres.quorum.edge.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.edge.program_group import ProgramGroup
 from lmres.quorum.epoch import Holds
 from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
@@ -33,7 +33,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
         assert listener is not None
         server = start_server(listener, log_path=folder / "store.log")
     store = TcpStore((addresses[STORE], PORT), client_id=uuid.uuid4().hex)
-    place = Place(slot=slot, rank=0, ranks=1, meeting=None)
+    place = RankPlace(slot=slot, rank=0, ranks=1, meeting=None)
     size = len(addresses)
     members, here = join_replicas(place, store, "/lmres/test/", addresses[slot], size=size, timeout_s=2.0)
     here.enter(members.join().number, Holds.ALIKE, least=size)

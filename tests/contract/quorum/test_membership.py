@@ -17,7 +17,7 @@ from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
 from lmres.ports import Put, Txn, TxnResult
 from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.pulse import Pulse, Watch
+from lmres.quorum.edge.pulse import Pulse, PulseWatch
 from lmres.quorum.epoch import Epoch, Replica, joined
 from lmres.rendezvous.codec import encode
 from tests.memory_store import MemoryStore
@@ -96,7 +96,7 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
 
     monkeypatch.setattr(socket, "create_connection", fail_once)
     pulse, reasons = Pulse(HOST), queue.Queue[str]()
-    watch = Watch(pulse.address, 30.0, reasons.put)
+    watch = PulseWatch(pulse.address, 30.0, reasons.put)
     wait_until("a connection", lambda: watch._connection is not None)
     assert reasons.empty()
     pulse.close()

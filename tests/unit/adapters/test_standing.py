@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from lmres.adapters.resume.standing import NEXT, STAND_S, CanNotSave, Standing
+from lmres.adapters.resume.standing import NEXT, STAND_S, CanNotSave, WorkerPause
 from lmres.errors import VaultAway
 
 
@@ -20,7 +20,7 @@ class Agent:
         self.told: list[tuple[int, int, str]] = []
         self.gone_on: list[int] = []
         self.marks: list[float] = []
-        self.standing = Standing(self, lambda: self.now_s, self.sleep)
+        self.standing = WorkerPause(self, lambda: self.now_s, self.sleep)
 
     def sleep(self, seconds: float) -> None:
         self.now_s += seconds

@@ -13,7 +13,7 @@ from lmres.ports import TxnResult
 from lmres.rendezvous.edge.stores import wire
 from lmres.rendezvous.edge.stores.limits import TxnRejected
 from lmres.rendezvous.edge.stores.sockets import Connection, Deadline, Target, connect_any
-from lmres.secret import STORE, Answer, Secret
+from lmres.secret import STORE, ChallengeAnswer, Secret
 
 _CHUNK_BYTES = 1 << 16
 _T = TypeVar("_T")
@@ -48,7 +48,7 @@ class StoreChannel(Connection):
         if self._secret is None or not challenge:
             fault = "this process was given no secret" if challenge else "the store has no secret"
             raise StoreProtocolError(f"{self._name}: {fault}. Give every agent the same secret_file")
-        answer = Answer(self._secret, STORE, challenge)
+        answer = ChallengeAnswer(self._secret, STORE, challenge)
         self._send(wire.encode_frame(wire.StoreSecret(answer=answer.sent)), deadline)
         try:
             answer.check(self._read_frame(deadline, wire.StoreSecret).answer)
