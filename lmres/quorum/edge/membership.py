@@ -223,11 +223,11 @@ class Membership:
         pause = threading.Event()
         while not self._over.is_set():
             try:
+                known = self._known  # before the read: a commit of another thread must not make the answer look old
                 result = self._ask(store)
                 epoch = _epoch_in(result)
                 if self._over.is_set():
                     return  # the newest epoch may be the one without this replica
-                known = self._known
                 if epoch is not None and known is not None and is_outdated(epoch, known):
                     self.renew(known.number)
                     continue

@@ -85,6 +85,28 @@ def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatc
         each.leave(has_finished=True)
 
 
+def test_a_late_answer_of_the_store_causes_no_new_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This process joins while its thread still waits for an answer with the epoch before."""
+    store, pulse = MemoryStore(), Pulse(HOST)
+    write(store, joined(None, Replica(slot=1, life="other", pulses=(pulse.address,))))
+    late, has_read, has_joined = store.clone(), threading.Event(), threading.Event()
+
+    def transact(txn: Txn, *, timeout_ms: int) -> TxnResult:
+        result = store.transact(txn, timeout_ms=timeout_ms)
+        has_read.set()
+        has_joined.wait(30)
+        return result
+
+    monkeypatch.setattr(late, "transact", transact)
+    monkeypatch.setattr(store, "clone", lambda: late)
+    here = Membership(store, "/epoch", Replica(slot=0, life="here", pulses=(pulse.address,)), rank=0, timeout_s=30.0)
+    assert has_read.wait(30)
+    epoch = here.join()
+    has_joined.set()
+    assert here.next(epoch.number - 1) == epoch
+    here.leave(has_finished=True)
+
+
 def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytest.MonkeyPatch) -> None:
     connect, failed = socket.create_connection, threading.Event()
 
