@@ -60,10 +60,14 @@ class AgentProcess(Protocol):
 
 
 def free_port() -> int:
-    """Return a port of the loopback address that is free now."""
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return int(s.getsockname()[1])
+    """Return a port of the loopback address that is free for a server with SO_REUSEADDR.
+
+    The server may need seconds to start. A closed connection keeps the port for a minute (TIME_WAIT), so the kernel
+    does not choose it for another socket meanwhile.
+    """
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()  # the end that closes first keeps its port
+        return int(server.getsockname()[1])
 
 
 def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = BOUND_S) -> T:

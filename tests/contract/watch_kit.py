@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import select
-import socket
 import subprocess
 import sys
 import time
@@ -14,6 +13,7 @@ from typing import Any
 
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.adapters.bootstrap.session import WATCH_VARIABLE
+from lmres.drill.cluster import free_port
 from lmres.rendezvous.edge.workers.process import FDS_VARIABLE, WorkerPipe, start_tied
 from lmres.rendezvous.edge.workers.progress import PageView
 from lmres.rendezvous.edge.workers.reports import ReportReader
@@ -21,12 +21,6 @@ from tests.contract.workers_kit import BOUND_S, until
 
 PROGRAM = Path(__file__).parent / "programs" / "watched.py"
 START_S = 120.0
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 class Worker:

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 from pathlib import Path
 
 import pytest
 
 from lmres.adapters.resume.frames import is_program
-from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, wait_until
+from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, free_port, wait_until
+
+
+def test_a_free_port_is_reserved_for_its_server() -> None:
+    place = "127.0.0.1", free_port()
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(place)
+    socket.create_server(place).close()
 
 
 def test_lines_of_a_growing_file(tmp_path: Path) -> None:
@@ -36,8 +44,8 @@ def test_events_that_continue_in_a_new_file(tmp_path: Path) -> None:
 
 def test_all_processes_of_a_run_are_ended(tmp_path: Path) -> None:
     """A child in its own session is ended, too."""
-    code = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', 'input()'], start_new_session=True).wait()"
-    with pytest.raises(ClusterError, match="waited"), Cluster(tmp_path) as cluster:
+    code = "import subprocess; subprocess.Popen(['sleep', '120'], start_new_session=True).wait()"
+    with pytest.raises(ClusterError, match="for: nothing"), Cluster(tmp_path) as cluster:
         cluster.run("a", [sys.executable, "-c", code])
         wait_until("both", lambda: len(cluster.processes()) == 2, 30)
         wait_until("nothing", lambda: False, 0.05)

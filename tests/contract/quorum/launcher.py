@@ -27,6 +27,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.resume import frames
 from lmres.adapters.resume.attach import build
+from lmres.drill.cluster import free_port
 from lmres.quorum.edge import gradients, parcel
 from lmres.quorum.edge.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.edge.first_results import FirstResults
@@ -121,14 +122,12 @@ def steps_of(out: Path, slot: int, pid: int | None = None) -> int:
 
 def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> int:
     due = {int(slot): int(step) for slot, _, step in (kill.partition("@") for kill in kills)}
-    listener = bind_endpoint(("127.0.0.1",), 0)
-    assert listener is not None
-    port = listener.getsockname()[1]
-    server = None
+    port, server = free_port(), None
     if method.endswith(".py"):
+        listener = bind_endpoint(("127.0.0.1",), port)
+        assert listener is not None
         server = start_server(listener, log_path=out / "store.log")
     else:  # the replicas start the store
-        listener.close()
         os.environ[ENDPOINT] = f"127.0.0.1:{port}"
     live = {}
     for slot in range(slots):
