@@ -26,6 +26,7 @@ follow() { # runs on each host: start the agent unless it runs, show what it pri
     export FILES=.lmres-$RUN-$HOSTNAME
     if ! pgrep -F "$FILES.pid" -fx "bash -c agent" &>/dev/null; then
         rm -f "$FILES.code"
+        : >"$FILES.log" # tail may open it before the agent does
         setsid bash -c agent >"$FILES.log" 2>&1 </dev/null & # apart from ssh, so that it outlives the connection
         echo $! >"$FILES.pid"
         first=+1
