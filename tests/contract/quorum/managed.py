@@ -1,6 +1,6 @@
 """A training program with the names of torchft's API. Its averages are those of LocalSGD and DiLoCo, or of each step.
 
-It ends after ``steps`` steps in a row with all replicas. It notes the digest of its parameters whenever they must be
+It ends after ``steps`` averages in a row with all replicas. It notes the digest of its parameters whenever they must be
 equal on all of them.
 """
 
@@ -66,10 +66,10 @@ def main(method, out, slot, slots, steps, pause):
                 for parameter in model.parameters():
                     distributed.all_reduce(parameter.grad, distributed.ReduceOp.AVG, ManagedProcessGroup(manager))
             optimizer.step()
-            together = together + 1 if manager.num_participants() == slots else 0
             step = manager.current_step()
             if step > known:
                 known = step
+                together = together + 1 if manager.num_participants() == slots else 0
                 part = model[0 if step % 2 else 2] if method == "streaming" else model
                 state = b"".join(p.detach().numpy().tobytes() for p in part.parameters())
                 digest = hashlib.sha256(state).hexdigest()[:12]

@@ -45,14 +45,18 @@ T = TypeVar("T")
 
 
 def on_all(size: int, work: Callable[[GlooGroup], T]) -> list[T]:
-    """Return what ``work`` returns on each rank of a new group."""
+    """Return what ``work`` returns on each rank of a new group.
+
+    All ranks connect first, and stay until all are done. A rank that left early would break the group of the others.
+    """
     store = MemoryStore()
 
-    def member(rank: int) -> T:
-        return work(GlooGroup(RunStore(store.clone(), "/groups/"), rank, size))
+    def connect(rank: int) -> GlooGroup:
+        return GlooGroup(RunStore(store.clone(), "/groups/"), rank, size)
 
     with ThreadPoolExecutor(size) as pool:
-        return list(pool.map(member, range(size)))
+        groups = list(pool.map(connect, range(size)))
+        return list(pool.map(work, groups))
 
 
 def test_a_cut_ends_the_collectives_of_all_ranks() -> None:

@@ -114,14 +114,15 @@ def test_gradients_are_not_mixed_if_the_members_meet_before_all_are_there(monkey
 
 
 class Interrupted:
-    """A group that is cut when the others have their results already."""
+    """A group that is cut when the others have their results already. ``after``: is set when they have them."""
 
-    def __init__(self, group: GlooGroup) -> None:
-        self._group = group
+    def __init__(self, group: GlooGroup, after: threading.Event | None = None) -> None:
+        self._group, self._after = group, after
         self.rank, self.size, self.start = group.rank, group.size, group.start
 
     def wait(self, works: list[Any]) -> None:
         self._group.wait(works)
+        assert self._after is None or self._after.wait(30)
         raise GroupBroken("a member was lost")
 
 
@@ -159,6 +160,7 @@ def test_a_rank_that_waits_for_its_replica_hands_its_result_on(kind: str) -> Non
 def test_all_replicas_know_the_same_contributors() -> None:
     """The third one has left after the first mean, and the second one gets this from the first. If both had another
     number, a program that scales its learning rate by it would have other parameters on each replica."""
+    first_has_mean = threading.Event()
 
     def work(slot: int, rank: int) -> list[tuple[int, ...]]:
         members, replicas = all_three.create(slot, rank)
@@ -166,12 +168,15 @@ def test_all_replicas_know_the_same_contributors() -> None:
         replicas.least = 1
         group, connected, found = ProgramGroup(None, slot, 2, replicas=replicas), replicas.connected, []
         if slot == 1:
-            replicas.connected = lambda units: Interrupted(connected(units))  # type: ignore[method-assign, assignment, return-value]
+            replicas.connected = lambda units: Interrupted(connected(units), first_has_mean)  # type: ignore[method-assign, assignment, return-value]
         for _ in range(1 if slot == 2 else 2):
             group.allreduce([torch.ones(1)])
             found.append(replicas.contributors.slots)
+            if slot == 0:
+                first_has_mean.set()
             replicas.connected = connected  # type: ignore[method-assign]
         if slot == 2:
+            assert first_has_mean.wait(30)
             members.leave(has_finished=False)
         return found
 

@@ -45,6 +45,7 @@ def test_a_killed_replica_comes_back_with_the_state_of_the_others(tmp_path: Path
     assert sorted(digests) == list(range(1, last + 1))
     assert different(digests) == []
     assert sorted(digests[last]) == [0, 1, 2], "the killed replica has made the last step too"
+    assert len({json.loads(line)["pid"] for line in (tmp_path / "1.jsonl").read_text().splitlines()}) == 2
     if method == "variants.py":
         notes = [json.loads((tmp_path / f"{slot}.jsonl").read_text().splitlines()[-1]) for slot in range(3)]
         assert len({note["own"] for note in notes}) == 3, "each rank has its own data, also after it came back"
