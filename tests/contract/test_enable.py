@@ -23,6 +23,14 @@ from tests.contract.vault_kit import until
 PAGE = Path(__file__).parents[2] / "lmres" / "docs" / "state.md"
 RANKS = 2
 BOUND_S = 120.0
+LAST_SAVES = """
+for _ in range(2):
+    session._files.wait()
+    dist.barrier()
+    session.checkpoint()
+    optimizer.step()
+"""
+"""Each rank chooses its own interval, so any number of steps may be incomplete. After these rounds, one at most is."""
 ENDING = """
 import os
 from common import finish
@@ -31,14 +39,14 @@ dist.destroy_process_group()
 """
 
 
-def program(folder: Path) -> Path:
+def program(folder: Path, more: str = "") -> Path:
     """Write the program of the page, with the directory and the number of steps from the environment."""
     (text,) = re.findall(r"^```python\n(.*?lmres\.enable.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     for there, here in (('"/scratch/run1"', 'os.environ["PLACE"]'), ("10_000", 'int(os.environ["STEPS"])')):
         assert text.count(there) == 1
         text = text.replace(there, here)
     file = folder / "train.py"
-    file.write_text(f"import os\n{text}{ENDING}")
+    file.write_text(f"import os\n{text}{more}{ENDING}")
     return file
 
 
@@ -84,7 +92,7 @@ class Job:
 
 @pytest.fixture(name="start")
 def fixture_start(tmp_path: Path) -> Iterator[Callable[[Path, int], Job]]:
-    file, jobs = program(tmp_path), []
+    file, jobs = program(tmp_path, LAST_SAVES), []
 
     def start(place: Path, steps: int = 10**9) -> Job:
         jobs.append(Job(file, place, steps))
@@ -117,6 +125,7 @@ def test_a_killed_program_ends_like_one_that_was_not(start: Callable[..., Job], 
     until(lambda: newest(place), "a saved step", BOUND_S)
     until(lambda: stopped_while_writing(job, place), "a rank that writes", BOUND_S)
     job.signal(signal.SIGKILL)
+    job.output()  # until it has ended, a rank may still complete a step
     before = newest(place)
 
     job = start(place)

@@ -113,6 +113,11 @@ class Run:
         wait_until(f"{more} more steps than {base}", came)
         return self.steps()
 
+    def wait_held(self) -> None:
+        """Wait for the step after which the workers stand still: HOLD_AT in their environment."""
+        step = int(self.cluster.env["HOLD_AT"])
+        wait_until(f"step {step}", lambda: self.steps() >= step)
+
     def generation(self) -> int:
         return max(e["generation"] for e in self.cluster.all_events("generation_started"))
 

@@ -12,8 +12,10 @@ from typing import Any
 import psutil
 import pytest
 
+from lmres.adapters.enabled.files import complete
+from lmres.gemini.edge.durable import scan
 from tests.e2e.cluster import Node, cluster, wait_until, without_numpy
-from tests.e2e.running import ends, running
+from tests.e2e.running import Run, ends, running
 
 pytestmark = pytest.mark.e2e
 
@@ -58,9 +60,9 @@ def test_other_programs_come_back_too(tmp_path: Path, program: tuple[str, ...], 
 @pytest.mark.parametrize("after", [6, 14, 19])
 def test_a_program_with_checkpoints_of_its_own(tmp_path: Path, after: int) -> None:
     chance = random.Random(after)
-    with running(tmp_path, "own_checkpoint.py", "FOLDER", env={"STEP_S": "0.05"}) as run:
+    with running(tmp_path, "own_checkpoint.py", "FOLDER", env={"STEP_S": "0.05", "HOLD_AT": str(after)}) as run:
         run.cluster.form("a", "b", "s")
-        run.wait_steps(after)
+        run.wait_held()  # a later kill could lose a step with a save, which is then rightly made again
         run.kill_worker(chance)
         run.assert_bitwise()
         saves = (tmp_path / "saves.txt").read_text().split()
@@ -117,11 +119,17 @@ def test_a_state_that_the_program_prints_is_printed_once(tmp_path: Path) -> None
 # -- what is lost -----------------------------------------------------------------------------------------------------
 
 
+def wait_for_files(run: Run, directory: Path) -> None:
+    """Wait until one step is in files. The vaults write them in the background."""
+    wait_until("the files of all ranks", lambda: complete(scan(directory, run.cluster.run_id).images, run.ranks))
+
+
 def test_both_nodes_lost_the_files_are_used(tmp_path: Path) -> None:
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}, interval_steps: 4, keep: 2}}}}\n"
     with running(tmp_path, *LONG, nnodes="2:4", policy=policy) as run:
         run.cluster.form("a", "b", "s", "t")
         run.wait_steps(9)
+        wait_for_files(run, tmp_path / "files")
         for node in run.active():
             node.kill_node()
         run.assert_bitwise()
@@ -148,9 +156,10 @@ def killed_run(tmp_path: Path, program: str, *, interval_steps: int, steps: int,
     """A run of two nodes that dies whole after some steps. Its files stay: the policy that names them."""
     where = tmp_path / "files"
     policy = f"checkpoint: {{durable: {{directory: {where}, interval_steps: {interval_steps}, keep: 2}}}}\n"
-    with running(tmp_path, program, nnodes="2:2", policy=policy, run_id=run_id) as run:
+    with running(tmp_path, program, nnodes="2:2", policy=policy, run_id=run_id, env={"HOLD_AT": str(steps)}) as run:
         run.cluster.form("a", "b")
-        run.wait_steps(steps)
+        run.wait_held()
+        wait_for_files(run, where)
         for node in run.active():
             node.kill_node()
     (tmp_path / "second").mkdir()

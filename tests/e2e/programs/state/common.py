@@ -39,11 +39,13 @@ def net(width=32, dropout=0.2):
 
 
 def pace(step):
-    """One line a step, and time enough to be hit."""
+    """One line a step, and time enough to be hit. After step HOLD_AT the first workers wait to be killed."""
     # In one write: without buffering, ``print`` writes the line's end later, perhaps after the line of another rank.
     sys.stdout.write(f"rank {os.environ['RANK']} step {step}\n")
     sys.stdout.flush()
     time.sleep(float(os.environ.get("STEP_S", "0")))
+    if str(step) == os.environ.get("HOLD_AT") and os.environ["LMRES_GENERATION"] == "1":
+        time.sleep(3600)
 
 
 def bits(tensor):
