@@ -29,13 +29,18 @@ def start(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> 
     """Start the metrics of an agent, and return them with what they log first."""
     monkeypatch.setattr(logging.getLogger("lmres"), "propagate", True)
     caplog.set_level(logging.INFO, "lmres")
+
+    def logged() -> list[str]:
+        """Return the lines of the metrics. Threads of earlier tests may still log, too."""
+        return [record.getMessage() for record in caplog.records if record.module == "metrics"]
+
     with ExitStack() as started:
 
         def begin(port: int, ports: Ports = ANY) -> tuple[AgentMetrics, str]:
             caplog.clear()
             metrics = AgentMetrics(run_id='run "1"', node_id="a", port=port, address="127.0.0.1", ports=ports)
             started.callback(metrics.close)
-            return metrics, wait_until("a line in the log", lambda: caplog.messages[0] if caplog.messages else None)
+            return metrics, wait_until("a line in the log", logged)[0]
 
         yield begin
 

@@ -45,7 +45,8 @@ class Hosts:
         """What to put before a command to run it on this host, under its name, and with the names of all others.
         ``folder``: for the file with the names."""
         names = folder / "hosts"
-        names.write_text("127.0.0.1 localhost\n" + "".join(f"{self.address(n)} {n}\n" for n in self.names))
+        if not names.exists():  # running processes would find it empty while it is written again
+            names.write_text("127.0.0.1 localhost\n" + "".join(f"{self.address(n)} {n}\n" for n in self.names))
         script = f'hostname {name} && mount --bind {names} /etc/hosts && exec "$@"'
         return [*self.prefix(name), "unshare", "--uts", "--mount", "sh", "-c", script, "-"]
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import PROGRAM, cluster, free_port
+from tests.e2e.cluster import PROGRAM, cluster, free_port, wait_until
 from tests.e2e.forked import TORCHRUN
 
 
 def test_more_than_max_the_same_name_and_other_policies_are_refused(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "200"}) as c:
+    with cluster(tmp_path, env={"STEPS": "100000"}) as c:
         a, b, s = c.form("a", "b", "c")
         extra = c.start("d")
         twin = c.start("b", conf={"state_dir": str(tmp_path / "twin")})
@@ -28,7 +28,8 @@ def test_more_than_max_the_same_name_and_other_policies_are_refused(tmp_path: Pa
         assert "in use by a live agent" in twin.log
         assert str(b.process.pid) in twin.log
         assert "recovery.node_strikes" in other.log and "5" in other.log and "2" in other.log
-        assert "node e on host" in a.log and "recovery.node_strikes: e has 5, the run has 2" in a.log
+        wait_until("a reports the refusal", lambda: "node e on host" in a.log)
+        assert "recovery.node_strikes: e has 5, the run has 2" in a.log
         assert "plan " not in extra.log + other.log, "they report no plan of a run that they are not in"
         # Nobody was disturbed.
         assert len(a.events("plan_committed")) == 1

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from lmres.drill.nodes import replace_text
 from tests.e2e.cluster import Node, wait_until
 from tests.e2e.running import Run, running
 
@@ -30,7 +31,7 @@ class Clinic:
         return f"detection: {{health: {{interval_s: 0.2, command: '{command}'}}}}\n{more}"
 
     def falls_sick(self, name: str, reason: str = "fan 3 stands still") -> None:
-        (self.folder / name).write_text(f"{reason}\n")
+        replace_text(self.folder / name, f"{reason}\n")  # the command must not find an empty file
 
     def gets_well(self, name: str) -> None:
         (self.folder / name).unlink()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import signal
@@ -48,7 +49,8 @@ def signal_all(nodes: list[Node], number: signal.Signals) -> None:
     """Workers, vaults and the store too, as some schedulers do it."""
     agents = [psutil.Process(node.process.pid) for node in nodes]
     for process in [p for agent in agents for p in (agent, *agent.children(recursive=True))]:
-        process.send_signal(number)
+        with contextlib.suppress(psutil.NoSuchProcess):  # it has ended with one that got the signal before
+            process.send_signal(number)
 
 
 def ended(run: Run, how: Callable[[Run], None]) -> int:

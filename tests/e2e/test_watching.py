@@ -124,6 +124,7 @@ def test_an_operator_watches_a_run(tmp_path: Path) -> None:
             with Observer(RunAddress(c.endpoint, c.run_id)) as observer:
                 stop_run(observer, "seen enough")
             assert top.wait(60) == 0
+            wait_until("the last line of top in its log", lambda: b"the run has ended; lmres" in shown.read_bytes())
             text = shown.read_text()
             assert "process_crash" in text and "drained" in text and "seen enough" in text
             wait_until("the end on the page", lambda: "The run is over" in page.find_element("tag name", "main").text)
