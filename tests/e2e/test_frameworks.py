@@ -153,6 +153,24 @@ def test_returns_to_the_step_of_its_own_checkpoint(nursery: Nursery, tmp_path: P
     repeat_a_step(Trial(nursery, tmp_path, *program, env=TORCHRUN), step=6, files=6)
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--flush=4",  # a row waits in memory at the restored step
+        "--flush=8",  # only lost steps have written
+        "--flush=8 --save=3",  # they also wrote rows that are not repeated
+        "--no-steps",
+        "--no-steps --save=9",  # the program's checkpoint is newer, so no row is repeated
+    ],
+)
+def test_lightnings_table_has_each_row_once(nursery: Nursery, tmp_path: Path, options: str) -> None:
+    trial = Trial(nursery, tmp_path, "lightning_table.py", *options.split())
+    recorded = trial.recorded(5, 9)
+    resumed = trial.resumed(5, files=9)
+    assert resumed.codes == [0], (resumed.noted("failure"), resumed.err)
+    assert resumed.last_words == recorded.last_words
+
+
 def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> None:
     clean, recorded = trial.clean(), trial.recorded(5, 6)
     resumed = trial.resumed(step, files=files)

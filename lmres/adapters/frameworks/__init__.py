@@ -5,7 +5,7 @@
 | `interface.py` | the interface; its defaults describe plain PyTorch |
 | `ddp.py` | torch's ``DistributedDataParallel`` |
 | `fsdp2.py` | torch's ``fully_shard``, also with replicas (HSDP) |
-| `lightning.py` | Lightning |
+| `lightning.py` | Lightning; `lightning_table.py` continues the table of its ``CSVLogger`` |
 | `accelerate.py` | Accelerate |
 | `deepspeed.py` | DeepSpeed |
 | `megatron.py` | Megatron Core |

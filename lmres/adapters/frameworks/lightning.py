@@ -12,8 +12,6 @@ Before each batch rank 0 tells all others whether it was asked to end. Every ran
 
 from __future__ import annotations
 
-import contextlib
-import csv
 import functools
 import itertools
 import threading
@@ -23,6 +21,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from lmres.adapters.any_source import any_source
 from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.frameworks.lightning_table import keep_table
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine
@@ -46,7 +45,7 @@ class Lightning(Framework):
                 if kind.__module__ == module.__name__ and "_get_next_version" in vars(kind):
                     _keep_version(engine, kind, numbers)
             if hasattr(module, "_ExperimentWriter"):
-                _keep_table(engine, module._ExperimentWriter)
+                keep_table(engine, module._ExperimentWriter)
 
         for trainer, fabric in _PACKAGES:
             strategy = f"{trainer}.strategies.strategy"
@@ -105,27 +104,6 @@ def _keep_version(engine: ResumeEngine, kind: Any, numbers: Iterator[int]) -> No
         return engine.learned[name]
 
     kind._get_next_version = _get_next_version
-
-
-def _keep_table(engine: ResumeEngine, kind: Any) -> None:
-    """Keep the table of metrics, which a new process would remove. During fast-forward its rows are already there."""
-    save, check = kind.save, getattr(kind, "_check_log_dir_exists", None)
-
-    def is_there() -> bool:
-        return engine.resume_step > 0 and engine.phase != "live"
-
-    def patched_save(self: Any) -> None:
-        if not is_there():
-            save(self)
-            return
-        self._record_new_keys()
-        self.metrics = []
-        with contextlib.suppress(OSError, StopIteration), open(self.metrics_file_path, newline="") as table:
-            self.metrics_keys = next(csv.reader(table))  # perhaps with columns of later steps
-
-    kind.save = functools.wraps(save)(patched_save)
-    if check is not None:
-        kind._check_log_dir_exists = functools.wraps(check)(lambda self: None if is_there() else check(self))
 
 
 def _log_names(engine: ResumeEngine, kind: Any) -> None:

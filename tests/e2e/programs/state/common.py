@@ -75,8 +75,7 @@ def finish(model, optimizer, *more):
 
 
 def written(folder):
-    """What lies in a folder: names, the tensors of checkpoints, and the rows of tables. A row counts once, since lost
-    steps are repeated."""
+    """What lies in a folder: names, the tensors of checkpoints, and the rows of tables."""
     found = []
     for place, _, names in os.walk(folder):
         for name in names:
@@ -84,7 +83,7 @@ def written(folder):
             parts = []
             if name.endswith(".csv"):
                 with open(path, "rb") as file:
-                    parts = sorted(set(file.readlines()))
+                    parts = file.readlines()
             elif name.endswith((".pt", ".ckpt", ".bin")):
                 leaves = pytree.tree_leaves(torch.load(path, weights_only=False))
                 parts = [bits(leaf) for leaf in leaves if torch.is_tensor(leaf)]

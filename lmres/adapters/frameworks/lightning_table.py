@@ -1,0 +1,79 @@
+"""The table of Lightning's ``CSVLogger``: it continues after a restart, and has each row once.
+
+1. A new process would remove the table. A process that returns to its step keeps it.
+2. Fast-forward writes nothing, because these rows are already there.
+3. The number of written rows is captured with the state. Later rows are from lost steps. The first write after a
+   restart replaces them, from the row on that it repeats. In doubt a row stays.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import functools
+import weakref
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from lmres.adapters.resume.engine import ResumeEngine
+
+
+def keep_table(engine: ResumeEngine, kind: Any) -> None:
+    """Patch ``kind``, the class that writes the table."""
+    create, save, check = kind.__init__, kind.save, getattr(kind, "_check_log_dir_exists", None)
+    continuing = weakref.WeakSet[Any]()  # writers of an earlier process's table, until their first write
+
+    def is_there() -> bool:
+        return engine.resume_step > 0 and engine.phase != "live"
+
+    def patched_create(self: Any, *args: Any, **kwargs: Any) -> None:
+        create(self, *args, **kwargs)
+        if is_there():
+            continuing.add(self)
+        else:
+            engine.learned[_count_name(self)] = 0
+
+    def patched_save(self: Any) -> None:
+        if is_there():
+            self._record_new_keys()
+            self.metrics = []
+            continuing.add(self)
+            return
+        name, count = _count_name(self), len(self.metrics)
+        if count and self in continuing:
+            continuing.remove(self)
+            with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
+                _continue_table(engine, self)
+        save(self)
+        engine.learned[name] = engine.learned.get(name, 0) + count
+
+    kind.__init__, kind.save = functools.wraps(create)(patched_create), functools.wraps(save)(patched_save)
+    if check is not None:
+        kind._check_log_dir_exists = functools.wraps(check)(lambda self: None if is_there() else check(self))
+
+
+def _count_name(writer: Any) -> str:
+    return f"rows of {writer.metrics_file_path}"
+
+
+def _continue_table(engine: ResumeEngine, writer: Any) -> None:
+    """Give the writer the columns of its table, and remove the rows that it will write again."""
+    files, path, name = writer._fs, writer.metrics_file_path, _count_name(writer)
+    with files.open(path, "r", newline="") as table:
+        columns, *rows = csv.reader(table)
+    writer.metrics_keys = columns  # perhaps with columns of lost steps
+    written, kept = engine.learned.get(name, len(rows)), len(rows)
+    if (engine.started_at or 0) <= engine.resume_step:  # else the program has loaded a newer checkpoint
+        later = range(written, len(rows))
+        kept = next((at for at in later if _repeats(writer.metrics[0], columns, rows[at])), kept)
+    if kept < len(rows):
+        with files.open(f"{path}.new", "w", newline="") as table:  # a failure now must not damage the table
+            csv.writer(table).writerows([columns, *rows[:kept]])
+        files.mv(f"{path}.new", path)
+    engine.learned[name] = max(written, kept)
+
+
+def _repeats(metrics: dict[str, Any], columns: list[str], row: list[str]) -> bool:
+    """Return whether the row has the same step and the same names. Values may differ, because some are times."""
+    filled = {column: text for column, text in zip(columns, row, strict=False) if text}
+    return filled.keys() == metrics.keys() and filled["step"] == str(metrics["step"])
