@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from lmres.adapters.frameworks import checkpoints
 from lmres.adapters.frameworks.interface import Framework
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 class Transformers(Framework):
     name = "transformers"
+    packages: ClassVar = {"transformers.trainer": "transformers"}  # its models alone are plain PyTorch
+    versions = ("5.27", "5.27")
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
         if engine.begins_late:

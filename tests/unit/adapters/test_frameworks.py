@@ -14,6 +14,7 @@ import pytest
 from lmres.adapters.frameworks import FRAMEWORKS, checkpoints, remarks
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
 
 ROOT = Path(__file__).parents[3]
@@ -37,6 +38,17 @@ def test_the_tested_version_is_the_newest_of_the_range(framework: Framework) -> 
     package = next(iter(framework.packages.values()))
     pinned = re.search(rf"^{package}==(\d+\.\d+)", pins, re.MULTILINE)
     assert pinned is not None and pinned[1] == framework.versions[1]
+
+
+def test_a_version_that_the_adapter_does_not_fit_ends_protection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metadata, "version", lambda _: "99.0")
+    monkeypatch.setitem(sys.modules, "transformers.trainer", ModuleType("transformers.trainer"))
+    problems: list[str] = []
+    engine = ResumeEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
+    engine.begins_late, engine.phase = True, "live"
+    Transformers().install(engine, None)  # type: ignore[arg-type]
+    (problem,) = problems
+    assert problem.startswith("the adapter for transformers does not fit") and problem.endswith("not with 99.0")
 
 
 def engine_at(step: int, **learned: list[str]) -> ResumeEngine:
