@@ -25,7 +25,7 @@ def program(nursery: Nursery, tmp_path: Path) -> Start:
     return lambda name, *arguments, ranks=1: Trial(nursery, tmp_path, name, *arguments, ranks=ranks)
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 3])
+@pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 def test_epochs(program: Start, ranks: int) -> None:
     program("epochs.py", ranks=ranks).is_exact(5, 9)
 
@@ -102,6 +102,11 @@ def test_evaluation_by_arrays(program: Start) -> None:
 
 def test_two_models_in_turn(program: Start) -> None:
     program("gan.py").is_exact(7, 18)
+
+
+@pytest.mark.parametrize("kind", ["gan", "lbfgs"])
+def test_unusual_steps_with_replicas(program: Start, kind: str) -> None:
+    program("replicated.py", kind, ranks=2).is_exact(6)
 
 
 SCHEDULES = ["onecycle", "lambda", "object", "sequential", "chained", "cyclic", "restarts", "swa", "by_hand"]
@@ -279,8 +284,9 @@ def test_a_framework_that_runs_the_loop(program: Start) -> None:
     program("redirected.py", ranks=2).is_exact(5)
 
 
-def test_a_compiled_model(program: Start) -> None:
-    program("compiled.py", "model").is_exact(3)
+@pytest.mark.parametrize("where", ["around", "inside"])
+def test_a_compiled_model(program: Start, where: str) -> None:
+    program("compiled.py", where).is_exact(3)
 
 
 def test_a_compiled_step(program: Start) -> None:

@@ -1,4 +1,4 @@
-"""A compiled model around DDP, or an optimizer with a compiled step."""
+"""A compiled model around DDP or inside it, or an optimizer with a compiled step."""
 
 import sys
 
@@ -12,11 +12,11 @@ from torch.nn.parallel import DistributedDataParallel
 dist.init_process_group("gloo")
 torch.manual_seed(1)
 data, plain = Rows(), nn.Linear(FEATURES, CLASSES)
-model = DistributedDataParallel(plain)
+model = DistributedDataParallel(torch.compile(plain, backend="eager") if sys.argv[1] == "inside" else plain)
 optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
-if sys.argv[1] == "model":
+if sys.argv[1] == "around":
     model = torch.compile(model, backend="eager")
-else:
+elif sys.argv[1] == "step":
     optimizer.step = torch.compile(optimizer.step, backend="eager")
 for step in range(1, 7):
     rows = [(step * 5 + dist.get_rank() + i) % len(data) for i in range(8)]

@@ -1,0 +1,37 @@
+"""Replaying whole layers in a program with several models."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from lmres.adapters.replay.player import Player
+
+
+@functools.cache
+def digests(*, wrong: int | None = None) -> dict[str, str]:
+    """Return the digest of each part. In the model ``wrong``, a function between the modules of one layer is wrong."""
+    torch.manual_seed(1)
+    models = [nn.Sequential(*(nn.TransformerEncoderLayer(4, 1, 8) for _ in range(4))) for _ in range(2)]
+    if wrong is not None:
+        models[wrong][2].activation = lambda x: x.relu() * 1.01
+    said: list[dict[str, Any]] = []
+    player = Player(1, tell=lambda **fields: said.append(fields), covered=lambda *_: None)
+    x = torch.randn(2, 3, 4)
+    player.at_boundary(0, models, ((x,), {}))
+    models[1](models[0](x))
+    while not said or len(said) < said[0]["parts"]:
+        player.end_looking()
+        player.at_boundary(len(said) + 1, models, ((x,), {}))
+        assert said
+    return {each["what"].split(" ")[0]: each["digest"] for each in said}
+
+
+@pytest.mark.parametrize(("model", "layer"), [(0, "2"), (1, "1.2")])
+def test_a_wrong_function_shows_in_the_whole_layer_of_either_model(model: int, layer: str) -> None:
+    right, wrong = digests(), digests(wrong=model)
+    assert [name for name in right if right[name] != wrong[name]] == [layer]
