@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.resume_kit import Nursery, Trial
+from tests.contract.resume_kit import Life, Nursery, Trial
 from tests.e2e.running import running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.frameworks]
@@ -117,7 +117,6 @@ def nursery() -> Iterator[Nursery]:
         ("with_deepspeed.py", ".", "--stage=3", "--precision=bf16"),
         ("with_lightning.py", ".", "--bf16", "--no-checkpoints"),
         ("with_lightning.py", ".", "--no-validation"),
-        ("with_fabric.py", "."),
         ("with_megatron.py",),
         ("with_megatron.py", "--half=bf16", "--distributed-optimizer", "--experts=4"),
         ("with_megatron.py", "--half=fp16", "--pipeline=2", "--chunks=2"),
@@ -141,6 +140,11 @@ def test_repeats_a_step_and_its_files(nursery: Nursery, tmp_path: Path, program:
 )
 def test_one_process_repeats_a_step(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
     repeat_a_step(Trial(nursery, tmp_path, *program, env=TORCHRUN), files=5)
+
+
+def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
+    recorded = repeat_a_step(Trial(nursery, tmp_path, "with_fabric.py", ".", ranks=2, env=TORCHRUN), files=6)
+    assert recorded.noted("replays") == [["replays", 5, 5, ""]] * 2
 
 
 def test_replicas_of_sharded_ranks_repeat_a_step(nursery: Nursery, tmp_path: Path) -> None:
@@ -171,10 +175,11 @@ def test_lightnings_table_has_each_row_once(nursery: Nursery, tmp_path: Path, op
     assert resumed.last_words == recorded.last_words
 
 
-def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> None:
+def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> Life:
     clean, recorded = trial.clean(), trial.recorded(5, 6)
     resumed = trial.resumed(step, files=files)
     assert resumed.codes == [0] * trial.ranks, (resumed.noted("failure"), resumed.err)
     assert len(resumed.noted("restored")) == trial.ranks
     assert recorded.last_words == clean.last_words
     assert resumed.last_words == clean.last_words
+    return recorded

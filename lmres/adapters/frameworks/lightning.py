@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from lmres.adapters.any_source import any_source
+from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.frameworks.lightning_table import keep_table
 
@@ -35,6 +36,13 @@ class Lightning(Framework):
     name = "lightning"
     packages: ClassVar = {"lightning": "lightning", "pytorch_lightning": "pytorch-lightning"}
     versions = ("2.1", "2.6")
+
+    def manages(self, module: Any) -> bool:
+        """Return whether this is Fabric's wrapper around DDP."""
+        return type(module).__name__ == "_FabricModule" and Ddp().manages(getattr(module, "_forward_module", None))
+
+    def inner(self, root: Any) -> Any:
+        return root._forward_module.module
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
         numbers = itertools.count(1)
