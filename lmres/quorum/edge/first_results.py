@@ -12,6 +12,7 @@ import torch
 
 from lmres.adapters.capture.tensors import as_bytes, bytes_of
 from lmres.quorum.edge.torch_store import RunStore
+from lmres.quorum.edge.units import overwrite
 
 PIECE_BYTES = MAX_TENSOR_BYTES = 1 << 18
 """Larger tensors, such as the model's first parameters, are not needed: they are replaced by the others' state."""
@@ -29,17 +30,19 @@ class FirstResults:
 
     def take(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
         """Fill the tensors with the result that the others got. Return False if it is not known."""
+        if not self._is_new or not _is_needed(tensors):
+            return False
         key = self._key(group, unit)
         size = sum(tensor.nbytes for tensor in tensors)
         pieces = [f"{key}/{at}" for at in range(0, size, PIECE_BYTES)]
-        if not self._is_new or not _is_needed(tensors) or not self._store.check(pieces[-1:]):
+        if not self._store.check(pieces[-1:]):
             return False
         data = torch.frombuffer(bytearray().join(self._store.multi_get(pieces)), dtype=torch.uint8)
         if len(data) != size:  # the program does something else than before
             return False
         for tensor, part in zip(tensors, data.split([tensor.nbytes for tensor in tensors]), strict=True):
             if tensor.nbytes:
-                tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
+                overwrite(tensor, part.clone().view(tensor.dtype).view(tensor.shape))
         return True
 
     def note(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> None:
@@ -54,6 +57,8 @@ class FirstResults:
 
 
 def _is_needed(tensors: Sequence[torch.Tensor]) -> bool:
+    if any(tensor.is_sparse for tensor in tensors):
+        return False
     most = MAX_OBJECT_BYTES if all(tensor.dtype == torch.uint8 for tensor in tensors) else MAX_TENSOR_BYTES
     size: int = sum(tensor.nbytes for tensor in tensors)
     return 0 < size <= most

@@ -30,6 +30,7 @@ from lmres.errors import ResumeError
 from lmres.gemini.edge.mapped import Restored
 from lmres.gemini.edge.populate import populate
 from lmres.quorum.edge.connections import NOT_FIT
+from lmres.quorum.edge.gradients import ddp_modules
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.parcel import Joined
 from lmres.quorum.edge.replicas import Replicas
@@ -329,7 +330,7 @@ class Follower(Replay):
     def _order_buckets(self) -> None:
         """Let DDP order its buckets while this process is alone: that is a collective, which the others have made long
         ago."""
-        for root in self._engine.roots:
+        for root in (*self._engine.roots, *ddp_modules()):
             if isinstance(root, DistributedDataParallel):
                 root.reducer._rebuild_buckets()
 

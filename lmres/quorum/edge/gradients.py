@@ -6,6 +6,9 @@ reducer's own. Until then each parameter's ``grad`` still holds the local gradie
 are filled again from there, without having kept a copy.
 
 This needs ``gradient_as_bucket_view=False``, because otherwise ``grad`` lies in the bucket.
+
+Reentrant activation checkpointing runs backwards within the backward, each with its own callbacks. The reducer queues
+its callback with the last bucket, so the group does that too.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import importlib
 import inspect
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import parse_qs, urlparse
 
 import torch
 import torch.distributed as dist
@@ -31,7 +35,7 @@ rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.di
 
 
 class GradientGroup(ProgramGroup):
-    """The process group of one DDP module. ``ddp`` is set when the module is complete."""
+    """The process group of one DDP module."""
 
     has_equal_values = True
 
@@ -42,18 +46,30 @@ class GradientGroup(ProgramGroup):
         self._buckets = 0
         self._layout: list[list[torch.Tensor]] = []
         self._first_backward = -1
+        self._elements = 0
+        """The size of all buckets. 0 if ``_fill`` can not fill them: then each is a unit, and is copied first."""
+        self._elements_left = 0
+
+    def serve(self, ddp: Any) -> None:
+        """Reduce the gradients of this module, which is complete now."""
+        self.ddp, self.keeps_own = ddp, self.replicas.trains_alone
+        parameters, are_sparse = ddp._build_params_for_reducer()
+        if not any(are_sparse) and not ddp._delay_all_reduce_params and all(map(_is_plain, parameters)):
+            self._elements = sum(parameter.numel() for parameter in parameters)
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
-        is_ordinary = self.ddp is None or self.ddp._comm_hooks or self.replicas.trains_alone
+        is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.trains_alone
         if not in_backward() or is_ordinary or self._is_delayed():
             return super().allreduce(tensors, opts)
         if not self._reductions:
-            torch.autograd.Variable._execution_engine.queue_callback(self._reductions.finish)
-            self._buckets, self._layout = 0, []
+            self._buckets, self._layout, self._elements_left = 0, [], self._elements
         (tensor,) = tensors
         if tensor.is_floating_point():
             restore, scale = functools.partial(self._fill, tensor, self._buckets), self._missing
             self._buckets += 1
+            self._elements_left -= tensor.numel()
+            if self._elements_left <= 0:
+                torch.autograd.Variable._execution_engine.queue_callback(self._reductions.finish)
         else:  # the map of used parameters
             restore, scale = functools.partial(tensor.copy_, tensor.clone()), lambda living: 1.0
         return self._reductions.start(
@@ -87,6 +103,40 @@ class GradientGroup(ProgramGroup):
             offset += parameter.numel()
 
 
+def _is_plain(parameter: torch.Tensor) -> bool:
+    """Return whether a bucket holds the gradient with the parameter's own type and strides."""
+    return not parameter.is_complex() and torch.empty_like(parameter, device="meta").stride() == parameter.stride()
+
+
+def ddp_modules() -> list[Any]:
+    """Return the DDP modules that join replicas. The program may never call them: ``replicate()`` hides its one."""
+    return [group.ddp for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup)]
+
+
+def _allow_copies() -> None:
+    """Let the program copy or pickle a DDP module of all ranks. torch gives the copy the default group."""
+    check = DistributedDataParallel._check_default_group
+
+    def check_ranks(self: Any) -> None:
+        if not isinstance(self.process_group, GradientGroup) or self.process_group.size() != dist.get_world_size():
+            check(self)
+
+    DistributedDataParallel._check_default_group = check_ranks
+
+
+def _use_store(store: dist.Store, rank: int, size: int) -> None:
+    """Lead each ``init_method`` for all ranks to this store. In another one a new replica would wait for the others."""
+    handlers = rendezvous._rendezvous_handlers
+
+    def connect(original: Callable[..., Any], url: str, **settings: Any) -> Any:
+        parts = urlparse(url)
+        is_for_all = parts.scheme == "env" or parse_qs(parts.query).get("world_size") == [str(size)]
+        return iter([(store, rank, size)]) if is_for_all else original(url, **settings)
+
+    for scheme in ("env", "tcp", "file"):
+        handlers[scheme] = functools.partial(connect, handlers[scheme])
+
+
 def _refuse_join(self: Any, **settings: Any) -> Any:
     raise RuntimeError(
         "mode: quorum does not support join(): give all ranks the same number of batches, for example with"
@@ -101,13 +151,13 @@ def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any,
 
 
 def install(store: dist.Store, rank: int, size: int) -> None:
-    """From now on the program gets groups that outlive their replicas. ``store``: what ``env://`` leads to.
+    """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     They are made of gloo, also if it asks for NCCL, where a collective can not be repeated: then gradients go through
     the hosts' memory. Groups within a replica are what the program wants."""
     ordinary = {name: getattr(distributed_c10d, name, None) for name in ("ProcessGroupGloo", "ProcessGroupNCCL")}
     ProgramGroup.Options = getattr(ordinary["ProcessGroupNCCL"], "Options", None)
-    rendezvous._rendezvous_handlers["env"] = lambda url, **settings: iter([(store, rank, size)])
+    _use_store(store, rank, size)
     create_group = distributed_c10d._new_process_group_helper
     create_ddp = DistributedDataParallel.__init__
     elastic: type[ProgramGroup] = ProgramGroup
@@ -139,6 +189,7 @@ def install(store: dist.Store, rank: int, size: int) -> None:
         finally:
             elastic = ProgramGroup
         call.arguments["gradient_as_bucket_view"] = False
+        call.arguments.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
         if mesh is None:
             call.arguments["process_group"] = group
         else:
@@ -148,12 +199,13 @@ def install(store: dist.Store, rank: int, size: int) -> None:
         finally:
             if mesh is not None:
                 del mesh.get_group
-        group.ddp, group.keeps_own = self, replicas.trains_alone
+        group.serve(self)
 
     distributed_c10d._new_process_group_helper = create_fitting
     DistributedDataParallel.__init__ = create_elastic
     DistributedDataParallel.join_hook = _refuse_join
     distributed_c10d._tensor_to_object = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
+    _allow_copies()
     checkpoints.install()
 
 

@@ -61,6 +61,8 @@ class _Packer(pickle.Pickler):
     def persistent_id(self, found: object) -> int | None:
         if type(found) not in (torch.Tensor, torch.nn.Parameter, Joined):
             return None
+        if isinstance(found, torch.Tensor) and found.is_sparse:  # torch pickles it as two dense tensors
+            return None
         if id(found) not in self._known:
             self._known[id(found)] = len(self.places)
             self._add(found)

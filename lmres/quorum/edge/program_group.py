@@ -36,7 +36,7 @@ from lmres.adapters.any_source import may_come_from_any
 from lmres.quorum.edge.gloo import GlooGroup
 from lmres.quorum.edge.reductions import LaterWork
 from lmres.quorum.edge.replicas import Replicas
-from lmres.quorum.edge.units import Units
+from lmres.quorum.edge.units import Units, overwrite, writable
 from lmres.quorum.epoch import players
 
 _LIVING_ONLY = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
@@ -124,20 +124,22 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not have it
             self.allreduce(tensors)
             for tensor in tensors:
-                tensor.div_(self.size())
+                with writable(tensor) as memory:
+                    memory.div_(self.size())
             return _done(tensors)
         if self.replicas.trains_alone and in_backward():
             self._in_replica("allreduce", tensors, opts)
             for tensor in tensors:
-                tensor.mul_(self._slots)  # the sum if all replicas had this gradient
+                with writable(tensor) as memory:
+                    memory.mul_(self._slots)  # the sum if all replicas had this gradient
             return _done(tensors)
-        mine = [t.clone() for t in tensors]
+        mine = [t.detach().clone() for t in tensors]
 
         def attempt(group: GlooGroup) -> None:
             is_of_living = any(opts.reduceOp == each for each in _LIVING_ONLY)  # ``in`` never finds a reduceOp
             weight = 1.0 if is_of_living else self._weight(group)
             for tensor, own in zip(tensors, mine, strict=True):
-                tensor.copy_(own * weight if weight != 1.0 else own)
+                overwrite(tensor, own * weight if weight != 1.0 else own)
             group.wait([group.start("allreduce", tensors, opts)])
 
         self._run(attempt, tensors)
@@ -161,7 +163,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         else:
             self._in_replica("allgather", [of_ranks], [of_slots])
         for i, output in enumerate(outputs[0]):
-            output.copy_(of_ranks[i % self._ranks][i // self._ranks])
+            overwrite(output, of_ranks[i % self._ranks][i // self._ranks])
         return _done(outputs, outputs[0])
 
     def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
@@ -196,7 +198,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         options = dist.BroadcastOptions()
         options.rootRank = opts.rootRank
         self.broadcast([parts], options)
-        own.copy_(parts[self.rank()])
+        overwrite(own, parts[self.rank()])
         return _done(outputs)
 
     def reduce(self, tensors: list[torch.Tensor], opts: Any) -> Work:

@@ -27,7 +27,7 @@ from lmres.quorum.edge.gloo import GlooGroup, GroupBroken
 from lmres.quorum.edge.meeting import MAX_GROUPS, Meeting, MeetingResult, exchange
 from lmres.quorum.edge.presence import Presence
 from lmres.quorum.edge.torch_store import RunStore
-from lmres.quorum.edge.units import Contributors, Units
+from lmres.quorum.edge.units import Contributors, Units, overwrite
 from lmres.quorum.epoch import Holds, Replica, Standing, StateLost, agree, is_divided
 from lmres.secret import Secret
 
@@ -349,7 +349,7 @@ class Replicas(Connections):
             elif control.rank in order.receivers:
                 results = parcel.receive(control, order.giver, self._secret)
                 for written, result in zip(units.writes, results, strict=True):
-                    written.copy_(result)
+                    overwrite(written, result)
                 units.end()
                 units.keep()
         now.present = agreed.present

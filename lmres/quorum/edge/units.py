@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import torch
@@ -14,6 +15,19 @@ if TYPE_CHECKING:
     from lmres.quorum.edge.replicas import Replicas
 
 log = logging.getLogger("lmres")
+
+
+@contextmanager
+def writable(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield the tensor's memory. Autograd does not see what is written there, as in torch's own collectives."""
+    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+        yield tensor if tensor.is_sparse else tensor.data
+
+
+def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    """Copy values into a tensor, which may require a gradient or come from ``inference_mode``."""
+    with writable(tensor) as memory:
+        memory.copy_(values)
 
 
 class Contributors:
@@ -82,7 +96,9 @@ class Units:
         """Copy the result: a replica that lacks it may ask for it until the next unit is finished.
 
         The copy is in the host's memory. A GPU may wait for another rank of this replica, which waits for that one."""
-        if [(t.shape, t.dtype) for t in self.result] != [(t.shape, t.dtype) for t in self.writes]:
-            self.result = [torch.empty_like(t, device="cpu", pin_memory=t.is_cuda) for t in self.writes]
+        if [(t.shape, t.dtype, t.layout) for t in self.result] != [(t.shape, t.dtype, t.layout) for t in self.writes]:
+            self.result = [
+                torch.empty_like(t, device="cpu", pin_memory=t.is_cuda and not t.is_sparse) for t in self.writes
+            ]
         for kept, written in zip(self.result, self.writes, strict=True):
-            kept.copy_(written)
+            overwrite(kept, written)

@@ -1,8 +1,8 @@
 """Starts replicas of a training program on this host, and kills some:
 ``python -m tests.contract.quorum.launcher METHOD OUT REPLICAS STEPS SLOT@STEP ...``.
 
-METHOD is ``ddp.py`` or ``variants.py`` for an unchanged program, ``sampled`` for ``sampled.py``, or one of
-``managed.py``.
+METHOD is ``ddp.py``, ``variants.py`` or ``gradients.py`` for an unchanged program, ``sampled`` for ``sampled.py``, or
+one of ``managed.py``.
 All end after STEPS steps together, or when ``sampled.py`` has used its data. Killed replicas come back, unless
 STAY_AWAY is set. All replicas are forked from this process, which has imported torch. Exit code 0: all have ended well.
 """
@@ -79,6 +79,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         distributed_c10d.ProcessGroupNCCL = SimpleNamespace(Options=SimpleNamespace)
     gradients.install(shared, slot, slots)
     atexit.register(leave, replicas, membership)
+    os.environ["RANK"] = str(slot)
     sys.argv = [str(program), str(out), str(PAUSE_S)]
     try:
         runpy.run_path(str(program), run_name="__main__")

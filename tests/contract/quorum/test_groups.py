@@ -132,6 +132,7 @@ def test_what_gloo_refuses_is_an_error_of_the_program() -> None:
 def test_objects_with_tensors_are_sent() -> None:
     tied = torch.arange(5.0)
     sent = {"model": [tied, tied], "empty": torch.empty(0, 3), "step": 7, "name": ("a", None)}
+    sent["sparse"] = [tied.to_sparse(), (-tied).to_sparse()]
 
     def work(group: GlooGroup) -> Any:
         return parcel.send(group, 1, sent) if group.rank == 0 else parcel.receive(group, 0)
@@ -139,6 +140,7 @@ def test_objects_with_tensors_are_sent() -> None:
     received = on_all(2, work)[1]
     assert received["model"][0] is received["model"][1]
     assert torch.equal(received["model"][0], tied)
+    assert [each.to_dense().tolist() for each in received["sparse"]] == [tied.tolist(), (-tied).tolist()]
     assert received["empty"].shape == (0, 3)
     assert (received["step"], received["name"]) == (7, ("a", None))
 

@@ -67,6 +67,10 @@ def test_a_program_that_asks_for_nccl_goes_on_too(tmp_path: Path, monkeypatch: p
     assert different(train("variants.py", tmp_path, 2, 20, "0@5")) == []
 
 
+def test_unusual_gradients_are_right_after_a_death(tmp_path: Path) -> None:
+    assert different(train("gradients.py", tmp_path, 2, 6, "0@5")) == [5], "rank 0 has not finished step 5"
+
+
 def test_many_replicas_of_an_unchanged_program_die(tmp_path: Path) -> None:
     digests = train("ddp.py", tmp_path, 4, 20, "0@10", "2@12", "3@30")
     assert sorted(digests) == list(range(1, max(digests) + 1))
