@@ -26,6 +26,7 @@ from torch._C._distributed_c10d import Work
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
+from lmres.adapters.untraced import untraced
 from lmres.quorum.edge import checkpoints
 from lmres.quorum.edge.program_group import ProgramGroup, in_backward
 from lmres.quorum.edge.reductions import LaterWork, Reduction, Reductions
@@ -124,6 +125,13 @@ def _allow_copies() -> None:
     DistributedDataParallel._check_default_group = check_ranks
 
 
+def _hide_from_compiler() -> None:
+    """Keep ``torch.compile`` out of the groups. A compiled DDP module calls them in its forward."""
+    for kind in (ProgramGroup, GradientGroup, Reductions, LaterWork):
+        for method in filter(inspect.isfunction, vars(kind).values()):
+            untraced(inspect.unwrap(method).__code__, all_below=True)
+
+
 def _use_store(store: dist.Store, rank: int, size: int) -> None:
     """Lead each ``init_method`` for all ranks to this store. In another one a new replica would wait for the others."""
     handlers = rendezvous._rendezvous_handlers
@@ -206,6 +214,7 @@ def install(store: dist.Store, rank: int, size: int) -> None:
     DistributedDataParallel.join_hook = _refuse_join
     distributed_c10d._tensor_to_object = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
     _allow_copies()
+    _hide_from_compiler()
     checkpoints.install()
 
 

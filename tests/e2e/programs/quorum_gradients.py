@@ -17,7 +17,7 @@ from torch.distributed._composable import replicate
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-KINDS = ("complex", "strided", "sparse", "replicated", "skipping", "reentrant")
+KINDS = ("complex", "strided", "sparse", "replicated", "compiled", "skipping", "reentrant")
 """The backward begins with the last ones. They do not wait for their buckets, so all of these are sent again."""
 
 
@@ -41,6 +41,9 @@ class Unusual(nn.Module):
 def parallel(model):
     if model.kind == "replicated":
         return replicate(model)
+    if model.kind == "compiled":
+        model.forward = torch.compiler.disable(model.forward)  # saves time; DDP's own forward matters here
+        return torch.compile(DistributedDataParallel(model), backend="eager")
     skips = model.kind == "skipping"
     return DistributedDataParallel(
         model, bucket_cap_mb=1e-4, find_unused_parameters=skips, skip_all_reduce_unused_params=skips
