@@ -152,6 +152,17 @@ def test_replicas_of_sharded_ranks_repeat_a_step(nursery: Nursery, tmp_path: Pat
     repeat_a_step(Trial(nursery, tmp_path, *program, ranks=4, env=TORCHRUN), files=6)
 
 
+def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> None:
+    trial = Trial(nursery, tmp_path, "with_torchtitan.py", "--steps=21", ranks=2, env=TORCHRUN)
+    clean = trial.clean()
+    assert trial.recorded(16, 19, resume="framework").last_words == clean.last_words
+    for step in (16, 19):
+        resumed = trial.resumed(step, resume="framework")
+        assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
+        assert resumed.last_words == clean.last_words
+    assert "repeats the steps from 16 on" in resumed.err[0]
+
+
 def test_returns_to_the_step_of_its_own_checkpoint(nursery: Nursery, tmp_path: Path) -> None:
     program = ("with_deepspeed.py", ".", "--stage=3", "--load")  # it saves after step 6
     repeat_a_step(Trial(nursery, tmp_path, *program, env=TORCHRUN), step=6, files=6)

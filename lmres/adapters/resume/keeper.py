@@ -32,7 +32,7 @@ from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.standing import CanNotSave, WorkerPause
-from lmres.errors import LmresError, VaultAway, VaultError
+from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
 
 if TYPE_CHECKING:
     from lmres.adapters.bootstrap.protect import Reporter
@@ -76,6 +76,8 @@ class StateKeeper:
         None at the first."""
         self.capture_next = False
         """Capture at the next boundary, whatever the interval."""
+        self.start_step = 0
+        """Set by an adapter that has moved its framework's loop to this step, but not the parameters."""
         self._engine = engine
         self._settings = settings
         self._vault = vault
@@ -143,6 +145,11 @@ class StateKeeper:
         Raises ResumeError."""
         if replay is None or not replay.marks:
             return Mark(0, 0, iterators, 0, 0)
+        if self.start_step:
+            mark = replay.find(self.start_step)
+            if mark is None:
+                raise ResumeError(f"the framework begins at step {self.start_step}, which is not in the log")
+            return mark
         made = self.step_of_optimizers()
         return self._arrival.find_start(replay.marks, made) or replay.guess_start(made)
 
