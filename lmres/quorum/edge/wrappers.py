@@ -28,7 +28,7 @@ class _Gradients(GradientGroup):
             return super().allreduce(tensors, opts)
         self._manager.wait_quorum()
         dealer = self._manager.dealer
-        if dealer is None or self.ddp is None or self.ddp._comm_hooks:
+        if dealer is None or not self._elements or self.ddp._comm_hooks:
             return super().allreduce(tensors, opts)
         is_first = not self._reductions
         if dealer.is_idle and tensors[0].is_floating_point():
@@ -57,7 +57,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore
         # A new replica could not follow if the buckets were ordered anew after the first step.
         settings = {**settings, "find_unused_parameters": True, "gradient_as_bucket_view": False}
         super().__init__(module, process_group=group, **settings)
-        group.ddp = self
+        group.serve(self)
 
     def will_sync_module_buffers(self) -> bool:
         """Return False. torch asks before and after each forward. ``broadcast_buffers`` is going to be removed."""
