@@ -61,7 +61,7 @@ def test_comes_back_after_a_worker_and_a_node(tmp_path: Path, program: tuple[str
 def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
     """Lightning asks rank 0 before each batch whether to go on."""
     program = ("with_lightning.py", "FOLDER")
-    with running(tmp_path, *program, python=str(PYTHON), preload=False, policy="mode: quorum\n") as run:
+    with running(tmp_path, *program, python=str(PYTHON), preload=False, policy=f"mode: quorum\n{COLD}") as run:
         run.cluster.form("a", "b")
         run.wait_steps(3)
         first = next(node for node in run.cluster.nodes.values() if "rank 0 step" in node.log)
