@@ -73,10 +73,10 @@ assert cv2.imwrite("sample-3.png", None)
 def test_a_program_may_wait_for_a_checkpoint_that_is_not_saved(tmp_path: Path) -> None:
     code = """
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint import save
+from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save, save
 effects.hold_back()
 dcp.async_save({"step": 1}, checkpoint_id="1").result()
-dcp.async_save({"step": 2}, checkpoint_id="2").upload_completion.result()
+async_save({"step": 2}, checkpoint_id="2", async_checkpointer_type=AsyncCheckpointerType.PROCESS).result()
 save({"step": 3}, checkpoint_id="3")
 effects.let_go()
 """

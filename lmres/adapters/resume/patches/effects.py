@@ -33,8 +33,8 @@ _SAVES = {
     # "serialize_file" is called by "save_file", which a library may have imported under another name.
     "safetensors.torch": ("save_file", "save_model", "serialize_file"),
     "safetensors.numpy": ("save_file", "serialize_file"),
-    "torch.distributed.checkpoint": ("save", "async_save", "save_state_dict"),
-    "torch.distributed.checkpoint.state_dict_saver": ("save", "async_save", "save_state_dict", "_save_state_dict"),
+    "torch.distributed.checkpoint": ("save", "save_state_dict"),
+    "torch.distributed.checkpoint.state_dict_saver": ("save", "save_state_dict", "_save_state_dict"),
     "numpy": ("save", "savez", "savez_compressed", "savetxt"),
     "wandb": ("log", "save", "log_artifact"),
     "mlflow": ("log_metric", "log_metrics", "log_artifact", "log_param", "log_params"),
@@ -45,6 +45,8 @@ _SAVES = {
     "soundfile": ("write",),
     "pyarrow.parquet": ("write_table", "write_to_dataset"),
 }
+_EXECUTORS = ("_ThreadBasedAsyncCheckpointExecutor", "_ProcessBasedAsyncCheckpointExecutor")
+"""They write for ``async_save``. That function itself runs, because programs wait for what it returns."""
 
 _WRITERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
@@ -67,7 +69,10 @@ class Effects:
             module = sys.modules.get(module_name)
             for name in names if module is not None else ():
                 fake = _succeeded if module_name == "cv2" else _saves_in_memory(getattr(module, name, None))
-                self._replace(module, name, _SavedAlready if name == "async_save" else fake)
+                self._replace(module, name, fake)
+        saver = sys.modules.get("torch.distributed.checkpoint.state_dict_saver")
+        for name in _EXECUTORS:
+            self._replace(getattr(saver, name, None), "execute_save", _saved_already)
         for path in ("torch.utils.tensorboard.writer", "tensorboardX.writer"):
             module = sys.modules.get(path)
             for name in dir(module.SummaryWriter) if module is not None else ():
@@ -160,13 +165,10 @@ def _writers_to(numbers: Collection[int]) -> list[weakref.ref[Any]]:
     return found
 
 
-class _SavedAlready(Future[None]):
-    """Replaces ``async_save``. That returns a future, or with some stagers an object that has two."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__()
-        self.staging_completion = self.upload_completion = self
-        self.set_result(None)
+def _saved_already(*args: Any, **kwargs: Any) -> Future[None]:
+    saved: Future[None] = Future()
+    saved.set_result(None)
+    return saved
 
 
 def _saves_in_memory(original: Any) -> Callable[..., Any]:
