@@ -4,6 +4,7 @@ The frameworks are in an environment of their own, ``.venv/frameworks``, which `
 
 from __future__ import annotations
 
+import csv
 import os
 import random
 import signal
@@ -184,6 +185,14 @@ def test_lightnings_table_has_each_row_once(nursery: Nursery, tmp_path: Path, op
     resumed = trial.resumed(5, files=9)
     assert resumed.codes == [0], (resumed.noted("failure"), resumed.err)
     assert resumed.last_words == recorded.last_words
+
+
+def test_lightnings_table_loses_no_row_if_its_steps_are_counted_anew(nursery: Nursery, tmp_path: Path) -> None:
+    trial = Trial(nursery, tmp_path, "lightning_table.py", "--no-steps", "--flush=8", "--save=3")
+    lives = trial.recorded(5, 9), trial.resumed(5, files=9)
+    tables = [life.files[0]["logs/lightning_logs/version_0/metrics.csv"].decode().splitlines() for life in lives]
+    before, after = ({row["loss"] for row in csv.DictReader(table)} for table in tables)
+    assert after == before
 
 
 def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> Life:

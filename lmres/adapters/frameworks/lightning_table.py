@@ -12,6 +12,7 @@ import contextlib
 import csv
 import functools
 import weakref
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -63,9 +64,12 @@ def _continue_table(engine: ResumeEngine, writer: Any) -> None:
         columns, *rows = csv.reader(table)
     writer.metrics_keys = columns  # perhaps with columns of lost steps
     written, kept = engine.learned.get(name, len(rows)), len(rows)
-    if (engine.started_at or 0) <= engine.resume_step:  # else the program has loaded a newer checkpoint
-        later = range(written, len(rows))
-        kept = next((at for at in later if _repeats(writer.metrics[0], columns, rows[at])), kept)
+    # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
+    if not engine.is_followed and (engine.started_at or 0) <= engine.resume_step:
+        first = writer.metrics[0]
+        # Values may be times. But after the program's own checkpoint, the step may be counted anew.
+        compared = first if engine.started_at else ["step"]
+        kept = next((at for at in range(written, len(rows)) if _repeats(first, compared, columns, rows[at])), kept)
     if kept < len(rows):
         with files.open(f"{path}.new", "w", newline="") as table:  # a failure now must not damage the table
             csv.writer(table).writerows([columns, *rows[:kept]])
@@ -73,7 +77,7 @@ def _continue_table(engine: ResumeEngine, writer: Any) -> None:
     engine.learned[name] = max(written, kept)
 
 
-def _repeats(metrics: dict[str, Any], columns: list[str], row: list[str]) -> bool:
-    """Return whether the row has the same step and the same names. Values may differ, because some are times."""
+def _repeats(metrics: dict[str, Any], compared: Iterable[str], columns: list[str], row: list[str]) -> bool:
+    """Return whether the row has the same names, and the same values for the ``compared`` ones."""
     filled = {column: text for column, text in zip(columns, row, strict=False) if text}
-    return filled.keys() == metrics.keys() and filled["step"] == str(metrics["step"])
+    return filled.keys() == metrics.keys() and all(filled[name] == str(metrics[name]) for name in compared)
