@@ -142,6 +142,8 @@ def test_sharded_replicas_save_and_load_distributed_checkpoints(tmp_path: Path) 
             run.wait_back(rank, pid)
         run.stop()
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
+        last = [run.notes(rank)[-1]["digest"] for rank in range(4)]
+        assert last[:2] == last[2:]
     for saved in notes.glob("step */.metadata"):
         dcp_to_torch_save(saved.parent, tmp_path / "whole.pt")  # fails if a part is missing
 

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import functools
 import inspect
+from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import nullcontext
 from typing import Any
 
 import torch.distributed as dist
@@ -19,6 +21,7 @@ from lmres.adapters.bootstrap.import_watch import when_imported
 from lmres.quorum.edge.program_group import ProgramGroup
 
 _PACKAGE = "torch.distributed.checkpoint"
+_SAVES = "the program saves a distributed checkpoint"
 
 
 def install() -> None:
@@ -36,7 +39,7 @@ def _save_together(saver: Any) -> None:
         group = given.get("process_group") or dist.group.WORLD
         if given.get("no_dist") or not isinstance(group, ProgramGroup):
             return original(*args, **settings)
-        with group.needing_all("the program saves a distributed checkpoint"):
+        with group.needing_all(_SAVES):
             group.barrier()  # before the folder is created, which a program may take for its newest checkpoint
             return original(*args, **settings)
 
@@ -51,8 +54,20 @@ def _save_together(saver: Any) -> None:
                 saved.set_exception(error)
             return saved
 
+    for name in ("gather_object", "scatter_object"):  # Megatron calls these without ``save``
+        setattr(saver._DistWrapper, name, _needing_all(getattr(saver._DistWrapper, name)))
     saver._save_state_dict = save
     saver._ThreadBasedAsyncCheckpointExecutor = saver._ProcessBasedAsyncCheckpointExecutor = BlockingExecutor
+
+
+def _needing_all(collective: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(collective)
+    def call(self: Any, *args: Any, **settings: Any) -> Any:
+        group = self.group or dist.group.WORLD
+        with group.needing_all(_SAVES) if isinstance(group, ProgramGroup) else nullcontext():
+            return collective(self, *args, **settings)
+
+    return call
 
 
 def _load_alone(loader: Any) -> None:

@@ -124,7 +124,8 @@ class Dealer:
         if self._drawn:
             raise RuntimeError(
                 "it is not known which samples this step has used: DistributedSampler(manager=...) needs a model in"
-                " lmres.quorum.DistributedDataParallel without a communication hook"
+                " lmres.quorum.DistributedDataParallel without a communication hook, and without sparse, complex or"
+                " strided parameters"
             )
 
     def _settle(self) -> None:

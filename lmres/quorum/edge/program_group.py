@@ -111,11 +111,11 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     @contextmanager
     def needing_all(self, why: str) -> Iterator[None]:
         """Play no missing slot within this block: all replicas begin again instead."""
-        self._needs_all = why
+        before, self._needs_all = self._needs_all, why
         try:
             yield
         finally:
-            self._needs_all = None
+            self._needs_all = before
 
     # -- collectives --------------------------------------------------------------------------------------------------
 

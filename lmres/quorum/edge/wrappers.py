@@ -56,6 +56,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore
         group = _Gradients(manager)
         # A new replica could not follow if the buckets were ordered anew after the first step.
         settings = {**settings, "find_unused_parameters": True, "gradient_as_bucket_view": False}
+        settings.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
         super().__init__(module, process_group=group, **settings)
         group.serve(self)
 
@@ -180,5 +181,6 @@ for _name in (
     "broadcast",
     "gather",
     "reduce",
+    "scatter",
 ):
     setattr(ManagedProcessGroup, _name, _refuse(_name))

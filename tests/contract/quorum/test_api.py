@@ -183,7 +183,8 @@ def test_forwards_do_not_need_the_other_replicas(monkeypatch: pytest.MonkeyPatch
     and all would wait for ever."""
     monkeypatch.setenv("LMRES_QUORUM_ENDPOINT", f"127.0.0.1:{free_port()}")
     manager = quorum.Manager(rank=0, world_size=1)
-    model = quorum.DistributedDataParallel(manager, torch.nn.BatchNorm1d(2))
+    model = quorum.DistributedDataParallel(manager, torch.nn.BatchNorm1d(2), skip_all_reduce_unused_params=True)
+    assert not model.skip_all_reduce_unused_params, "the backward would wait for the skipped buckets"
     manager.start_quorum()
     model(torch.rand(4, 2)).sum().backward()
     units = [each.begun for each in manager.replicas.units]
