@@ -88,7 +88,7 @@ def _stop(arguments: argparse.Namespace, output: CommandOutput) -> int:
         if arguments.wait is not None:
             wait = partial(wait_for_end, observer) if replicas is None else replicas.wait_for_end
             waited_s = wait(arguments.wait)
-            message = f"{result.message}; all agents have ended after {waited_s:.1f} s"
+            message = f"{result.message}; all agents have left the run after {waited_s:.1f} s"
             result = replace(result, ended=True, waited_s=round(waited_s, 3), message=message)
     _emit(result, output)
     return 0

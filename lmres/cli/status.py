@@ -45,7 +45,7 @@ def _summary(value: RunStatus, width: int) -> list[str]:
     plan = value.plan
     if plan is not None:
         lines += wrap(f"generation  {value.generation} ({plan.action}, plan {plan.plan_id})", width=width)
-        lines += wrap(f"when it was made: {plan.reason}", width=width, indent=" " * 12)
+        lines += wrap(f"reason at that time: {plan.reason}", width=width, indent=" " * 12)
     if value.min_nodes is not None:
         count = (value.world_size or 0) // (value.local_world_size or 1) or value.min_nodes
         shape = f"{count} node{'s' * (count != 1)} x {value.local_world_size or '?'}"
