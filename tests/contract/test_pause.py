@@ -26,12 +26,12 @@ from lmres.adapters.bootstrap.attach import attach
 from lmres.adapters.bootstrap.page import COUNTERS, COUNTERS_AT
 from lmres.adapters.bootstrap.protect import Reporter
 from lmres.adapters.resume import standing as standings
-from lmres.adapters.resume.standing import CanNotSave, Standing
+from lmres.adapters.resume.standing import CanNotSave, WorkerPause
 attach(os.environ["LMRES_WORKER_FDS"])
 session = sessions.current()
 reporter = Reporter(session)
 standings.STAND_S = {stand_s}
-standing = Standing(reporter)
+standing = WorkerPause(reporter)
 def save():
     if step < {not_before}:
         raise CanNotSave(not_before={not_before})
