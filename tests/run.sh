@@ -6,7 +6,7 @@
 #   bash tests/run.sh tests/unit -k policy     the checks, then pytest with just these arguments, serially
 #
 # The tests of real torchrun agents (marked e2e) come last. Some of them need other training frameworks, which are
-# installed meanwhile. JOBS is the number of processors to use (default 2); on two cores all tests take about 30 minutes
+# installed meanwhile. JOBS is the number of processors to use (default 2); on two cores all tests take 35 to 50 minutes
 # together. The last line counts them.
 # PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting and lint.
 set -uo pipefail

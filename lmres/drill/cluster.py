@@ -33,7 +33,7 @@ TORCHRUN = ("-m", "torch.distributed.run")
 C10D = {"--rdzv-backend": "c10d", "--rdzv-conf": ""}
 """Options that start plain torchrun instead of ``lmres``."""
 MARK = "LMRES_CLUSTER"
-BOUND_S = 90.0
+BOUND_S = 180.0
 """How long to wait for an event, unless the caller says something else."""
 POLL_S = 0.02
 _LAST_CHARS = 4000

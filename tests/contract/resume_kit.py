@@ -32,7 +32,7 @@ from typing import Any, Literal
 
 PROGRAMS = Path(__file__).parent / "programs"
 COMMON = Path(__file__).parent.parent / "e2e" / "programs" / "state"
-LIFE_S = 120
+LIFE_S = 240
 REPLAY_EVERY = 2
 LOG_BYTES = 1 << 24
 

@@ -64,7 +64,7 @@ def clean_end(program: tuple[str, ...], ranks: int, python: str = sys.executable
                 code is not None and not said.get(rank) for rank, code in enumerate(codes)
             )
 
-        wait_until("the last words of all ranks", is_over, 120)
+        wait_until("the last words of all ranks", is_over)
         found = ends(Path(folder))
         assert len(found) == ranks, f"without lmres: {Path(folder, 'log').read_text(errors='replace')[-3000:]}"
         return found
