@@ -104,6 +104,12 @@ class GradientGroup(ProgramGroup):
             offset += parameter.numel()
 
 
+def make_refillable(settings: dict[str, Any]) -> None:
+    """Change the arguments of a DDP module, so that its buckets can be filled again after a death."""
+    settings["gradient_as_bucket_view"] = False
+    settings.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
+
+
 def _is_plain(parameter: torch.Tensor) -> bool:
     """Return whether a bucket holds the gradient with the parameter's own type and strides."""
     return not parameter.is_complex() and torch.empty_like(parameter, device="meta").stride() == parameter.stride()
@@ -196,8 +202,7 @@ def install(store: dist.Store, rank: int, size: int) -> None:
             group = dist.new_group(dist.get_process_group_ranks(wanted), use_local_synchronization=True)
         finally:
             elastic = ProgramGroup
-        call.arguments["gradient_as_bucket_view"] = False
-        call.arguments.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
+        make_refillable(call.arguments)
         if mesh is None:
             call.arguments["process_group"] = group
         else:

@@ -11,7 +11,7 @@ from torch import nn
 from torch._C._distributed_c10d import Work
 from torch.nn import parallel
 
-from lmres.quorum.edge.gradients import GradientGroup
+from lmres.quorum.edge.gradients import GradientGroup, make_refillable
 from lmres.quorum.edge.manager import Manager
 from lmres.quorum.edge.program_group import REFUSED, in_backward
 
@@ -55,8 +55,8 @@ class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore
     def __init__(self, manager: Manager, module: torch.nn.Module, **settings: Any) -> None:
         group = _Gradients(manager)
         # A new replica could not follow if the buckets were ordered anew after the first step.
-        settings = {**settings, "find_unused_parameters": True, "gradient_as_bucket_view": False}
-        settings.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
+        settings["find_unused_parameters"] = True
+        make_refillable(settings)
         super().__init__(module, process_group=group, **settings)
         group.serve(self)
 
