@@ -142,6 +142,7 @@ def test_sharded_replicas_save_and_load_distributed_checkpoints(tmp_path: Path) 
             run.wait_back(rank, pid)
         run.stop()
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
+        run.agents.assert_nothing_left(within_s=15)
         last = [run.notes(rank)[-1]["digest"] for rank in range(4)]
         assert last[:2] == last[2:]
     for saved in notes.glob("step */.metadata"):
