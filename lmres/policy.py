@@ -216,6 +216,9 @@ class Quorum(Section):
         "ddp", "ddp: average the gradients of each step. Others: train apart, and average the parameters now and then."
     )
     sync_every: Count = setting(64, "Optimizer steps between two averages of local_sgd or diloco.")
+    backend: Literal["gloo", "nccl"] = setting(
+        "gloo", "What reduces the tensors of GPUs between replicas. nccl has not run on a GPU yet."
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,16 +9,21 @@ import statistics
 
 from tests.e2e.cluster import Cluster, wait_until
 from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Run
-from tests.gpu.part import options, row
+from tests.gpu.part import Options, options, row
 
 
 def main() -> None:
     given = options()
-    notes = given.folder / "notes"
-    notes.mkdir()
+    for backend in ("gloo",) if given.cpu else ("gloo", "nccl"):
+        train(given, backend)
+
+
+def train(given: Options, backend: str) -> None:
+    notes, policy = given.folder / backend / "notes", f"mode: quorum\nquorum: {{backend: {backend}}}\n"
+    notes.mkdir(parents=True)
     env = {"DEVICE": given.device, "BACKEND": "gloo" if given.cpu else "nccl"}
     program = (str(PROGRAMS / "quorum_variants.py"), str(notes), "0")
-    made = Cluster(given.folder / "run", nnodes="2:2", program=program, env=env, policy="mode: quorum\n", preload=False)
+    made = Cluster(notes.parent / "run", nnodes="2:2", program=program, env=env, policy=policy, preload=False)
     with made:
         for name in "ab":
             made.start(name)
@@ -31,8 +36,10 @@ def main() -> None:
         run.wait_back(1, pids[1])
         run.end()
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}, "the other replica was stopped"
+        for node in made.nodes.values():
+            assert "NCCL does not start" not in node.log, node.log
     steps = [end - start for start, end in itertools.pairwise(times)]
-    row("a step", statistics.median(steps) * 1000, "ms")
+    row(f"a step with {backend}", statistics.median(steps) * 1000, "ms")
     row("the longest after a replica was killed", max(steps[before - 1 :]) * 1000, "ms")
     row("both are equal after each step", "yes")
 

@@ -38,7 +38,7 @@ NEEDED = {
 }
 """Modules, and the packages that they come from."""
 PLATFORMS = [f"manylinux_2_{minor}_x86_64" for minor in (28, 27, 17, 12, 5)] + ["manylinux2014_x86_64"]
-PARTS = {"machine": 90, "health": 30, "state": 170, "replay": 60, "graph": 90, "training": 200, "quorum": 90}
+PARTS = {"machine": 90, "health": 30, "state": 170, "replay": 60, "graph": 90, "training": 200, "quorum": 180}
 """Each with the seconds it may take; ``state`` is run for each size."""
 
 

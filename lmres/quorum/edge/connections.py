@@ -20,6 +20,7 @@ from lmres.quorum.edge import gloo
 from lmres.quorum.edge.entry import Entry
 from lmres.quorum.edge.gloo import GlooGroup, GroupBroken
 from lmres.quorum.edge.meeting import Meeting
+from lmres.quorum.edge.nccl import NcclGroup, NcclUse
 from lmres.quorum.edge.pulse import is_alive
 from lmres.quorum.edge.torch_store import RunStore
 from lmres.quorum.edge.units import Units
@@ -74,6 +75,8 @@ class Connections(ABC):
         """The number of members without which training waits."""
         self.enters_every = 1
         """Newcomers enter only after so many steps."""
+        self.nccl: NcclUse | None = None
+        """Set if the tensors of GPUs are reduced with NCCL."""
         self._epochs, self._open_store = epochs, open_store
         self._changed = threading.Condition()
         alone = Epoch(number=0, members=(me,))
@@ -203,11 +206,14 @@ class Connections(ABC):
         """Connect in a thread, because it blocks if a member dies meanwhile."""
         made: list[GlooGroup | Exception] = []
         lives = [now.epoch.members[i].life for i in now.present]
+        create: Callable[[dist.Store, int, int, float], GlooGroup] = GlooGroup
+        if self.nccl is not None and len(lives) > 1:
+            create = functools.partial(NcclGroup, use=self.nccl, in_thread=self._start)
 
         def connect() -> None:
             try:
                 place = dist.PrefixStore(name, now.store)
-                result: GlooGroup | Exception = GlooGroup(place, lives.index(self.me.life), len(lives), GROUP_S)
+                result: GlooGroup | Exception = create(place, lives.index(self.me.life), len(lives), GROUP_S)
             except RuntimeError as error:
                 result = error
             with self._changed:

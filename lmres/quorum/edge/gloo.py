@@ -59,6 +59,13 @@ class GroupBroken(Exception):
     more."""
 
 
+def reducing(operation: Any) -> Any:
+    """Return the options of an all-reduce with this ``ReduceOp``."""
+    options = dist.AllreduceOptions()
+    options.reduceOp = operation
+    return options
+
+
 class _InThread:
     """A ``send`` or ``recv``. gloo closes all connections if one is not over within the time of ``wait``."""
 
@@ -104,6 +111,7 @@ class GlooGroup:
         self._cut = threading.Event()
         self._is_being_cut = False
         self._is_left_behind = False
+        self._told_s = time.monotonic()
         self._running: list[Any] = []
         published = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
         self._connections = _connections({_address(each) for each in published})
@@ -155,6 +163,7 @@ class GlooGroup:
         """
         problem: Exception | None = None
         refusal: Exception | None = None
+        self._told_s = time.monotonic()
         for work in works:
             try:
                 self._wait(work, end_s, meanwhile)
@@ -171,7 +180,6 @@ class GlooGroup:
             raise GroupBroken(str(problem)) from problem
 
     def _wait(self, work: Any, end_s: float, meanwhile: Callable[[], None] | None) -> None:
-        told_s = time.monotonic()
         while not self._cut.is_set():
             try:
                 work.wait(_POLL)
@@ -179,19 +187,22 @@ class GlooGroup:
             except RuntimeError:
                 if work.is_completed():  # perhaps just after the time was over
                     break
-                if self.is_broken or time.monotonic() > end_s:
-                    self.cut()
-                if on_wait is not None and time.monotonic() > told_s + _WAIT_S:
-                    told_s = time.monotonic()
-                    on_wait()
-                if meanwhile is not None:
-                    meanwhile()
+                self._while_waiting(end_s, meanwhile)
         deadline = time.monotonic() + _GIVE_UP_S
         while not work.is_completed():
             if self._is_at_rest() or time.monotonic() > deadline:
                 self._leave_behind()
                 raise RuntimeError("the group was cut")
         work.wait()
+
+    def _while_waiting(self, end_s: float, meanwhile: Callable[[], None] | None) -> None:
+        if self.is_broken or time.monotonic() > end_s:
+            self.cut()
+        if on_wait is not None and time.monotonic() > self._told_s + _WAIT_S:
+            self._told_s = time.monotonic()
+            on_wait()
+        if meanwhile is not None:
+            meanwhile()
 
     def _leave_behind(self) -> None:
         """Keep the group for ever."""

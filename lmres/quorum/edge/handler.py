@@ -180,6 +180,7 @@ class QuorumHandler(LmresHandler):
             least=quorum.min_replicas,
             algorithm=quorum.algorithm,
             sync_every=quorum.sync_every,
+            backend=quorum.backend,
             timeout_s=policy.heartbeat.timeout_s,
             adapter=policy.adapter,
         )

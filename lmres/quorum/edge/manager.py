@@ -23,7 +23,9 @@ from lmres.adapters.bootstrap import session as attached
 from lmres.errors import ConfigError
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.edge.endpoint import RankPlace, connect_replica, leave
-from lmres.quorum.edge.process_group import ProcessGroupGloo
+from lmres.quorum.edge.gloo import reducing
+from lmres.quorum.edge.nccl import NcclUse
+from lmres.quorum.edge.process_group import ProcessGroupGloo, ProcessGroupNCCL
 from lmres.quorum.edge.program_group import in_backward
 from lmres.quorum.edge.reductions import LaterWork, Reduction, Reductions
 from lmres.quorum.epoch import Holds
@@ -105,6 +107,7 @@ class Manager:
             timeout_s=timeout.total_seconds(),
         )
         self.replicas.state = lambda newcomer, far: self._state()
+        self.replicas.nccl = NcclUse() if isinstance(pg, ProcessGroupNCCL) else None
         self._units = self.replicas.new_group()
         self.reductions = Reductions(self.replicas, self._units)
         self._has_joined = False
@@ -198,12 +201,10 @@ class Manager:
             raise ValueError(f"a mean needs a floating point tensor, found {tensor.dtype}")
         if in_backward():  # torch waits for the results of hooks where only C++ code runs
             torch.autograd.Variable._execution_engine.queue_callback(self.reductions.finish)
-        options = dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.SUM if is_mean else reduce_op
         return self.reductions.start(
             Reduction(
                 tensor=tensor,
-                options=options,
+                options=reducing(dist.ReduceOp.SUM if is_mean else reduce_op),
                 restore=functools.partial(tensor.copy_, tensor.clone()),
                 scale=lambda living: 1.0 / living if is_mean else 1.0,
                 answer=LaterWork([tensor], self.reductions.finish),
@@ -237,9 +238,7 @@ class Manager:
         changes = self.replicas.contributors.changes
         digest = zlib.crc32(repr(changes).encode())
         bounds = torch.tensor([digest, -digest] if changes else [_NO_DIGEST, _NO_DIGEST])
-        options = dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.MAX
-        self.replicas.run_within("allreduce", ([bounds], options))
+        self.replicas.run_within("allreduce", ([bounds], reducing(dist.ReduceOp.MAX)))
         return bool(bounds[0] <= -bounds[1])
 
     def report_error(self, e: Exception) -> None:
@@ -293,7 +292,7 @@ class Manager:
 def _check_supported(pg: object, world_size_mode: WorldSizeMode, transport: object) -> None:
     """Raise ConfigError if the program wants what would change its results."""
     if pg is not None and not isinstance(pg, ProcessGroupGloo):
-        raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo, found {type(pg).__name__}")
+        raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {type(pg).__name__}")
     if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
         raise ConfigError("world_size_mode must be DYNAMIC: all living replicas count")
     if transport is not None and not isinstance(transport, CheckpointTransport):

@@ -42,7 +42,7 @@ class Meeting:
             self.entry.close()
 
     def leave(self) -> None:
-        self.close_entry()
+        self.cut()
         for group in [self.control, *self.groups.values()]:
             group.leave()
 

@@ -260,6 +260,8 @@ class Membership:
         if neighbour is not None:
             on_death = partial(self.remove, neighbour)
             self._watch = PulseWatch(neighbour.pulse(self._rank), self._timeout_s, on_death, self._patience_s)
+            if self._over.is_set():  # ``leave`` has not seen this watch
+                self._watch.close()
 
     def _patience_s(self) -> float:
         return NEWCOMER_S if self.is_new else 0.0

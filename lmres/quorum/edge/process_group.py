@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from datetime import timedelta
 
 
@@ -21,15 +20,7 @@ class ProcessGroupGloo:
 
 
 class ProcessGroupNCCL(ProcessGroupGloo):
-    """Accepted for torchft's programs, with a warning: the replicas communicate with gloo all the same."""
-
-    def __init__(self, timeout: timedelta = timedelta(seconds=60)) -> None:
-        super().__init__(timeout)
-        warnings.warn(
-            "lmres.quorum has no NCCL between replicas. It uses gloo, which is slower: gradients go through the hosts'"
-            " memory",
-            stacklevel=2,
-        )
+    """Says that the replicas reduce the tensors of their GPUs with NCCL (``nccl.py``), and all others with gloo."""
 
 
 ProcessGroupBabyNCCL = ProcessGroupNCCL

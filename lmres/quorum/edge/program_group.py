@@ -33,7 +33,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 
 from lmres.adapters.any_source import may_come_from_any
-from lmres.quorum.edge.gloo import GlooGroup
+from lmres.quorum.edge.gloo import GlooGroup, reducing
 from lmres.quorum.edge.reductions import LaterWork
 from lmres.quorum.edge.replicas import Replicas
 from lmres.quorum.edge.units import Units, overwrite, writable
@@ -120,7 +120,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     # -- collectives --------------------------------------------------------------------------------------------------
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
-        opts = opts or dist.AllreduceOptions()
+        tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors  # torch's own method accepts both
+        opts = opts if isinstance(opts, dist.AllreduceOptions) else reducing(opts or dist.ReduceOp.SUM)
         if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not have it
             self.allreduce(tensors)
             for tensor in tensors:
@@ -137,8 +138,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
         def attempt(group: GlooGroup) -> None:
             is_of_living = any(opts.reduceOp == each for each in _LIVING_ONLY)  # ``in`` never finds a reduceOp
-            weight = 1.0 if is_of_living else self._weight(group)
             for tensor, own in zip(tensors, mine, strict=True):
+                weight = 1.0 if is_of_living else self._weight(group, own)
                 overwrite(tensor, own * weight if weight != 1.0 else own)
             group.wait([group.start("allreduce", tensors, opts)])
 
@@ -202,10 +203,10 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return _done(outputs)
 
     def reduce(self, tensors: list[torch.Tensor], opts: Any) -> Work:
-        """All ranks get the result, not only the destination."""
-        everywhere = dist.AllreduceOptions()
-        everywhere.reduceOp = opts.reduceOp
-        return self.allreduce(tensors, everywhere)
+        """Send the result to all ranks, so that any replica can hand it on."""
+        is_destination = opts.rootRank == self.rank()
+        self.allreduce(tensors if is_destination else [t.detach().clone() for t in tensors], reducing(opts.reduceOp))
+        return _done(tensors)
 
     def gather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any) -> Work:
         places = outputs if outputs else [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
@@ -224,12 +225,15 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if self._local is not None:
             self.replicas.run_within(collective, args)
 
-    def _weight(self, group: GlooGroup) -> float:
-        """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all
-        members count alike."""
-        if in_backward():
+    def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
+        """Return how often this member counts in a sum."""
+        if self._is_mean() and (tensor.is_floating_point() or tensor.is_complex()):
             return self._slots / group.size
-        return self._played(group).count(group.rank)
+        return max(1, self._played(group).count(group.rank))
+
+    def _is_mean(self) -> bool:
+        """Return whether a sum is now a mean of gradients, in which all members count alike."""
+        return in_backward()
 
     def _played(self, group: GlooGroup) -> tuple[int, ...]:
         return players(self.replicas.slots, self._slots)

@@ -44,6 +44,9 @@ class LaterWork(Work):
     def is_completed(self) -> bool:
         return bool(self.future.done())
 
+    def result(self) -> Any:
+        return self.future.value()
+
     def get_future(self) -> torch.futures.Future[Any]:
         return self.future
 

@@ -36,8 +36,7 @@ log = logging.getLogger("lmres")
 STAND_IN_S = 1.0
 """How long the program may take to enter a new epoch by itself, once the last one is over."""
 SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
-_MAXIMUM = dist.AllreduceOptions()
-_MAXIMUM.reduceOp = dist.ReduceOp.MAX
+_MAXIMUM = gloo.reducing(dist.ReduceOp.MAX)
 
 
 class Replicas(Connections):

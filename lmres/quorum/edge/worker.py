@@ -19,12 +19,13 @@ from lmres.adapters.resume.attach import build
 from lmres.adapters.resume.patches import loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.errors import LmresError, StateError
-from lmres.quorum.edge import gloo, gradients
+from lmres.quorum.edge import gloo, interpose
 from lmres.quorum.edge.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.edge.equality import Equality
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
 from lmres.quorum.edge.local_steps import STATE, Algorithm, LocalSteps
+from lmres.quorum.edge.nccl import NcclUse
 from lmres.quorum.edge.program_group import ProgramGroup
 from lmres.quorum.edge.torch_store import RunStore
 from lmres.rendezvous.edge.stores.opening import open_store
@@ -62,6 +63,7 @@ class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
     least: int
     algorithm: Algorithm
     sync_every: int
+    backend: str
     timeout_s: float
     adapter: str | None
 
@@ -124,8 +126,9 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     else:
         follower.begin_together()
     replicas.least = settings.least
+    replicas.nccl = NcclUse() if settings.backend == "nccl" else None
     ProgramGroup.replicas = replicas
-    gradients.install(program, rank, size)
+    interpose.install(engine, program, rank, size)
     atexit.register(leave, replicas, membership)
 
 

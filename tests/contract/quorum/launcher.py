@@ -1,7 +1,7 @@
 """Starts replicas of a training program on this host, and kills some:
 ``python -m tests.contract.quorum.launcher METHOD OUT REPLICAS STEPS SLOT@STEP ...``.
 
-METHOD is ``ddp.py``, ``variants.py`` or ``gradients.py`` for an unchanged program, ``sampled`` for ``sampled.py``, or
+METHOD is ``NAME.py`` for the unchanged program ``quorum_NAME.py``, ``sampled`` for ``sampled.py``, or
 one of ``managed.py``.
 All end after STEPS steps together, or when ``sampled.py`` has used its data. Killed replicas come back, unless
 STAY_AWAY is set. All replicas are forked from this process, which has imported torch. Exit code 0: all have ended well.
@@ -28,7 +28,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from lmres.adapters.resume import frames
 from lmres.adapters.resume.attach import build
 from lmres.drill.cluster import free_port
-from lmres.quorum.edge import gradients, parcel
+from lmres.quorum.edge import interpose, nccl, parcel
 from lmres.quorum.edge.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
@@ -38,6 +38,7 @@ from lmres.quorum.edge.worker import WITHOUT_VAULT
 from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
 from lmres.rendezvous.edge.stores.tcp import TcpStore
 from tests.contract.quorum import managed, sampled
+from tests.contract.quorum.communicator import CpuCommunicator
 from tests.e2e.forked_workers import end_with_parent
 
 PAUSE_S = 0.01
@@ -77,7 +78,8 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     if os.environ.get("BACKEND") == "nccl":  # torch must not refuse it on a host without a GPU
         distributed_c10d.is_nccl_available = lambda: True
         distributed_c10d.ProcessGroupNCCL = SimpleNamespace(Options=SimpleNamespace)
-    gradients.install(shared, slot, slots)
+        nccl.Communicator, replicas.nccl = CpuCommunicator, nccl.NcclUse()
+    interpose.install(engine, shared, slot, slots)
     atexit.register(leave, replicas, membership)
     os.environ["RANK"] = str(slot)
     sys.argv = [str(program), str(out), str(PAUSE_S)]

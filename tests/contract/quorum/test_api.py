@@ -44,12 +44,6 @@ def test_torchfts_names_are_there(module: str) -> None:
     assert [name for name in NAMES[module].split() if not hasattr(found, name)] == []
 
 
-@pytest.mark.parametrize("name", ["ProcessGroupNCCL", "ProcessGroupBabyNCCL"])
-def test_a_program_that_asks_for_nccl_is_told_that_it_gets_gloo(name: str) -> None:
-    with pytest.warns(UserWarning, match="It uses gloo"):
-        assert isinstance(getattr(quorum, name)(timeout=timedelta(seconds=10)), quorum.ProcessGroupGloo)
-
-
 @pytest.mark.parametrize("name", ["ProcessGroupXCCL", "ProcessGroupBabyXCCL"])
 def test_other_backends_can_be_imported_but_not_used(name: str) -> None:
     with pytest.raises(RuntimeError, match=f"{name} .* use lmres.quorum.ProcessGroupGloo"):

@@ -61,6 +61,22 @@ def test_all_ranks_of_a_replica_get_the_same_if_another_one_dies_between_their_c
     assert results[0] == results[1]
 
 
+def test_only_the_destination_gets_the_result_of_a_reduce() -> None:
+    options, tensors = dist.ReduceOptions(), torch.ones(2, 1)
+    options.rootRank = 1
+    for rank, tensor in enumerate(tensors):
+        ProgramGroup(None, rank, 3, replicas=replicas_in(Lane(3, 3))).reduce([tensor], options)
+    assert tensors.tolist() == [[1], [3]]
+
+
+def test_a_count_within_a_backward_includes_the_missing_slot() -> None:
+    group, count = ProgramGroup(None, 0, 3, replicas=replicas_in(Lane(2, 1))), torch.tensor([1])
+    loss = torch.ones((), requires_grad=True)
+    loss.register_hook(lambda gradient: group.allreduce(count) and None)
+    loss.backward()
+    assert count.item() == 2, "rank 0 plays slot 2"
+
+
 def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     """The third replica dies when it has given the gradients of rank 0, but not those of rank 1."""
     ranks: dict[int, Any] = {}

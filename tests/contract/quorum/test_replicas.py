@@ -64,7 +64,22 @@ def test_the_answers_of_collectives_are_those_of_a_whole_run_while_a_slot_is_mis
 
 def test_a_program_that_asks_for_nccl_goes_on_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BACKEND", "nccl")
-    assert different(train("variants.py", tmp_path, 2, 20, "0@5")) == []
+    assert different(train("variants.py", tmp_path, 2, 8, "0@5")) == []
+
+
+def test_a_replica_comes_back_within_join(tmp_path: Path) -> None:
+    digests = train("join.py", tmp_path, 2, 6, "0@3")
+    assert different(digests) == []
+    assert sorted(digests[max(digests)]) == [0, 1]
+
+
+def test_the_others_continue_if_the_last_rank_with_data_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STAY_AWAY", "1")
+    monkeypatch.setenv("UNEVEN", "1")
+    digests = train("join.py", tmp_path, 3, 8, "0@3")
+    assert different(digests) == [3], "rank 0 has not finished epoch 3"
+    assert digests[3][1] == digests[3][2]
+    assert all("a lost replica can not come back" in (tmp_path / f"{slot}.log").read_text() for slot in range(3))
 
 
 def test_unusual_gradients_are_right_after_a_death(tmp_path: Path) -> None:

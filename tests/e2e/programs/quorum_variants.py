@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.nn import all_reduce
 from torch.nn.parallel import DistributedDataParallel
 
 
@@ -29,10 +30,18 @@ class Parts(nn.Module):
         return self.layers[0 if self.first_only else step % 2](batch)
 
 
+class SharedNorm(nn.Module):
+    """Has collectives in its forward and its backward, like ``SyncBatchNorm``, which needs a GPU."""
+
+    def forward(self, batch):
+        return batch - all_reduce(batch.mean(0)) / world
+
+
 out, pause = sys.argv[1], float(sys.argv[2])
 device = os.environ.get("DEVICE", "cpu")
 dist.init_process_group(os.environ.get("BACKEND", "gloo"))
 rank, world = dist.get_rank(), dist.get_world_size()
+os.environ["NCCL_HOSTID"] = f"host {rank}"  # else NCCL refuses two ranks on one GPU
 while Path(out, f"wait {rank}").exists():
     Path(out, f"{rank} waits").touch()
     time.sleep(0.01)
@@ -46,7 +55,9 @@ static = DistributedDataParallel(Parts(first_only=True).to(device), static_graph
 hooked = DistributedDataParallel(nn.Linear(16, 16, device=device))
 hooked.register_comm_hook(None, fp16_compress_hook)
 views = DistributedDataParallel(nn.Linear(16, 16, device=device), gradient_as_bucket_view=True)
-models = nn.ModuleList([accumulating, unused, static, hooked, views])
+layers = nn.Linear(16, 16), SharedNorm() if device == "cpu" else nn.SyncBatchNorm(16), nn.Linear(16, 16)
+normed = DistributedDataParallel(nn.Sequential(*layers).to(device), bucket_cap_mb=1e-4)
+models = nn.ModuleList([accumulating, unused, static, hooked, views, normed])
 optimizer = torch.optim.SGD(models.parameters(), lr=1e-2, momentum=0.9)
 generator = torch.Generator().manual_seed(rank)
 
@@ -88,7 +99,7 @@ while True:
         accumulating(batch).square().mean().backward()
     (accumulating(batch + 1) - 1).square().mean().backward()
     (unused(batch, step) - 1).square().mean().backward()
-    for model in (static, hooked, views):
+    for model in (static, hooked, views, normed):
         (model(batch) - 1).square().mean().backward()
     torch.nn.utils.clip_grad_norm_(models.parameters(), 1.0)
     optimizer.step()

@@ -1,0 +1,104 @@
+"""DDP's ``join()``: ranks that have used their data answer the collectives of those that still train.
+
+The living replicas always continue. A new replica can join them only while all ranks have made the same steps, because
+the step of another rank does not show where its own loop would be.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import _create_work_from_future
+from torch.distributed.algorithms.join import Join
+from torch.nn.parallel import DistributedDataParallel
+
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.quorum.edge.gradients import GradientGroup
+from lmres.quorum.edge.replicas import Replicas
+
+UNEVEN = (
+    "the ranks have made different numbers of steps within join(), so a lost replica can not come back; the others"
+    " continue without it. Give all ranks the same number of batches, for example with DistributedSampler"
+)
+
+
+class JoinBlock:
+    """The newest ``with model.join()`` of this process. It is a part of the training state."""
+
+    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
+        self._engine, self._replicas = engine, replicas
+        self._begun_at = 0
+        self._idle = 0
+        """How many forwards of other ranks this one has only answered."""
+
+    def begin(self) -> None:
+        """Raises RuntimeError if the policy needs collectives between two steps, which idle ranks do not answer."""
+        replicas, keeper = self._replicas, self._engine.keeper
+        if replicas.trains_alone or (replicas.local is not None and replicas.least > 1):
+            raise RuntimeError(
+                "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or give"
+                " all ranks the same number of batches, for example with DistributedSampler"
+            )
+        self._begun_at, self._idle = self._engine.attempts, 0
+        if keeper is not None:
+            keeper.states["lmres.join"] = self
+
+    def note_uneven(self, *, is_idle: bool) -> None:
+        self._idle += is_idle
+        if self._engine.keeper is not None:
+            self._engine.give_up(UNEVEN)
+
+    def newest_rank(self, ddp: Any) -> int:
+        """Return the living rank that has trained longest. torch's own choice fails if the last one has died."""
+        group = ddp.process_group
+        order = torch.tensor([group.rank() - self._idle * group.size()])
+        dist.all_reduce(order, dist.ReduceOp.MAX, group)
+        with self._engine.ours:
+            return int(order) % int(group.size())
+
+    def state_dict(self) -> dict[str, bool]:
+        return {"is_first_step": self._begun_at == self._engine.attempts}
+
+    def load_state_dict(self, state: dict[str, bool]) -> None:
+        """Raises ValueError if this rank's data has ended just at the step of the state, and that of its giver not."""
+        if state != self.state_dict():
+            raise ValueError(UNEVEN)
+
+
+def install(engine: ResumeEngine, replicas: Replicas) -> None:
+    """Adapt ``join()`` of those DDP modules that join replicas."""
+    block = JoinBlock(engine, replicas)
+    create_hook, find_rank = DistributedDataParallel.join_hook, DistributedDataParallel._find_common_rank
+    notify = Join.notify_join_context
+
+    def join_hook(self: Any, **settings: Any) -> Any:
+        hook = create_hook(self, **settings)
+        answer = hook.main_hook
+
+        def answer_others() -> None:
+            block.note_uneven(is_idle=True)
+            answer()
+
+        if isinstance(self.process_group, GradientGroup):
+            block.begin()
+            hook.main_hook = answer_others
+        return hook
+
+    def find_living(self: Any, rank: int, is_candidate: bool) -> Any:
+        is_ours = isinstance(self.process_group, GradientGroup)
+        return block.newest_rank(self) if is_ours else find_rank(self, rank, is_candidate)
+
+    def count_training(joinable: Any) -> Any:
+        work = notify(joinable)
+        if work is None or not isinstance(joinable.join_process_group, GradientGroup):
+            return work
+        with engine.ours:
+            if int(work.result()[0]) < joinable.join_process_group.size():
+                block.note_uneven(is_idle=False)
+        return _create_work_from_future(work.get_future())  # the reducer can not read the result of a Python work
+
+    DistributedDataParallel.join_hook = join_hook
+    DistributedDataParallel._find_common_rank = find_living
+    Join.notify_join_context = staticmethod(count_training)
