@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -26,7 +27,7 @@ def check_scheduler(policy_file: str | None, environ: Mapping[str, str] | None =
         policy = load_policy(policy_file) if policy_file is not None else None
     if "SLURM_JOB_ID" in env:
         try:
-            return check_slurm(_output("scontrol", "show", "config"), policy)
+            return check_slurm(_output("scontrol", "show", "config"), policy, _seconds_left(env))
         except (OSError, subprocess.SubprocessError) as error:  # a container may have no Slurm inside
             return CheckResult("skip", f"Slurm can not be asked for its limits here: {error}")
     if "KUBERNETES_SERVICE_HOST" in env or Path("/var/run/secrets/kubernetes.io").exists():
@@ -39,12 +40,19 @@ def _output(*command: str) -> str:
     return done.stdout
 
 
-def check_slurm(config: str, policy: Policy | None) -> CheckResult:
-    """``config``: what ``scontrol show config`` prints."""
+def _seconds_left(env: Mapping[str, str]) -> float | None:
+    end = env.get("SLURM_JOB_END_TIME", "")  # since Slurm 23.02
+    return max(0.0, int(end) - time.time()) if end.isdigit() else None
+
+
+def check_slurm(config: str, policy: Policy | None, left_s: float | None = None) -> CheckResult:
+    """``config``: what ``scontrol show config`` prints. ``left_s``: the time until the job's time limit."""
     limit = re.search(r"^KillWait\s*=\s*(\d+)", config, re.MULTILINE)
     if limit is None:
         return CheckResult("skip", "Slurm does not say how long it waits before it kills a job (KillWait)")
     found = f"Slurm kills a job {limit[1]} s after SIGTERM (KillWait)"
+    if left_s is not None:
+        found = f"this job's time limit is in {left_s / 60:.0f} min; {found}"
     if policy is not None and policy.recovery.leave_within_s >= int(limit[1]):
         return CheckResult(
             "warn",

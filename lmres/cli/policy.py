@@ -39,16 +39,17 @@ def _show(arguments: argparse.Namespace, output: CommandOutput) -> int:
 def _check(arguments: argparse.Namespace, output: CommandOutput) -> int:
     try:
         policy = load_policy(arguments.file)
+        if problem := unavailable(policy):
+            raise ConfigError(f"policy {arguments.file}: agents refuse it: {problem}")
     except ConfigError as error:
         if not output.json:
             raise
         output.emit({"file": arguments.file, "valid": False, "error": str(error)}, "")
         return int(error.exit_code)
-    digest, problem = policy_digest(policy), unavailable(policy)
+    digest = policy_digest(policy)
     output.emit(
-        {"file": arguments.file, "valid": True, "digest": digest, "unavailable": problem},
-        f"policy {arguments.file}: valid (digest {digest[:12]})"
-        + (f", but agents refuse it: {problem}" if problem else ""),
+        {"file": arguments.file, "valid": True, "digest": digest},
+        f"policy {arguments.file}: valid (digest {digest[:12]})",
     )
     return 0
 

@@ -12,6 +12,7 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
@@ -26,11 +27,17 @@ pytestmark = pytest.mark.e2e
 
 
 def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Path) -> None:
-    with training(tmp_path, "a", "b") as run:
+    with training(tmp_path) as run:
+        for name in "ab":
+            run.agents.start(name, args={"--local-addr": "127.0.0.2"})
         first, victim = run.pid(0), run.pid(1)
         os.kill(victim, signal.SIGKILL)
         run.wait_back(1, victim)
+        theirs = {each.laddr for each in psutil.Process(run.pid(1)).net_connections()}
+        links = [each for each in psutil.Process(first).net_connections() if each.raddr in theirs]
+        assert links and all("127.0.0.2" in (each.laddr.ip, each.raddr.ip) for each in links), links
         run.end()
+        assert "bytes from another replica in" in run.holder(victim).log
         assert {note["pid"] for note in run.notes(0)} == {first}, "slot 0 was never stopped"
         assert "program: rank 0 begins" in run.holder(first).log, "the program sets up its own logging"
         assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")

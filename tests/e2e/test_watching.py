@@ -104,6 +104,9 @@ def drain_with_the_keyboard(page: Any, url: str) -> None:
     press(page, f"{token}\ue007")
     wait_until("the answer", lambda: "standby c takes slot 1 of b" in text())
     wait_until("the drained node", lambda: "drained by the operator: new memory" in text())
+    phone = {"width": 375, "height": 700, "deviceScaleFactor": 1, "mobile": False}
+    page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
+    assert page.execute_script("return document.documentElement.scrollWidth") <= phone["width"]
 
 
 def test_an_operator_watches_a_run(tmp_path: Path) -> None:

@@ -57,8 +57,8 @@ def test_check_gives_the_verdict(good: str, bad: str, capsys: Captured) -> None:
 def test_check_says_what_agents_refuse(tmp_path: Path, capsys: Captured) -> None:
     path = tmp_path / "policy.yaml"
     path.write_text("schema_version: 1\nmode: quorum\nquorum: {algorithm: diloco, world: dynamic}\n")
-    assert main(["policy", "check", str(path)]) == 0
-    assert "agents refuse it: quorum.algorithm: 'diloco'" in capsys.readouterr().out
+    assert main(["policy", "check", str(path)]) == 64
+    assert "agents refuse it: quorum.algorithm: 'diloco'" in capsys.readouterr().err
 
 
 def test_other_errors_are_one_json_value_too(bad: str, capsys: Captured) -> None:

@@ -32,6 +32,11 @@ def test_slurm_must_wait_longer_than_the_agents_need(given: Policy | None, statu
     assert found.status == status and words in found.found
 
 
+def test_a_time_limit_is_shown_with_what_is_lost_then() -> None:
+    found = check_slurm(CONFIG, Policy(), 5400).found
+    assert "time limit is in 90 min" in found and "the state is lost" in found
+
+
 def test_a_shell_as_first_process_of_a_container_is_reported() -> None:
     assert check_pod("bash", policy()).status == "warn"
     assert check_pod("torchrun", policy()).status == "ok"

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from lmres.errors import ConfigError
 from lmres.listening import ANY, Ports
 from lmres.ports import Store
+from lmres.quorum.edge import gloo
 from lmres.quorum.edge.gloo import GlooGroup
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import Pulse
@@ -34,6 +35,8 @@ ENDPOINT = "LMRES_QUORUM_ENDPOINT"
 CONF = "LMRES_QUORUM_CONF"
 """As ``--rdzv-conf``: the keys about the store, such as ``store_type=etcd,secret_file=/etc/lmres``, and ``ports``."""
 RUN = "LMRES_QUORUM_RUN"
+ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
+"""As ``--local-addr``."""
 _TIMEOUT_S = 60.0
 
 
@@ -70,6 +73,7 @@ def join_replicas(
     replica that still runs in this slot is replaced. ``deletes``: the last replica deletes the records when it leaves.
     ``lost_after_s``: see ``Membership``.
     """
+    gloo.local_address = address
     life, pulse, local = uuid.uuid4().hex, Pulse(address, ports).address, None
     pulses: tuple[str, ...] = (pulse,)
     if place.meeting is not None:
@@ -113,7 +117,9 @@ def connect_replica(place: RankPlace, *, timeout_s: float) -> tuple[Membership, 
     StoreLost."""
     run = os.environ.get(RUN, "quorum")
     config = {"timeout": _TIMEOUT_S, **split_conf(os.environ.get(CONF, ""))}
-    options = parse_options(endpoint=endpoint(), run_id=run, min_nodes=1, max_nodes=2, local_addr=None, config=config)
+    options = parse_options(
+        endpoint=endpoint(), run_id=run, min_nodes=1, max_nodes=2, local_addr=os.environ.get(ADDRESS), config=config
+    )
     folder = prepare_state_dir(default_state_dir(run_id=run, node_id="replicas"))
     found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
     if found.server is None and (found.upkeep is None or options.is_host is False):  # else the store writes there

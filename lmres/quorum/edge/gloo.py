@@ -50,6 +50,9 @@ _NUMBER_BYTES = 8
 _connecting: dict[threading.Thread, tuple[dist.Store, int, int]] = {}
 """Store, rank and size of the group that a thread connects now."""
 
+local_address: str | None = None
+"""Where the groups of this process listen, unless GLOO_SOCKET_IFNAME is set. None: gloo chooses by the host's name."""
+
 on_wait: Callable[[], None] | None = None
 """Called now and then while a collective waits for other replicas, so that this process does not seem to hang."""
 
@@ -104,7 +107,7 @@ class GlooGroup:
         thread = threading.current_thread()
         _connecting[thread] = store, rank, size
         try:
-            self._group = dist.ProcessGroupGloo(store, rank, size, timeout=timedelta(seconds=connect_s / 5))
+            self._group = _create(store, rank, size, timedelta(seconds=connect_s / 5))
         finally:
             del _connecting[thread]
         self._group.set_timeout(FOREVER)
@@ -225,6 +228,14 @@ class GlooGroup:
         time.sleep(_SETTLE_S)
         is_open = any(inode in self._inodes for _, inode in _sockets())
         return not is_open and before is not None and before == _gloo_threads()
+
+
+def _create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> Any:
+    if local_address is None or os.environ.get("GLOO_SOCKET_IFNAME"):
+        return dist.ProcessGroupGloo(store, rank, size, timeout=timeout)
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout, options._devices = timeout, [dist.ProcessGroupGloo.create_device(hostname=local_address)]
+    return dist.ProcessGroupGloo(store, rank, size, options)
 
 
 def stop_connecting(threads: Iterable[threading.Thread]) -> None:

@@ -27,7 +27,7 @@ from lmres.errors import ConfigError, ExitCode, LmresError, StoreError, StoreLos
 from lmres.listening import ANY
 from lmres.policy import Policy, Quorum
 from lmres.ports import Compare, DeletePrefix, Get, Txn
-from lmres.quorum.edge.endpoint import CONF, ENDPOINT, RUN
+from lmres.quorum.edge.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.edge.follower import BEGUN
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import Pulse
@@ -162,6 +162,7 @@ class QuorumHandler(LmresHandler):
             node.worker_env = {
                 ENDPOINT: options.endpoint,
                 CONF: conf_of_replicas(options),
+                ADDRESS: self._store.address,
                 RUN: options.run_id,
                 "REPLICA_GROUP_ID": str(slot),
                 "NUM_REPLICA_GROUPS": str(self._places // quorum.replica_nodes),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hmac
 import io
+import logging
 import pickle
 import time
 from collections.abc import Iterator, Sequence
@@ -19,6 +20,8 @@ from lmres.adapters.capture.tensors import as_bytes, bytes_of, quiet
 from lmres.errors import NotTrusted
 from lmres.quorum.edge.gloo import GlooGroup, GroupBroken
 from lmres.secret import Secret
+
+log = logging.getLogger("lmres")
 
 ALIGNMENT = 64
 SMALL_BYTES = 1 << 20
@@ -155,8 +158,10 @@ def receive(group: GlooGroup, giver: int, secret: Secret | None = None, memory: 
     body, places, sizes = pickle.loads(head)
     if memory is None or memory.numel() < sum(sizes):
         memory = torch.empty(sum(sizes), dtype=torch.uint8)
+    began_s = time.monotonic()
     for part in memory[: sum(sizes)].split(sizes):
         fill(part)
+    log.info("received %d bytes from another replica in %.2f s", sum(sizes), time.monotonic() - began_s)
     group.wait([group.start("send", [torch.zeros(1)], giver, 0)])
     return _Unpacker(io.BytesIO(body), [_tensor(memory, *place) for place in places]).load()
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import _create_work_from_future
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
@@ -97,7 +96,8 @@ def install(engine: ResumeEngine, replicas: Replicas) -> None:
         with engine.ours:
             if int(work.result()[0]) < joinable.join_process_group.size():
                 block.note_uneven(is_idle=False)
-        return _create_work_from_future(work.get_future())  # the reducer can not read the result of a Python work
+        # The reducer can not read the result of a work that is written in Python.
+        return torch._C._distributed_c10d._create_work_from_future(work.get_future())
 
     DistributedDataParallel.join_hook = join_hook
     DistributedDataParallel._find_common_rank = find_living

@@ -61,6 +61,21 @@ def test_all_ranks_of_a_replica_get_the_same_if_another_one_dies_between_their_c
     assert results[0] == results[1]
 
 
+def test_an_all_reduce_that_fails_on_one_living_member_is_repeated_by_all() -> None:
+    def work(slot: int, rank: int) -> tuple[float, tuple[int, ...], bool]:
+        membership, replicas = members.create(slot)
+        group, tensor = ProgramGroup(None, slot, 2, replicas=replicas), torch.tensor([slot + 1.0])
+        replicas.enter(membership.join().number, Holds.ALIKE, least=2)
+        first, connection = replicas.epoch, replicas.connected(group.units)
+        if slot == 1:
+            connection.cut()
+        group.allreduce(tensor)
+        return float(tensor), replicas.slots, replicas.epoch > first
+
+    with Members() as members:
+        assert list(members.run(work).values()) == [(3, (0, 1), True)] * 2
+
+
 def test_only_the_destination_gets_the_result_of_a_reduce() -> None:
     options, tensors = dist.ReduceOptions(), torch.ones(2, 1)
     options.rootRank = 1
