@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import socket
+import statistics
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -26,6 +27,8 @@ HERE = "this host"
 CONNECT_TIMEOUT_S = 3.0
 CONNECTIONS = 100
 """At a time, so that a large run behind a firewall is checked in seconds."""
+MAX_SLOWDOWN = 5
+"""Of a vault's copies, against the median. They share the network with the training."""
 MAX_CLOCK_DIFFERENCE_S = 2.0
 """A heartbeat of a busy host may be a second old when it is read."""
 
@@ -47,6 +50,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
         "run_versions": check_versions(nodes),
         "run_clocks": check_clocks({n.node_id: n.clock_ahead_s for n in nodes if n.clock_ahead_s is not None}),
         "run_ports": check_ports(nodes),
+        "run_bandwidth": check_bandwidth({n.node_id: n.state.bytes_per_s for n in nodes if n.state is not None}),
     }
     if group is None and policy_file is not None:
         findings["run_policy"] = check_same_policy(policy, policy_file)
@@ -113,6 +117,20 @@ def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
         advice = "allow TCP between all hosts of the run, or name the open ports (ports=29400-29440 in --rdzv-conf)"
         return CheckResult("fail", "\n".join(problems), advice)
     return CheckResult("ok", f"this host reaches the agents of {len(nodes)} nodes")
+
+
+def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
+    """Compare how fast the vaults have received their copies; 0: not known. A test transfer would slow the training."""
+    rates = {node_id: rate / 1e6 for node_id, rate in bytes_per_s.items() if rate}
+    if not rates:
+        return CheckResult("skip", "no vault has received a large copy; replicas need none of the state they share")
+    usual = statistics.median_high(rates.values())
+    found = f"vaults receive copies with {usual:.0f} MB/s (median of {len(rates)})"
+    slow = [f"{clean(node_id)} with {rate:.0f} MB/s" for node_id, rate in rates.items() if rate * MAX_SLOWDOWN < usual]
+    if slow:
+        advice = "check the links of these hosts and of their peers; --local-addr chooses the network"
+        return CheckResult("warn", f"{found}, but {listed(slow)}", advice)
+    return CheckResult("ok", found)
 
 
 def _refusal(node: NodeStatus) -> str:

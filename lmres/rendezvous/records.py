@@ -226,7 +226,8 @@ class Keeping:
     """What a node's vault keeps, for display. ``copies`` and ``copies_wanted`` include the node's own copy.
 
     ``interval_steps``: steps between two captures, 0 if not known. ``overhead``: the share of the step time that
-    protection costs, by its source, for the rank with the highest cost.
+    protection costs, by its source, for the rank with the highest cost. ``bytes_per_s``: how fast a copy from another
+    vault has arrived, 0 if not known.
     """
 
     memory_bytes: int
@@ -238,6 +239,7 @@ class Keeping:
     verified_step: int | None = None
     interval_steps: int = 0
     overhead: dict[str, float] = field(default_factory=dict)
+    bytes_per_s: int = 0
     problem: str = ""
 
 

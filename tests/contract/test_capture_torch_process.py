@@ -5,9 +5,15 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from dataclasses import replace
 
+import psutil
 import pytest
+import torch
 
+from lmres.adapters.capture.collect import collect
+from lmres.adapters.capture.copy import Copier
+from lmres.adapters.capture.image import plan_layout
 from tests.unit.adapters import capture_kit as kit
 
 
@@ -38,3 +44,15 @@ def ends(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, list[str]]
 def test_another_process_continues_bit_for_bit(name: str, ends: tuple[dict[str, list[str]], ...]) -> None:
     here, there = ends
     assert there[name] == here[name]
+
+
+def test_fifty_captures_need_no_more_memory_than_one() -> None:
+    tensor = torch.ones(10 << 20)
+    state, copier = replace(kit.build(min(kit.PROGRAMS), 5).state(), extra_tensors={"large": tensor}), Copier()
+    layout = plan_layout(collect(state))
+    own, shared = (memoryview(bytearray(size)) for size in (layout.own_bytes, layout.shared_bytes))
+    used = []
+    for _ in range(50):
+        copier.start(collect(state), layout, shared=shared, own=own).finish()
+        used.append(psutil.Process().memory_info().rss)
+    assert used[-1] - used[0] < tensor.nbytes

@@ -589,3 +589,13 @@ def test_a_restore_waits_for_a_stopped_source(stack: ExitStack, tmp_path: Path, 
             again.await_restore(BOUND_S)
         assert not isinstance(told.value, StateError), "the snapshot itself may be intact"
     again.close()
+
+
+def test_a_vault_knows_how_fast_its_copies_arrive(stack: ExitStack, tmp_path: Path) -> None:
+    group = group_of(stack, tmp_path, 2)
+    group.assign(1)
+    workers = group.workers(1)
+    for worker in workers:
+        capture(worker, 1, size=SIZE, alike=False)
+    group.until_safe(1)
+    assert all(node.status()["bytes_per_s"] > 0 for node in group.nodes)

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.cluster import Cluster, cluster, wait_until
+from tests.unit.test_docs import PAGES, commands
 
 pytestmark = pytest.mark.e2e
 
@@ -68,7 +69,23 @@ def look(c: Cluster) -> None:
     assert "no incidents" in lmres(c, "incidents")
     found = json.loads(lmres(c, "doctor", "--json", code=None))["checks"]
     results = {check["check"]: check["status"] for check in found if check["check"].startswith(("run", "endpoint"))}
+    assert results.pop("run_bandwidth") == "skip", "the copies are small"
     assert results == {"endpoint": "ok", "run_versions": "ok", "run_clocks": "ok", "run_ports": "ok"}, found
+
+
+def run_the_commands_of_the_docs(c: Cluster) -> None:
+    """Run them with the names of this run. Those that start a training or need a terminal have tests of their own."""
+    folder, ran = c.folder / "docs", set()
+    folder.mkdir()
+    ours = {"host0:29400": c.endpoint, "FIRST_NODE:29400": c.endpoint, "my-run": c.run_id, "JOB": c.run_id}
+    ours |= {"policy.yaml": str(c.policy), "/path/to/state/*": str(c.nodes["a"].state_dir)}
+    ours |= {name: str(folder / Path(name).name) for name in ("/etc/lmres-secret", "incidents.html", "recoveries.json")}
+    calls = (words for page in PAGES for words in commands(page, "lmres") if words[0] not in ("bench", "drill", "top"))
+    for argv in sorted({tuple(ours.get(part, part) for word in words for part in word.split("=")) for words in calls}):
+        said = lmres(c, *argv, code=None if argv[0] == "doctor" else 0)  # it may find a problem of this host
+        assert argv[0] != "doctor" or ("open_files" in said and "Traceback" not in said), said
+        ran.add(argv[0])
+    assert ran >= {"doctor", "incidents", "policy", "secret", "simulate", "status"}
 
 
 def kill_a_worker(c: Cluster) -> None:
@@ -93,6 +110,7 @@ def kill_a_worker(c: Cluster) -> None:
     assert stored["charged"] == ["b"] and stored["plan_id"] == told["incidents"][0]["plan_id"]
     text = lmres(c, "incidents")
     assert "<- first cause" in text and "phases in seconds" in text and max(map(len, text.splitlines())) <= 100
+    run_the_commands_of_the_docs(c)
     assert "valid here: 2" in lmres(c, "incidents", "9", code=64)
 
 

@@ -151,15 +151,18 @@ def test_standbys_die_and_leave_without_a_trace(tmp_path: Path) -> None:
 
 def test_the_store_outlives_the_agent_that_started_it(tmp_path: Path) -> None:
     with cluster(tmp_path, env={"STEPS": "30"}, policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
-        a, b, s = c.form("a", "b", "c")
+        for number, name in enumerate("abc", 1):
+            c.start(name, args={"--local-addr": f"127.0.0.{number}"}).wait_event("agent_joined")
+        a, b, s = c.nodes.values()
+        s.wait_event("agent_parked")
         assert a.store_pid() is not None
         a.wait_step(3)
         a.kill_node()
         plan = b.wait_event("plan_committed", generation=2)
         assert plan["active"] == {"0": "c", "1": "b"}
         assert [b.wait_exit(), s.wait_exit()] == [0, 0]
-        master_ports = [line.split()[4] for line in b.log_lines() if line.startswith("start ")]
-        assert len(set(master_ports)) == 2, master_ports
+        ports, addresses = zip(*(line.split()[4:] for line in b.log_lines() if line.startswith("start ")), strict=True)
+        assert len(set(ports)) == 2 and addresses == ("127.0.0.1", "127.0.0.3"), (ports, addresses)
         c.assert_nothing_left(within_s=15)
 
 

@@ -59,6 +59,7 @@ def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path
                 (tmp_path / "notes" / f"{trouble} 1").touch()
             run.wait_back(1, victim)
         run.end()
+        assert "its process has not answered for" in run.holder(first).log, "the heartbeat finds a frozen replica"
         assert {note["pid"] for note in run.notes(0)} == {first}
 
 

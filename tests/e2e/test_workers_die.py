@@ -143,3 +143,27 @@ def test_each_start_of_the_workers_keeps_its_log(tmp_path: Path) -> None:
         assert crash["evidence"][0]["output"][-1].startswith("start 1 0 1"), "what the worker printed last"
         (printed,) = c.nodes["a"].events("last_output")
         assert printed["generation"] == 1 and "step 4" in printed["lines"], "what rank 0 printed last"
+
+
+CAN_NOT_KILL = """
+import dataclasses, sys
+from torch.distributed.run import main
+from lmres.rendezvous.edge import crew
+
+nothing, crew.UNKILLABLE_S = crew.stop_workers([], 0), 1.0
+crew.stop_workers = lambda workers, *_, **__: dataclasses.replace(nothing, unkillable=tuple(w.pid for w in workers))
+main(sys.argv[4:])
+"""
+
+
+def test_a_node_whose_worker_can_not_be_killed_is_replaced(tmp_path: Path) -> None:
+    with cluster(tmp_path, env={"STEPS": "100000"}) as c:
+        a, b = c.start("a"), c.start("b", prefix=[c.python, "-c", CAN_NOT_KILL])
+        b.wait_event("training_resumed")
+        standby = c.start("c")
+        standby.wait_event("agent_parked")
+        os.kill(b.worker_pids(1)[0], signal.SIGSTOP)
+        os.kill(a.worker_pids(1)[0], signal.SIGKILL)
+        assert b.wait_exit() == 69
+        assert "can not be killed" in b.log
+        standby.wait_event("training_resumed")

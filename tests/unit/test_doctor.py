@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.cli.checks_run import check_clocks, differences
+from lmres.cli.checks_run import check_bandwidth, check_clocks, differences
 from lmres.cli.checks_scheduler import check_pod, check_scheduler, check_slurm
 from lmres.policy import Policy, parse_policy
 
@@ -35,6 +35,13 @@ def test_slurm_must_wait_longer_than_the_agents_need(given: Policy | None, statu
 def test_a_time_limit_is_shown_with_what_is_lost_then() -> None:
     found = check_slurm(CONFIG, Policy(), 5400).found
     assert "time limit is in 90 min" in found and "the state is lost" in found
+
+
+def test_a_vault_with_a_slow_link_is_named() -> None:
+    assert check_bandwidth({"a": 0}).status == "skip"
+    assert check_bandwidth({"a": 10**9, "b": 5 * 10**8, "standby": 0}).status == "ok"
+    slow = check_bandwidth({"a": 10**9, "b": 10**8})
+    assert slow.status == "warn" and slow.found.endswith("but b with 100 MB/s")
 
 
 def test_a_shell_as_first_process_of_a_container_is_reported() -> None:

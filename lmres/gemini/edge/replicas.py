@@ -13,6 +13,7 @@ Rules:
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -33,6 +34,8 @@ from lmres.gemini.watermark import GroupVerdict
 _MAX_RECORDS = 2
 _MAX_WITH_ANCHORS = 4
 _WAIT_LOCAL_S = 1.0
+_TIMED_BYTES = 1 << 20
+"""The time of a smaller part says little about the network."""
 
 
 @dataclass(slots=True, eq=False)
@@ -85,6 +88,8 @@ class PeerCopies:
         self.has_room = True
         """Whether there was memory for the kept keys in this generation."""
         self.pulled_bytes = 0
+        self.bytes_per_s = 0
+        """How fast the newest large part has arrived, 0 before the first one."""
 
     # -- messages of the owners and of the agent
 
@@ -245,8 +250,11 @@ class PeerCopies:
             segment = self._services.memory.take_touched(part.length, f"a copy of the {name} part of rank {copy.rank}")
             record.segments[name] = segment
             if part.length:
+                began_s = time.monotonic()
                 with segment.view(0, part.length) as view:
                     puller.pull(part, view)
+                if part.length >= _TIMED_BYTES:
+                    self.bytes_per_s = round(part.length / (time.monotonic() - began_s))
                 received += part.length
         return received + self._pull_log(held.journal, puller, copy)
 

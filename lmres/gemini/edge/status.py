@@ -37,6 +37,7 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         },
         "replicas": core.replicas.status(),
         "pulled_bytes": core.replicas.pulled_bytes,
+        "bytes_per_s": core.replicas.bytes_per_s,
         "copies": core.replicator.status(),
         "durable": core.persister.status(),
     }

@@ -394,6 +394,7 @@ class Safekeeping:
             verified_step=None if verified is None else verified[0],
             interval_steps=max((rank["interval"] for rank in ranks), default=0),
             overhead=max((rank["overhead"] for rank in ranks), key=lambda parts: sum(parts.values()), default={}),
+            bytes_per_s=status["bytes_per_s"],
             problem=str(
                 durable.get("problem") or "; ".join(p["problem"] for p in copies["peers"].values() if p["problem"])
             ),

@@ -25,7 +25,7 @@ def main() -> None:
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     where = [os.environ.get(name, "-") for name in ("LMRES_GENERATION", "TORCHELASTIC_RESTART_COUNT")]
-    print("start", *where, rank, os.environ["MASTER_PORT"], flush=True)
+    print("start", *where, rank, os.environ["MASTER_PORT"], os.environ["MASTER_ADDR"], flush=True)
     if "OWN_STORE" in os.environ:
         address = os.environ["MASTER_ADDR"]
         dist.TCPStore(address, int(os.environ["OWN_STORE"]), dist.get_world_size(), rank == 0)
