@@ -20,6 +20,7 @@ import torch
 from torch._C._distributed_c10d import Work
 from torch.distributed import distributed_c10d
 
+from lmres.quorum.edge.gloo import GlooGroup
 from lmres.quorum.edge.program_group import ProgramGroup, in_backward
 from lmres.quorum.edge.reductions import LaterWork, Reduction, Reductions
 
@@ -39,6 +40,7 @@ class GradientGroup(ProgramGroup):
         self._elements = 0
         """The size of all buckets. 0 if ``_fill`` can not fill them: then each is a unit, and is copied first."""
         self._elements_left = 0
+        self._last_weight = self._kept_weight = 1.0
 
     def serve(self, ddp: Any) -> None:
         """Reduce the gradients of this module, which is complete now."""
@@ -49,7 +51,7 @@ class GradientGroup(ProgramGroup):
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
         is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.trains_alone
-        if not in_backward() or is_ordinary or self._has_idle_ranks() or self._is_delayed():
+        if not in_backward() or is_ordinary or self._uses_join() or self._is_delayed():
             return super().allreduce(tensors, opts)
         if not self._reductions:
             self._buckets, self._layout, self._elements_left = 0, [], self._elements
@@ -68,13 +70,19 @@ class GradientGroup(ProgramGroup):
             )
         )
 
-    def _has_idle_ranks(self) -> bool:
-        """Return whether ``join()`` is used, where a rank without data answers each bucket by itself."""
+    def _uses_join(self) -> bool:
+        """Return whether ``join()`` has been used, where a rank without data answers each bucket by itself."""
         return bool(self.ddp._join_config.enable)
 
-    def _is_mean(self) -> bool:
-        """Within ``join()`` the reducer may divide by the ranks that train, and has counted the players there."""
-        return in_backward() and getattr(self.ddp, "_divide_by_initial_world_size", True)
+    def keep_weight(self) -> None:
+        """Count this member in the next backward as in the last sum, because the reducer divides by that sum."""
+        self._kept_weight = self._last_weight
+
+    def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
+        if in_backward() and self._uses_join() and not self.ddp._divide_by_initial_world_size:
+            return self._kept_weight
+        self._last_weight = super()._weight(group, tensor)
+        return self._last_weight
 
     def _is_delayed(self) -> bool:
         """Return whether the reducer waits for each bucket in its own callback, so that it must be answered at once.

@@ -1,6 +1,6 @@
 """A group of replicas that reduces the tensors of its GPUs with NCCL.
 
-NCCL does not notice a death, and an aborted collective ends as if it had succeeded. Its wrong values may even reach a
+NCCL may not notice a death, and an aborted collective ends as if it had succeeded. Its wrong values may even reach a
 member that has not aborted yet. So a gloo group of the same members carries everything else:
 
 * *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end.
@@ -24,7 +24,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from lmres.quorum.edge.gloo import GlooGroup, GroupBroken, reducing
+from lmres.errors import LmresError
+from lmres.quorum.edge.gloo import FOREVER, GlooGroup, GroupBroken, reducing
 
 log = logging.getLogger("lmres")
 
@@ -33,18 +34,30 @@ START_S = 120.0
 ABORT_S = 60.0
 _LAUNCH_S = 1.0
 _POLL_S = 0.0001
-_WATCHDOG = ("ASYNC_ERROR_HANDLING", "BLOCKING_WAIT", "DUMP_ON_TIMEOUT", "ENABLE_MONITORING", "PROPAGATE_ERROR")
+_WATCHDOG = (
+    "ASYNC_ERROR_HANDLING",
+    "BLOCKING_WAIT",
+    "DUMP_ON_TIMEOUT",
+    "ENABLE_MONITORING",
+    "PROPAGATE_ERROR",
+    "DESYNC_DEBUG",
+    "WAIT_TIMEOUT_DUMP_MILSEC",
+)
 
 
 @contextlib.contextmanager
-def _without_watchdog() -> Iterator[None]:
-    """Keep torch from ending the process after an error of a group that is created now."""
+def _only_reporting() -> Iterator[None]:
+    """Let torch's watchdog only report the errors of a group that is created now, and neither sleep nor end the
+    process."""
     names = [f"TORCH_NCCL_{name}" for name in _WATCHDOG]
     before = {name: os.environ[name] for name in names if name in os.environ}
     os.environ.update(dict.fromkeys(names, "0"))
+    level = dist.get_debug_level()
+    dist.set_debug_level(dist.DebugLevel.OFF)
     try:
         yield
     finally:
+        dist.set_debug_level(level)
         for name in names:
             del os.environ[name]
         os.environ.update(before)
@@ -54,8 +67,10 @@ class Communicator:
     """All calls of NCCL and CUDA, for one GPU. The first all-reduce connects, and waits for all members."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, device: torch.device) -> None:
-        with _without_watchdog():
-            self._group = dist.ProcessGroupNCCL(store, rank, size, dist.ProcessGroupNCCL.Options())
+        options = dist.ProcessGroupNCCL.Options()
+        options._timeout = FOREVER
+        with _only_reporting():
+            self._group = dist.ProcessGroupNCCL(store, rank, size, options)
         self._stream = torch.cuda.Stream(device)
 
     @staticmethod
@@ -91,6 +106,8 @@ class NcclUse:
         """False after a start of NCCL has failed. Each further one could delay the training for ``START_S``."""
         # Else NCCL connects within later collectives, and waits there for a dead member.
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
+        # Else the program's own first group ends the process, minutes after an error of any other group.
+        os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
 
 
 class NcclGroup(GlooGroup):
@@ -137,30 +154,32 @@ class NcclGroup(GlooGroup):
         if any(isinstance(work, _Kernel) for work in works):
             super().wait([self.start("barrier")], end_s, meanwhile)
 
+    def free(self) -> None:
+        super().free()
+        self._communicator = None
+
     def _wait(self, work: Any, end_s: float, meanwhile: Callable[[], None] | None) -> None:
         if not isinstance(work, _Kernel):
             super()._wait(work, end_s, meanwhile)
             return
-        assert self._communicator is not None
         while not work.has_ended() and not self._cut.wait(_POLL_S):
-            if self._communicator.has_failed():
+            if self._communicator is None or self._communicator.has_failed():
                 self.cut()
             self._while_waiting(end_s, meanwhile)
         deadline = time.monotonic() + ABORT_S
         while not work.has_ended():  # it could overwrite the tensor after that is filled again
             if time.monotonic() > deadline:
-                raise TimeoutError(f"NCCL still runs {ABORT_S:g} s after its abort. Check the GPU {self._device}")
+                raise LmresError(f"NCCL still runs {ABORT_S:g} s after its abort. Check the GPU {self._device}")
             time.sleep(_POLL_S)
 
     def _open(self, device: torch.device) -> Communicator | None:
         """Return a connected communicator, None if a member can not create one. Raises GroupBroken."""
         if not self._is_true_for_all(self._use.is_possible):
             return None
-        communicator = Communicator(self._store, self.rank, self.size, device)
         first: list[Callable[[], bool]] = []
         errors: list[Exception] = []
 
-        def serve() -> None:
+        def serve(communicator: Communicator) -> None:
             """Connect, which blocks if a member dies. Abort here too: one abort may wait for that of another group."""
             try:
                 first.append(communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM))
@@ -171,7 +190,11 @@ class NcclGroup(GlooGroup):
                 self._launching.release()
             communicator.abort()
 
-        self._in_thread(serve, "lmres-nccl")
+        try:
+            communicator = Communicator(self._store, self.rank, self.size, device)
+            self._in_thread(lambda: serve(communicator), "lmres-nccl")
+        except (AttributeError, RuntimeError, ValueError) as error:  # AttributeError: this torch has no NCCL
+            errors.append(error)
         end_s = time.monotonic() + START_S
         while not errors and not (first and first[0]()) and not self._cut.wait(_POLL_S):
             self._while_waiting(math.inf, None)

@@ -226,14 +226,11 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             self.replicas.run_within(collective, args)
 
     def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
-        """Return how often this member counts in a sum."""
-        if self._is_mean() and (tensor.is_floating_point() or tensor.is_complex()):
+        """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all
+        members count alike."""
+        if in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
             return self._slots / group.size
-        return max(1, self._played(group).count(group.rank))
-
-    def _is_mean(self) -> bool:
-        """Return whether a sum is now a mean of gradients, in which all members count alike."""
-        return in_backward()
+        return max(1, self._played(group).count(group.rank))  # with the API, most members have no slot to play
 
     def _played(self, group: GlooGroup) -> tuple[int, ...]:
         return players(self.replicas.slots, self._slots)
@@ -257,6 +254,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def _run(self, attempt: Callable[[GlooGroup], None], writes: list[torch.Tensor]) -> None:
         units, first = self.units, self.replicas.first_results
+        units.await_inputs(writes)
         units.begin(writes)
         if first is not None and first.take(units.group, units.begun, writes):
             units.finished = units.begun

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
-from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.quorum.edge.gradients import GradientGroup
@@ -69,21 +69,18 @@ class JoinBlock:
 def install(engine: ResumeEngine, replicas: Replicas) -> None:
     """Adapt ``join()`` of those DDP modules that join replicas."""
     block = JoinBlock(engine, replicas)
-    create_hook, find_rank = DistributedDataParallel.join_hook, DistributedDataParallel._find_common_rank
-    notify = Join.notify_join_context
+    enter, notify = Join.__enter__, Join.notify_join_context
+    answer, find_rank = _DDPJoinHook.main_hook, DistributedDataParallel._find_common_rank
 
-    def join_hook(self: Any, **settings: Any) -> Any:
-        hook = create_hook(self, **settings)
-        answer = hook.main_hook
-
-        def answer_others() -> None:
-            block.note_uneven(is_idle=True)
-            answer()
-
-        if isinstance(self.process_group, GradientGroup):
+    def begin(self: Any) -> Any:
+        if self._enable and isinstance(self._process_group, GradientGroup):
             block.begin()
-            hook.main_hook = answer_others
-        return hook
+        return enter(self)
+
+    def answer_others(self: Any) -> None:
+        if isinstance(self.ddp.process_group, GradientGroup):
+            block.note_uneven(is_idle=True)
+        answer(self)
 
     def find_living(self: Any, rank: int, is_candidate: bool) -> Any:
         is_ours = isinstance(self.process_group, GradientGroup)
@@ -93,12 +90,13 @@ def install(engine: ResumeEngine, replicas: Replicas) -> None:
         work = notify(joinable)
         if work is None or not isinstance(joinable.join_process_group, GradientGroup):
             return work
+        joinable.join_process_group.keep_weight()
         with engine.ours:
             if int(work.result()[0]) < joinable.join_process_group.size():
                 block.note_uneven(is_idle=False)
         # The reducer can not read the result of a work that is written in Python.
         return torch._C._distributed_c10d._create_work_from_future(work.get_future())
 
-    DistributedDataParallel.join_hook = join_hook
+    Join.__enter__, _DDPJoinHook.main_hook = begin, answer_others
     DistributedDataParallel._find_common_rank = find_living
     Join.notify_join_context = staticmethod(count_training)

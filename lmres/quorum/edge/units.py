@@ -66,6 +66,13 @@ class Units:
         self.writes: list[torch.Tensor] = []
         self.result: list[torch.Tensor] = []
 
+    def await_inputs(self, tensors: list[torch.Tensor]) -> None:
+        """Wait until the GPU has computed these tensors, if it may need another rank of this replica for that.
+
+        NCCL can not abort a kernel that has not begun. While this process waits here, a thread can meet the others."""
+        if tensors and tensors[0].is_cuda and self.replicas.nccl is not None and self.replicas.local is not None:
+            torch.cuda.current_stream(tensors[0].device).synchronize()
+
     def begin(self, writes: list[torch.Tensor]) -> None:
         self.begun += 1
         self.writes = writes

@@ -18,10 +18,11 @@ from tests.contract.quorum.communicator import CpuCommunicator
 from tests.contract.quorum.members import Members
 
 
-def sums(kind: type[CpuCommunicator], monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:
+def sums(kind: type, monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:
     """Return what two replicas get as the sum of 1 and 2."""
     monkeypatch.setattr(nccl, "Communicator", kind)
-    monkeypatch.setenv("NCCL_RUNTIME_CONNECT", "0")
+    for name in ("NCCL_RUNTIME_CONNECT", "TORCH_NCCL_DUMP_ON_TIMEOUT"):  # else they would stay set for other tests
+        monkeypatch.setenv(name, "0")
 
     def work(slot: int, rank: int) -> list[float]:
         membership, replicas = members.create(slot)
@@ -71,9 +72,14 @@ def test_all_use_gloo_if_one_can_not_start(monkeypatch: pytest.MonkeyPatch, capl
     assert "NCCL does not start between the replicas" in caplog.text
 
 
+def test_all_use_gloo_without_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nccl.Communicator, "accepts", CpuCommunicator.accepts)
+    assert sums(nccl.Communicator, monkeypatch) == [[3, 3]] * 2
+
+
 def test_the_groups_of_the_program_keep_their_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
     before = dict(os.environ)
-    with nccl._without_watchdog():
+    with nccl._only_reporting():
         assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
     assert os.environ == before

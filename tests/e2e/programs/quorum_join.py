@@ -1,5 +1,6 @@
 """A program that trains within DDP's ``join()``, and notes each epoch as a step. It ends like ``quorum_ddp.py``.
-With ``UNEVEN`` lower ranks have more data, and rank 0 waits to be killed in epoch 3, when it is the last with data.
+With ``UNEVEN`` higher ranks have more data at first. From epoch 3 on lower ones have, and rank 0 waits there to be
+killed when it is the last with data.
 """
 
 import hashlib
@@ -38,10 +39,11 @@ notes = open(f"{out}/{rank}.jsonl", "a", buffering=1)  # noqa: SIM115
 torch.manual_seed(rank)
 model = nn.parallel.DistributedDataParallel(Counting(), find_unused_parameters=True)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+joined = model.join(divide_by_initial_world_size=not is_uneven)
 for epoch in itertools.count(1):
     before = model.module.steps.item()
-    with model.join(divide_by_initial_world_size=not is_uneven):
-        for batch in range(4 - rank * is_uneven):
+    with joined:
+        for batch in range(4 - (rank if epoch > 2 else 2 - rank) * is_uneven):
             optimizer.zero_grad()
             loss = model(torch.randn(4, 8))
             if is_uneven and (epoch, batch) == (3, 3):
