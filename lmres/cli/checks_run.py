@@ -42,7 +42,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
         with Observer(run) as observer:
             group = find_replicas(observer)
             status = observer.status() if group is None else group.status()
-            policy = run_policy(observer.read().view.config) if group is None else None
+            policy = run_policy(observer.read().view.config if group is None else group.agents.config)
     except NoSuchRun as error:
         return {"run": CheckResult("warn", clean(error), "start the run, or correct --rdzv-endpoint and --rdzv-id")}
     nodes = [node for node in status.nodes if node.role != "gone"]
@@ -52,7 +52,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
         "run_ports": check_ports(nodes),
         "run_bandwidth": check_bandwidth({n.node_id: n.state.bytes_per_s for n in nodes if n.state is not None}),
     }
-    if group is None and policy_file is not None:
+    if policy_file is not None:
         findings["run_policy"] = check_same_policy(policy, policy_file)
     return findings
 

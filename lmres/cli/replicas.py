@@ -108,7 +108,7 @@ class ReplicaGroup:
 
     def stop(self, reason: str) -> StopResult:
         """End all agents. Raises NoSuchRun if the run is over."""
-        self._dismiss_standbys()
+        self._dismiss_standbys(reason)
         found = self.each(lambda observer: stop_run(observer, reason))
         if not found:
             raise NoSuchRun(f"the run {self.observer.run.run_id!r} has ended")
@@ -129,9 +129,9 @@ class ReplicaGroup:
         """Wait until the last agent has left. Returns the seconds waited. Raises NotEnded."""
         return max(self.each(lambda observer: wait_for_end(observer, timeout_s)).values(), default=0.0)
 
-    def _dismiss_standbys(self) -> None:
+    def _dismiss_standbys(self, reason: str) -> None:
         """End the standbys, which would take the slots of agents that end."""
-        self._change(lambda epoch: replace(epoch, number=epoch.number + 1, finished=epoch.slots))
+        self._change(lambda epoch: replace(epoch, number=epoch.number + 1, finished=epoch.slots, stopped=reason))
 
     def _change(self, change: Callable[[Epoch], Epoch | None]) -> bool:
         """Change the list of the agents. Return whether that was needed."""

@@ -17,6 +17,8 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import count
 
+from lmres.rendezvous.records import RunConfig
+
 NEAR_STEPS = 100
 """Repeating so many steps takes well below a tenth of a second."""
 MAX_SLOT = 1 << 16
@@ -47,12 +49,15 @@ class Replica:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Epoch:
     """``finished``: the slots whose replicas have completed the training. ``drained``: the nodes that the operator has
-    taken out of use, with the reason."""
+    taken out of use, with the reason. ``config``: the settings that all agents share. ``stopped``: why the operator has
+    stopped the run."""
 
     number: int
     members: tuple[Replica, ...]
     finished: tuple[int, ...] = ()
     drained: dict[str, str] = field(default_factory=dict)
+    config: RunConfig | None = None
+    stopped: str = ""
 
     def __post_init__(self) -> None:
         slots = self.slots

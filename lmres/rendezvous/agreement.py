@@ -1,8 +1,9 @@
-"""Compare the settings that all agents of a run must share."""
+"""Compare the settings that all agents of a run must share, and say why an agent is refused."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 
 from lmres.policy import diff_policies
 from lmres.rendezvous.records import RunConfig
@@ -36,6 +37,22 @@ def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
     return (
         f"node {mine.written_by!r} has other settings than the run that {theirs.written_by!r} began: "
         f"{'; '.join(found)}. Start every agent with the same options and the same policy file"
+    )
+
+
+def name_in_use(node_id: str, holder: str) -> str:
+    """Return why a second agent with this id is refused."""
+    return (
+        f"node_id {node_id!r} is in use by a live agent: {holder}. "
+        f"Give each agent its own, for example --rdzv-conf=node_id=NAME"
+    )
+
+
+def too_many(limit: int, names: Iterable[str]) -> str:
+    """Return why an agent is refused by a run that is full."""
+    return (
+        f"this run takes {limit} agents at most (--nnodes) and already has {', '.join(names)}. End one of them, or "
+        f"start the run with a larger MAX in --nnodes=MIN:MAX"
     )
 
 

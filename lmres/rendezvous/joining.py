@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.agreement import config_difference
+from lmres.rendezvous.agreement import config_difference, name_in_use, too_many
 from lmres.rendezvous.leaving import files_result, was_told_to_end
 from lmres.rendezvous.ledger import Ledger
 from lmres.rendezvous.records import Door, Member, Refused, RunConfig
@@ -119,11 +119,7 @@ class Joining:
             return True
         where = f"pid {member.pid} on host {member.host} ({member.address})"
         if self.moves(member):
-            reason = (
-                f"node_id {member.node_id!r} is in use by a live agent: {where}. "
-                f"Give each agent its own, for example --rdzv-conf=node_id=NAME"
-            )
-            self._refuse(ExitCode.BAD_CONFIGURATION, reason)
+            self._refuse(ExitCode.BAD_CONFIGURATION, name_in_use(member.node_id, where))
         self.reason = f"node_id {member.node_id!r} is registered by {where}; waiting to see whether it is alive"
         return False
 
@@ -201,11 +197,7 @@ class Joining:
             self._admitted = True
         if self._admitted or len(alive) < limit:
             return
-        names = ", ".join(m.node_id for m in alive)
-        reason = (
-            f"this run takes {limit} agents at most (--nnodes) and already has {names}. End one of them, or start the "
-            f"run with a larger MAX in --nnodes=MIN:MAX"
-        )
+        reason = too_many(limit, (m.node_id for m in alive))
         yield from self.ledger.resign("refused", reason, planned=False)
         self._refuse(ExitCode.BAD_CONFIGURATION, reason)
 

@@ -16,7 +16,9 @@ import psutil
 import pytest
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+from lmres.cli.checks_run import check_run
 from lmres.cli.main import main
+from lmres.observer.edge.observer import RunAddress
 from tests.e2e.cluster import free_port, wait_until, without_numpy
 from tests.e2e.hosts import hosts
 from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes, training
@@ -283,8 +285,27 @@ def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.
         assert main(["status", *where]) == 0
         status = json.loads(capsys.readouterr().out)
         assert (status["standbys"], status["nodes"][-1]["role"]) == (0, "drained")
+        address = RunAddress(run.agents.endpoint, run.agents.run_id)
+        assert check_run(address, str(run.agents.policy))["run_policy"].status == "ok"
+        nodes = list(run.agents.nodes.values())
+        other = run.agents.start("c", policy="mode: quorum\nquorum: {min_replicas: 2}\n")
+        assert other.wait_exit() == 64
+        assert "quorum.min_replicas: c has 2, the run has 1" in other.log
         assert main(["stop", "--wait", *where]) == 0
-        assert sorted(node.wait_exit() for node in run.agents.nodes.values()) == [0, 1, 1]
+        for node in nodes:
+            assert node.wait_exit() == 1
+            assert [len(node.events(name)) for name in ("agent_joined", "agent_left")] == [1, 1]
+            assert node.events("run_finished", outcome="failed")
+
+
+def test_a_standby_ends_when_the_store_is_lost(tmp_path: Path) -> None:
+    with training(tmp_path, nnodes="1:2") as run:
+        run.agents.start("a").wait_event("agent_joined")
+        standby = run.agents.start("s", conf={"read_timeout": "1"})
+        standby.wait_event("agent_parked")
+        os.kill(run.agents.store_pid(), signal.SIGKILL)
+        assert standby.wait_exit() == 75
+        assert standby.events("fault_detected", failure_class="store_lost")
 
 
 def test_a_job_that_is_ended_continues_in_its_next_run(tmp_path: Path) -> None:

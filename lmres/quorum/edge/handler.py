@@ -18,6 +18,7 @@ import threading
 import time
 import uuid
 from dataclasses import replace
+from typing import NoReturn
 
 import msgspec
 from torch.distributed.elastic.rendezvous import RendezvousInfo
@@ -27,6 +28,7 @@ from lmres.errors import ConfigError, ExitCode, LmresError, StoreError, StoreLos
 from lmres.listening import ANY
 from lmres.policy import Policy, Quorum
 from lmres.ports import Compare, DeletePrefix, Get, Txn
+from lmres.quorum.edge.agents import AgentList
 from lmres.quorum.edge.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.edge.follower import BEGUN
 from lmres.quorum.edge.membership import Membership
@@ -38,6 +40,7 @@ from lmres.rendezvous.edge import torch_agent
 from lmres.rendezvous.edge.connect import connect
 from lmres.rendezvous.edge.handler import LmresHandler
 from lmres.rendezvous.edge.node import AgentNode
+from lmres.rendezvous.edge.registration import make_config
 from lmres.rendezvous.options import AgentOptions, encode_run_id
 from lmres.rendezvous.records import Keys, RunConfig
 
@@ -58,6 +61,7 @@ class QuorumHandler(LmresHandler):
     """Whether the workers are asked to leave the training, because this node is drained."""
     _has_left = False
     """Whether they have done so, and may be stopped."""
+    _why_ended = "the agent ended"
 
     def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
         super().__init__(options, policy)
@@ -68,7 +72,11 @@ class QuorumHandler(LmresHandler):
         if self._node is None:
             if not self._life:
                 self._join_agents()
-            self._take_place()
+            try:
+                self._take_place()
+            except StoreError as error:
+                self._newest_node.report_store_lost(error)
+                raise
         return super()._started()
 
     def num_nodes_waiting(self) -> int:
@@ -87,17 +95,27 @@ class QuorumHandler(LmresHandler):
         return RendezvousInfo(torch_agent.passed_barrier_store(size), first + own.rank, size, own.bootstrap_store_info)
 
     def shutdown(self) -> bool:
-        agent = self._agent
-        if self._place >= 0 and self._store.upkeep is not None:
+        if not hasattr(self, "_agents"):  # the store has never answered
+            return True
+        if self._store.upkeep is not None:
             self._store.upkeep.stop()
         ended = super().shutdown()
-        if self._place >= 0:
-            self._leave(has_finished=torch_agent.group_state(agent) == "succeeded")
+        if self._node is None:
+            self._newest_node.events.emit("agent_left", 0, address=self._store.address, reason=self._why_ended)
+            self._newest_node.events.close()
+        self._agents.leave(has_finished=torch_agent.group_state(self._agent) == "succeeded")
+        self._store.store.bye(timeout_ms=_REQUEST_MS)  # else the store would wait for this agent to come back
         return ended
 
-    def _leave(self, *, has_finished: bool) -> None:
-        self._agents.leave(has_finished=has_finished)
-        self._store.store.bye(timeout_ms=_REQUEST_MS)  # else the store would wait for this agent to come back
+    def _leave_with(self, code: int, reason: str) -> NoReturn:
+        self._why_ended = reason
+        super()._leave_with(code, reason)
+
+    @property
+    def _newest_node(self) -> AgentNode:
+        """The node that trains, or that waits for a place."""
+        assert self._pending is not None
+        return self._pending
 
     @property
     def _quorum(self) -> Quorum:
@@ -113,7 +131,7 @@ class QuorumHandler(LmresHandler):
         return self._place // self._quorum.replica_nodes
 
     def _join_agents(self) -> None:
-        """Connect to the store and the other agents."""
+        """Connect to the store and the other agents. Raises ConfigError if they refuse this one."""
         node, options, policy = self._pending, self._options, self._policy
         assert node is not None and policy is not None
         check_nodes(options, policy.quorum)
@@ -128,7 +146,7 @@ class QuorumHandler(LmresHandler):
         me = Replica(slot=-1, life=self._life, pulses=(pulse,), node_id=node.node_id)
         keys = Keys(run=options.run_key)
         self._root = keys.quorum
-        self._agents = Membership(
+        self._agents = AgentList(
             found.store.clone(),
             keys.quorum_agents,
             me,
@@ -140,7 +158,10 @@ class QuorumHandler(LmresHandler):
         self._workers = Membership(
             found.store.clone(), f"{self._root}workers", me, rank=0, timeout_s=0, lost_after_s=options.read_timeout_s
         )
-        self._others = self._agents.join()
+        size, role, node.events.destination = torch_agent.worker_settings(torch_agent.calling_agent())
+        config = make_config(options, policy, node_id=node.node_id, local_world_size=size, role=role)
+        self._others = self._agents.admit(config)
+        node.events.emit("agent_joined", 0, address=found.address, reason="registered")
         for work, name in ((self._follow, "lmres-places"), (self._report, "lmres-members")):
             threading.Thread(target=work, name=name, daemon=True).start()
 
@@ -194,8 +215,9 @@ class QuorumHandler(LmresHandler):
         while True:
             index, drained = epoch.index(self._life), epoch.drained.get(node.node_id)
             if epoch.is_last:
-                self._leave(has_finished=False)
-                raise SystemExit(0)
+                why = f"stopped by the operator: {epoch.stopped}" if epoch.stopped else "the training is complete"
+                node.events.emit("run_finished", 0, outcome="failed" if epoch.stopped else "succeeded", reason=why)
+                self._leave_with(int(ExitCode.TRAINING_FAILED if epoch.stopped else ExitCode.SUCCEEDED), why)
             if index is None:
                 raise LmresError("the other agents have removed this one while it waited: it did not answer them")
             place = epoch.slots[index]
@@ -206,14 +228,13 @@ class QuorumHandler(LmresHandler):
                 epoch = self._agents.set_aside(size) or epoch
                 continue
             if drained is not None and self._policy is not None and self._policy.recovery.quarantined == "exit":
-                self._leave(has_finished=False)
                 self._leave_with(int(ExitCode.QUARANTINED), f"this node was drained: {drained}")
             before, reason = reason, "standby" if drained is None else f"drained: {drained}"
             if reason != before:
                 node.events.emit("agent_parked", 0, address=self._store.address, reason=reason)
                 log.info("this agent waits for a place (%s)", reason)
             moved = self._agents.move(size) if drained is None else None
-            epoch = moved or self._agents.next(epoch.number)
+            epoch = moved or self._agents.next_unless_lost(epoch.number)
 
     def _follow(self) -> None:
         """End this agent if the others have removed it, because its place may be taken. Leave if it is drained."""
@@ -257,7 +278,9 @@ class QuorumHandler(LmresHandler):
         with self._leaving:
             self._node, self._place = None, -1
             self._is_asked = self._has_left = False
+        destination = self._newest_node.events.destination
         self._pending = AgentNode(self._options, self._policy)
+        self._pending.events.destination = destination
 
     def _await_others(self, node: AgentNode) -> None:
         """End this agent if its program can not begin, because the agents for some places do not come. After a complete

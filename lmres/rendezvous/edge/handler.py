@@ -146,7 +146,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def _started(self) -> AgentNode:
         if self._node is None:
             self._agent = torch_agent.calling_agent()
-            spec = getattr(getattr(self._agent, "_worker_group", None), "spec", None)
+            local_world_size, role, event_handler = torch_agent.worker_settings(self._agent)
             assert self._pending is not None
             if torch_agent.restarts_left(self._agent) == 0:
                 log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
@@ -157,9 +157,9 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
                 # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
                 os.environ.setdefault("PYTHONHASHSEED", str(zlib.crc32(self._options.run_id.encode()) or 1))
             self._node.start(
-                local_world_size=int(getattr(spec, "local_world_size", 1)),
-                role=str(getattr(spec, "role", "default_role")),
-                event_handler=str(getattr(spec, "event_log_handler", None) or "null"),
+                local_world_size=local_world_size,
+                role=role,
+                event_handler=event_handler,
                 launch=torch_agent.expected_launch(self._agent),
             )
         return self._node

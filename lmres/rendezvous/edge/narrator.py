@@ -73,6 +73,8 @@ class Narrator:
             marks.formed_ms = now_ms()
 
     def _report_note(self, note: Note) -> None:
+        if self._is_replica and note.event == "agent_joined":  # reported when it joined the whole run
+            return
         fields = dict(note.fields)
         generation = int(fields.pop("generation", self._agent.view.generation))
         self._events.emit(note.event, generation, **fields)

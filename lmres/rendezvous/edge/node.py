@@ -28,6 +28,8 @@ from lmres.rendezvous.rounds import End, Leave, Outcome, StopWorkers
 log = logging.getLogger("lmres")
 
 CLOSE_S = 8.0
+_CONTINUES = "continues"
+"""In place of torch's state, if the agent does not end with its node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +98,7 @@ class AgentNode(Runtime):
     def step_down(self, reason: str) -> None:
         """Leave the run, although this process continues. It may create another node then."""
         self._leave = Leave(reason=reason, planned=True)
-        self.close("other")
+        self.close(_CONTINUES)
         os.close(self._state_lock)
 
     def _must_stop(self, outcome: Outcome) -> bool:
@@ -130,7 +132,7 @@ class AgentNode(Runtime):
             self._crew.stop,
             self._join_control,
             lambda: self._crew.join_stop(self.policy.workers.stop_grace_s + CLOSE_S),
-            self._report_left,
+            lambda: self._report_left() if torch_state != _CONTINUES else None,
             self._crew.close,
             self._detectors.close,
             self._neighbours.close,

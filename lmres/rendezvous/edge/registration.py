@@ -20,12 +20,12 @@ from lmres.rendezvous.rounds import AgentSettings
 FORM_TIMEOUT_S = 60.0
 
 
-def make_settings(
-    options: AgentOptions, policy: Policy | None, *, me: Member, local_world_size: int, role: str
-) -> AgentSettings:
-    """Return the agent's settings. If the user gave a policy, all agents must have the same."""
+def make_config(
+    options: AgentOptions, policy: Policy | None, *, node_id: str, local_world_size: int, role: str
+) -> RunConfig:
+    """Return the settings that all agents must share."""
     used = policy or Policy()
-    config = RunConfig(
+    return RunConfig(
         min_nodes=options.min_nodes,
         max_nodes=options.max_nodes,
         local_world_size=local_world_size,
@@ -33,14 +33,21 @@ def make_settings(
         heartbeat_interval_ms=round(used.heartbeat.interval_s * 1000),
         heartbeat_timeout_ms=round(used.heartbeat.timeout_s * 1000),
         policy=json.dumps(policy_to_dict(policy), sort_keys=True) if policy is not None else None,
-        written_by=me.node_id,
+        written_by=node_id,
         version=__version__,
         token=uuid.uuid4().hex[:16],
     )
+
+
+def make_settings(
+    options: AgentOptions, policy: Policy | None, *, me: Member, local_world_size: int, role: str
+) -> AgentSettings:
+    """Return the agent's settings. If the user gave a policy, all agents must have the same."""
+    used = policy or Policy()
     return AgentSettings(
         keys=Keys(run=options.run_key),
         me=me,
-        config=config,
+        config=make_config(options, policy, node_id=me.node_id, local_world_size=local_world_size, role=role),
         recovery=used.recovery,
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,

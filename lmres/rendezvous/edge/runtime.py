@@ -109,6 +109,11 @@ class Runtime(ABC):
     def is_closed(self) -> bool:
         return self._closed
 
+    @property
+    def generation(self) -> int:
+        """The generation of the newest workers, 0 before the first."""
+        return self._crew.generation if hasattr(self, "_crew") else 0
+
     def start(
         self,
         *,
@@ -200,7 +205,7 @@ class Runtime(ABC):
                 on_gone=self._guardian.unregister,
             )
             self._forks.expect(launch)
-        self._crew = Crew(
+        self._crew: Crew = Crew(
             context,
             token=self._token,
             forks=self._forks,
@@ -403,16 +408,7 @@ class Runtime(ABC):
             error = StoreLost(f"the store at {self.options.endpoint} can not be used any longer: {error}")
         if isinstance(error, StoreLost):
             log.error("%s; the workers are stopped", error)
-            me = self._agent.me
-            self.events.emit(
-                "fault_detected",
-                self._crew.generation,
-                failure_class="store_lost",
-                suspects=[],
-                verdict="attributed",
-                evidence=[{"reporter": me.node_id}],
-                detail=str(error),
-            )
+            self.report_store_lost(error)
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; the workers are stopped", exc_info=error)
         self._left.set()
@@ -420,6 +416,17 @@ class Runtime(ABC):
         with self._changed:
             self._error = self._error or error
             self._changed.notify_all()
+
+    def report_store_lost(self, error: StoreError) -> None:
+        self.events.emit(
+            "fault_detected",
+            self.generation,
+            failure_class="store_lost",
+            suspects=[],
+            verdict="attributed",
+            evidence=[{"reporter": self.node_id}],
+            detail=str(error),
+        )
 
     # -- other threads ------------------------------------------------------------------------------------------------
 

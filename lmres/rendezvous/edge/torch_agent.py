@@ -71,6 +71,16 @@ def expected_launch(agent: Any) -> Launch | None:
     return Launch(args=(spec.entrypoint, *args), env=bootstrap_env(env))
 
 
+def worker_settings(agent: Any | None) -> tuple[int, str, str]:
+    """Return ``--nproc-per-node``, ``--role`` and ``--event-log-handler``."""
+    spec = getattr(getattr(agent, "_worker_group", None), "spec", None)
+    return (
+        int(getattr(spec, "local_world_size", 1)),
+        str(getattr(spec, "role", "default_role")),
+        str(getattr(spec, "event_log_handler", None) or "null"),
+    )
+
+
 def restarts_left(agent: Any | None) -> int | None:
     """Return how many of ``--max-restarts`` this agent has left; None if unknown."""
     left = getattr(agent, "_remaining_restarts", None)

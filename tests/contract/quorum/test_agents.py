@@ -1,0 +1,94 @@
+"""The rules for all agents of a run in ``mode: quorum``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from lmres.drill.cluster import wait_until
+from lmres.errors import ConfigError, StoreError, StoreLost, StoreRefused, StoreUnavailable
+from lmres.policy import Policy, Quorum
+from lmres.ports import Put, Txn, TxnResult
+from lmres.quorum.edge import agents
+from lmres.quorum.edge.agents import AgentList
+from lmres.quorum.edge.pulse import Pulse, is_alive
+from lmres.quorum.epoch import Epoch, Replica
+from lmres.rendezvous.codec import encode
+from lmres.rendezvous.edge.registration import make_config
+from lmres.rendezvous.records import RunConfig
+from tests.memory_store import MemoryStore
+from tests.unit.quorum.test_options import options
+
+KEY = "/agents"
+DEAD = "127.0.0.1 1"
+
+
+def config(node_id: str, least: int = 1) -> RunConfig:
+    policy = replace(Policy(), mode="quorum", quorum=Quorum(min_replicas=least))
+    return make_config(options(2, 2), policy, node_id=node_id, local_world_size=1, role="default")
+
+
+def listed(pulse: str, *names: str) -> Epoch:
+    members = (Replica(slot=slot, life=name, pulses=(pulse,), node_id=name) for slot, name in enumerate(names))
+    return Epoch(number=1, members=tuple(members), config=config(names[0]))
+
+
+def admit(epoch: Epoch, mine: RunConfig, pulse: str = "127.0.0.1 2") -> Epoch:
+    store = MemoryStore()
+    store.transact(Txn(success=(Put(key=KEY, value=encode(epoch)),)), timeout_ms=1_000)
+    me = Replica(slot=-1, life="new", pulses=(pulse,), node_id=mine.written_by)
+    here = AgentList(store, KEY, me, rank=0, timeout_s=0.1)
+    try:
+        return here.admit(mine)
+    finally:
+        here.leave(has_finished=False)
+
+
+@pytest.fixture(scope="module")
+def alive() -> Iterator[str]:
+    pulse = Pulse("127.0.0.1")
+    wait_until("a pulse", lambda: is_alive(pulse.address))
+    yield pulse.address
+    pulse.close()
+
+
+@pytest.mark.parametrize(
+    ("mine", "message"),
+    [
+        (config("c", least=2), "policy quorum.min_replicas: c has 2, the run has 1"),
+        (config("b"), "node_id 'b' is in use by a live agent: the one on host 127.0.0.1"),
+        (config("c"), "takes 2 agents at most .* has a, b"),
+    ],
+)
+def test_an_agent_is_refused_only_because_of_living_agents(alive: str, mine: RunConfig, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        admit(listed(alive, "a", "b"), mine)
+    epoch = admit(listed(DEAD, "a", "b"), mine)
+    assert [member.life for member in epoch.members if member.node_id == mine.written_by] == ["new"]
+    assert epoch.config is not None and epoch.config.policy == mine.policy
+
+
+def test_an_agent_that_starts_again_on_the_same_port_is_admitted(alive: str) -> None:
+    assert admit(listed(alive, "a"), config("a"), alive).slots == (0,)
+
+
+def test_a_drained_agent_leaves_room_for_another(alive: str) -> None:
+    assert admit(replace(listed(alive, "a", "b"), drained={"a": "repair"}), config("c")).slots == (0, 1, 2)
+
+
+@pytest.mark.parametrize(("error", "limit_s"), [(StoreUnavailable, 0.1), (StoreRefused, 1e6), (StoreLost, 1e6)])
+def test_a_standby_does_not_wait_for_a_lost_store(
+    monkeypatch: pytest.MonkeyPatch, error: type[StoreError], limit_s: float
+) -> None:
+    def fail(self: MemoryStore, txn: Txn, *, timeout_ms: int) -> TxnResult:
+        raise error("no answer")
+
+    monkeypatch.setattr(agents, "REFUSED_S", 0.1)
+    monkeypatch.setattr(MemoryStore, "transact", fail)
+    (me,) = listed(DEAD, "s").members
+    here = AgentList(MemoryStore(), KEY, me, rank=0, timeout_s=30.0, lost_after_s=limit_s)
+    with pytest.raises(StoreLost, match="no answer"):
+        here.next_unless_lost(1)
+    here.leave(has_finished=False)
