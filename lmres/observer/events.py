@@ -82,9 +82,10 @@ def _fault(body: dict[str, Any]) -> dict[str, Any]:
 def _plan(body: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of the plan's record, as far as the event has them."""
     active = sorted((int(slot), node_id) for slot, node_id in body["active"].items())
+    first = body.get("replica", 0) * len(active)  # a replica's plan counts its own slots
     return {
         **body,
-        "active": [{"slot": slot, "node_id": node_id, "incarnation": ""} for slot, node_id in active],
+        "active": [{"slot": slot - first, "node_id": node_id, "incarnation": ""} for slot, node_id in active],
         "quarantined": [{"node_id": n, "generation": body["generation"], "reason": ""} for n in body["quarantined"]],
     }
 

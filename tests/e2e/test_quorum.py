@@ -33,6 +33,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         for name in "ab":
             run.agents.start(name, args={"--local-addr": "127.0.0.2"})
         first, victim = run.pid(0), run.pid(1)
+        node = run.holder(victim)
         os.kill(victim, signal.SIGKILL)
         run.wait_back(1, victim)
         theirs = {each.laddr for each in psutil.Process(run.pid(1)).net_connections()}
@@ -43,6 +44,12 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         assert {note["pid"] for note in run.notes(0)} == {first}, "slot 0 was never stopped"
         assert "program: rank 0 begins" in run.holder(first).log, "the program sets up its own logging"
         assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")
+        assert run.notes(1)[-1]["names"] == [run.agents.run_id, "1"]
+        context = json.loads((node.state_dir / "restart_context.json").read_text())
+        assert (context["run_id"], context["slot"], context["active"][0]["slot"]) == (run.agents.run_id, 1, 1)
+        assert node.events("generation_started", slot=1, ranks=[1], world_size=2)
+        assert {event["rank"] for event in node.events() if "rank" in event} == {1}
+        assert node.events("quorum_changed", generation=2)
         assert {note["run"] for note in run.notes(1)} == {f"run {first}"}, "what the set-up has agreed on still holds"
         last = [run.notes(slot)[-1] for slot in (0, 1)]
         assert last[0]["best"] == last[1]["best"], "the program's own variables are those of the others"
@@ -169,6 +176,8 @@ def test_a_replica_of_two_nodes_loses_one(tmp_path: Path) -> None:
         run.wait_back(3, pids[3])
         run.end(lost, shards=2)
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
+        assert run.holder(pids[2]).events("generation_started", slot=2, ranks=[2], world_size=4, replica=1)
+        assert lost.events("plan_committed")[0]["active"]["3"] == lost.name
 
 
 def test_only_one_side_of_a_divided_network_goes_on(tmp_path: Path) -> None:

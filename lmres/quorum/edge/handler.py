@@ -38,6 +38,7 @@ from lmres.quorum.epoch import Epoch, Replica, may_leave, standbys
 from lmres.rendezvous.codec import decode
 from lmres.rendezvous.edge import torch_agent
 from lmres.rendezvous.edge.connect import connect
+from lmres.rendezvous.edge.context import ReplicaPart
 from lmres.rendezvous.edge.handler import LmresHandler
 from lmres.rendezvous.edge.node import AgentNode
 from lmres.rendezvous.edge.registration import make_config
@@ -171,7 +172,9 @@ class QuorumHandler(LmresHandler):
         assert node is not None and policy is not None
         node.start_metrics(self._store.address)
         self._place = self._await_place(self._others, node)
-        slot = node.replica = self._slot
+        slot, world = self._slot, options.min_nodes if quorum.world == "fixed" else None
+        node.replica = ReplicaPart(run_id=options.run_id, number=slot, nodes=quorum.replica_nodes, world_nodes=world)
+        node.events.common = {**node.events.common, "replica": slot}
         node.options, node.policy = _run_of(slot, options, quorum), _policy_within(policy)
         if quorum.replica_nodes == 1:  # so the run need not find out first that its last agent is lost
             records = DeletePrefix(prefix=Keys(run=node.options.run_key).base)
@@ -313,10 +316,10 @@ class QuorumHandler(LmresHandler):
             reason = "; ".join(
                 f"replica {', '.join(map(str, sorted(slots)))} {what}" for what, slots in changes if slots
             )
-            if self._node is not None:
-                self._node.events.emit(
+            if (node := self._node) is not None:
+                node.events.emit(
                     "quorum_changed",
-                    0,
+                    node.generation,
                     quorum_id=epoch.number,
                     members=list(now),
                     reason=reason or "the members connect again",

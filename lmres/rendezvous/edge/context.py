@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from lmres.listening import ANY, Ports
 from lmres.policy import Policy
@@ -12,6 +13,31 @@ from lmres.rendezvous.agent import Agent
 from lmres.rendezvous.edge.events import EventLog
 from lmres.rendezvous.edge.workers.guardian import Guardian
 from lmres.rendezvous.records import Member
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaPart:
+    """In ``mode: quorum``, the place of a replica's run within the whole run. Users see the names of the whole run.
+
+    ``nodes``: those of this replica. ``world_nodes``: those that the program sees, None if it sees only its replica.
+    """
+
+    run_id: str
+    number: int
+    nodes: int
+    world_nodes: int | None
+
+    def slot(self, own: int) -> int:
+        """Return the slot in the whole run for one of this replica."""
+        return self.number * self.nodes + own
+
+    def by_slot(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values with the slots of the whole run as keys."""
+        return {str(self.slot(int(own))): value for own, value in values.items()}
+
+    def first_rank(self, local_world_size: int) -> int:
+        """Return the ``RANK`` of this replica's first worker."""
+        return self.slot(0) * local_world_size if self.world_nodes is not None else 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +56,7 @@ class AgentContext:
     poke: Callable[[], None]
     secret_file: str | None = None
     ports: Ports = ANY
+    replica: ReplicaPart | None = None
 
     @property
     def me(self) -> Member:

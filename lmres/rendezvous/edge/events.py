@@ -40,6 +40,8 @@ class EventLog:
         """Name of torch's event handler, from ``--event-log-handler``."""
         self.listener: Callable[[Mapping[str, Any]], None] | None = None
         """Gets each event, too. It must return at once and never raise."""
+        self.common: Mapping[str, Any] = {}
+        """More fields for each event."""
         self._thread = threading.Thread(target=self._run, name="lmres-events", daemon=True)
         self._thread.start()
 
@@ -51,6 +53,7 @@ class EventLog:
             "run_id": self._run_id,
             "node_id": self._node_id,
             "generation": generation,
+            **self.common,
             **fields,
         }
         if self.listener is not None:

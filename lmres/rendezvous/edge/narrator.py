@@ -32,6 +32,8 @@ class Narrator:
         self._context = context
         self._agent = context.agent
         self._is_replica = context.policy.mode == "quorum"
+        self._replica = context.replica
+        self._first_rank = context.replica.first_rank(context.local_world_size) if context.replica else 0
         self._events = context.events
         self.recovered: tuple[Recovered, ...] = ()
         """Records of the finished recoveries for the store, oldest first."""
@@ -77,6 +79,8 @@ class Narrator:
             return
         fields = dict(note.fields)
         generation = int(fields.pop("generation", self._agent.view.generation))
+        if self._replica is not None and note.event == "plan_committed":
+            fields |= {name: self._replica.by_slot(fields[name]) for name in ("active", "recovery_source")}
         self._events.emit(note.event, generation, **fields)
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
@@ -120,12 +124,13 @@ class Narrator:
             if not self._is_replica:  # else the others have the steps
                 self._degraded.follow(plan)
             size, pids = self._context.local_world_size, crew.pids()
+            world_nodes = self._replica.world_nodes if self._replica else None
             self._events.emit(
                 "generation_started",
                 crew.generation,
-                slot=slot,
-                world_size=len(plan.active) * size,
-                ranks=[slot * size + local_rank for local_rank in sorted(pids)],
+                slot=self._replica.slot(slot) if self._replica else slot,
+                world_size=(world_nodes or len(plan.active)) * size,
+                ranks=[self._first_rank + slot * size + local_rank for local_rank in sorted(pids)],
                 pids=[pids[local_rank] for local_rank in sorted(pids)],
                 resume_step=plan.recovery_step,
             )
@@ -213,12 +218,13 @@ class Narrator:
     def _covered_note(self, fields: Mapping[str, Any], generation: int) -> None:
         """Report which ranks have a replica to compare their state, or their replays, with."""
         what = "the state is" if fields["check"] == "state" else "replayed parts of the model are"
-        if fields["ranks"]:
-            reason = f"{what} compared between {ranks(fields['ranks'])}"
+        compared, alone = ([self._first_rank + rank for rank in fields[name]] for name in ("ranks", "alone"))
+        if compared:
+            reason = f"{what} compared between {ranks(compared)}"
             self._events.emit("protection_armed", generation, adapter="vault", parts=["corruption"], reason=reason)
-        if fields["alone"]:
+        if alone:
             why = fields["reason"] or "no other rank holds the same"
-            reason = f"{what} not compared on {ranks(fields['alone'])}: {why}"
+            reason = f"{what} not compared on {ranks(alone)}: {why}"
             log.info("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)
 

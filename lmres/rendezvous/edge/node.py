@@ -234,10 +234,10 @@ class AgentNode(Runtime):
     def _worker_env(self, plan: Plan, group: FormedGroup) -> dict[str, str]:
         step = str(plan.recovery_step)
         return {
-            "LMRES_RUN_ID": self.options.run_id,
+            "LMRES_RUN_ID": self._run_id,
             "LMRES_NODE_ID": self.node_id,
             "LMRES_GENERATION": str(group.generation),
-            "LMRES_SLOT": str(group.slot),
+            "LMRES_SLOT": str(self.replica.slot(group.slot) if self.replica else group.slot),
             "LMRES_RESUME_STEP": step,
             "LMRES_STATE_DIR": str(self.state_dir),
             "LMRES_RESTART_CONTEXT": str(self.context_path),
@@ -245,7 +245,11 @@ class AgentNode(Runtime):
         }
 
     def _write_context(self, plan: Plan, group: FormedGroup) -> None:
-        body = {"run_id": self.options.run_id, "node_id": self.node_id, "slot": group.slot, **to_plain(plan)}
+        body = {"run_id": self._run_id, "node_id": self.node_id, "slot": group.slot, **to_plain(plan)}
+        if self.replica is not None:
+            for holder in (body, *body["active"]):
+                holder["slot"] = self.replica.slot(holder["slot"])
+            body["recovery_source"] = self.replica.by_slot(plan.recovery_source)
         try:
             write_private_json(self.context_path, body)
         except (OSError, ConfigError) as error:

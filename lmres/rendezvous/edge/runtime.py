@@ -33,7 +33,7 @@ from lmres.errors import LmresError, StoreError, StoreLost
 from lmres.policy import Policy
 from lmres.rendezvous.agent import Agent
 from lmres.rendezvous.edge.connect import connect
-from lmres.rendezvous.edge.context import AgentContext
+from lmres.rendezvous.edge.context import AgentContext, ReplicaPart
 from lmres.rendezvous.edge.crew import Crew, now_ms
 from lmres.rendezvous.edge.detectors import Detectors
 from lmres.rendezvous.edge.driver import Driver
@@ -70,6 +70,7 @@ class Runtime(ABC):
 
     def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
         self.options = options
+        self._run_id = options.run_id  # in quorum mode, ``options`` later names the run of a replica
         self.policy = policy if policy is not None else Policy()
         self._attach = policy is not None
         self.node_id = options.node_id or default_node_id()
@@ -101,8 +102,8 @@ class Runtime(ABC):
         self._at_exit = False
         self.worker_env: dict[str, str] = {}
         """More variables for the workers."""
-        self.replica: int | None = None
-        """In quorum mode, the slot of the replica to which this node belongs."""
+        self.replica: ReplicaPart | None = None
+        """In quorum mode, the replica to which this node belongs."""
         self._metrics: Any = None
 
     @property
@@ -127,7 +128,7 @@ class Runtime(ABC):
         ``launch``: how torch will start the first worker, if that can be predicted. The fork server prepares for it.
         """
         self.events.destination = event_handler
-        os.environ["LMRES_RUN_ID"] = self.options.run_id  # also marks the store process and the guardian
+        os.environ["LMRES_RUN_ID"] = self._run_id  # also marks the store process and the guardian
         self._local_world_size = local_world_size
         incarnation = _new_incarnation()
         connection = connect(
@@ -183,6 +184,7 @@ class Runtime(ABC):
             poke=self._poke,
             secret_file=self.options.store.secret_file,
             ports=self.options.ports,
+            replica=self.replica,
         )
         self._narrator = Narrator(context)
         self._driver = Driver(
@@ -265,7 +267,7 @@ class Runtime(ABC):
                 outcome, inputs = self._driver.round()
                 self._apply(outcome)
                 if self._metrics is not None:
-                    self._metrics.add_round(outcome, inputs, outcome.slot if self.replica is None else self.replica)
+                    self._metrics.add_round(outcome, inputs, self.replica.number if self.replica else outcome.slot)
                 if inputs.leave is not None:
                     break
                 self._sleep(outcome.next_ms / 1000)

@@ -62,6 +62,7 @@ for epoch in itertools.count():
             alone = min(alone, loss.item())
         note = {"time": time.time(), "step": step, "pid": os.getpid(), "digest": digest(), "start": start}
         note |= {"best": best, "alone": alone, "run": run[0]}
+        note["names"] = [os.environ.get(name) for name in ("LMRES_RUN_ID", "LMRES_SLOT")]
         notes.write(json.dumps(note) + "\n")
         told = torch.tensor(int(Path(out, "stop").exists()))
         dist.all_reduce(told, dist.ReduceOp.MAX)
