@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from lmres.cli.command import Command, CommandOutput, write_file
+from lmres.cli.replicas import find_replicas
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
 from lmres.cli.status import unreadable_lines
 from lmres.cli.text import columns, cut, seconds, table, wrap
@@ -35,9 +36,9 @@ def choose(incidents: Sequence[Incident], wanted: str | None) -> list[Incident]:
         return list(incidents)
     if wanted == LAST:
         return list(incidents[-1:])
-    chosen = [i for i in incidents if str(i.id) == wanted]
+    chosen = [i for i in incidents if i.name == wanted]
     if not chosen:
-        valid = ", ".join(str(i.id) for i in incidents)
+        valid = ", ".join(i.name for i in incidents)
         hint = f"valid here: {valid}, {LAST}" if valid else "this run has no incidents"
         raise ConfigError(f"no incident {shown(wanted)}; {hint}")
     return chosen
@@ -51,7 +52,7 @@ def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
     rows = [["ID", "CLASS", "ACTION", "TOTAL", "FIRST CAUSE"]]
     for i in incidents:
         total = "-" if i.total_s is None else f"{i.total_s:.2f} s"
-        rows.append([str(i.id), i.failure_class, i.action, total, i.cause])
+        rows.append([i.name, i.failure_class, i.action, total, i.cause])
     return table(rows, width=width, shrink=(4,))
 
 
@@ -59,7 +60,7 @@ def render_timeline(incident: Incident, width: int) -> list[str]:
     """Format the evidence, the plan and the phases of one incident."""
     total = f"recovered in {incident.total_s:.2f} s" if incident.total_s is not None else "duration not reported yet"
     total = {"stop": "the run was stopped", PENDING: "no plan yet"}.get(incident.action, total)
-    head = f"incident {incident.id}: {incident.failure_class}, {incident.action}, {total}"
+    head = f"incident {incident.name}: {incident.failure_class}, {incident.action}, {total}"
     lines = [cut(head, width), "", f"  evidence, in order of arrival ({len(incident.evidence)})"]
     for observation in incident.evidence:
         lines += _observation_lines(observation, width)
@@ -199,8 +200,12 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     else:
         source, run = "store", select_run(arguments)
         with Observer(run) as observer:
-            snapshot = observer.read()
-        run_id, incidents, problems = run.run_id, incidents_of_run(snapshot.view), unreadable(snapshot)
+            run_id, group = run.run_id, find_replicas(observer)
+            if group is None:
+                snapshot = observer.read()
+                incidents, problems = incidents_of_run(snapshot.view), unreadable(snapshot)
+            else:
+                incidents, problems = group.incidents()
     chosen = choose(incidents, arguments.id)
     value = {"run_id": run_id, "source": source, "incidents": chosen, "unreadable": problems}
     if arguments.html is not None:

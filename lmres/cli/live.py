@@ -44,7 +44,7 @@ class _Source:
         changed_at = max((stored.revision for stored in view.stored.values()), default=0)
         if changed_at != self._changed_at:
             self._changed_at = changed_at
-            self.incidents = tuple(replace(incident, replica=self.slot) for incident in incidents_of_run(view))
+            self.incidents = tuple(incident.of_replica(self.slot) for incident in incidents_of_run(view))
         now_s = time.monotonic()
         self._heartbeats.observe(snapshot.leases, now_s)
         return status_of(snapshot, self._heartbeats.ages([m.node_id for m in view.live_members()], now_s))

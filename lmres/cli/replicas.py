@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -17,11 +18,13 @@ from lmres.observer.edge.requests import (
     stop_run,
     wait_for_end,
 )
-from lmres.observer.run import run_policy
+from lmres.observer.incidents import Incident, incidents_of_run
+from lmres.observer.run import Unreadable, run_policy, unreadable
 from lmres.observer.status import RunStatus, status_of_replicas
 from lmres.policy import Policy
 from lmres.quorum.epoch import Epoch, held
 from lmres.rendezvous.codec import decode, encode
+from lmres.rendezvous.plan import Plan
 
 T = TypeVar("T")
 
@@ -42,8 +45,9 @@ class ReplicaGroup:
         run = self.observer.run
         return RunAddress(run.endpoint, f"{run.run_id}.{slot}", run.conf)
 
-    def each(self, work: Callable[[Observer], T]) -> dict[int, T]:
+    def each(self, work: Callable[[Observer], T], slots: range | None = None) -> dict[int, T]:
         """Return what ``work`` returns for the run of each slot."""
+        slots = slots or self.slots
 
         def in_slot(slot: int) -> T | None:
             with Observer(self.address(slot)) as observer:
@@ -52,13 +56,23 @@ class ReplicaGroup:
                 except NoSuchRun:
                     return None
 
-        with ThreadPoolExecutor(len(self.slots)) as pool:  # all at once, so that a time limit holds for all together
-            found = dict(zip(self.slots, pool.map(in_slot, self.slots), strict=True))
+        with ThreadPoolExecutor(len(slots)) as pool:  # all at once, so that a time limit holds for all together
+            found = dict(zip(slots, pool.map(in_slot, slots), strict=True))
         return {slot: value for slot, value in found.items() if value is not None}
 
     def status(self) -> RunStatus:
         """Return the status of the run and all its nodes. Raises NoSuchRun if no slot was ever taken."""
         return self.combined(self.each(lambda observer: observer.status()))
+
+    def incidents(self) -> tuple[list[Incident], tuple[Unreadable, ...]]:
+        """Return the incidents of all replicas, also of those that have no agent now, and the unreadable records."""
+        found = self.each(Observer.read, range(self.agents.config.max_nodes) if self.agents.config else None)
+        incidents = [i.of_replica(slot) for slot, snapshot in found.items() for i in incidents_of_run(snapshot.view)]
+
+        def planned_at(incident: Incident) -> float:
+            return found[incident.replica or 0].view.revision_of(Plan, incident.id) or math.inf
+
+        return sorted(incidents, key=planned_at), tuple(u for snapshot in found.values() for u in unreadable(snapshot))
 
     def combined(self, found: dict[int, RunStatus]) -> RunStatus:
         """Return the status of the run, given that of each slot. Raises NoSuchRun if there is none."""

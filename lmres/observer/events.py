@@ -6,6 +6,7 @@ earliest time. Times of different hosts are compared only for display.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,6 +16,7 @@ import msgspec
 from lmres.errors import ConfigError, RecordError
 from lmres.fields import nearest_name, shown
 from lmres.observer.incidents import (
+    PENDING,
     Incident,
     NodePhases,
     Observation,
@@ -32,7 +34,8 @@ class AgentEvent:
     """One event of an agent, as far as it is about incidents. ``time`` in Unix seconds.
 
     ``sights``: what the workers were doing when a fault was reported, each with its node. ``output``: the last lines
-    that rank 0 printed.
+    that rank 0 printed. In ``mode: quorum``, ``replica`` is the one that the event is about, and ``run_token`` differs
+    between runs with the same id.
     """
 
     event: str
@@ -45,6 +48,8 @@ class AgentEvent:
     plan: Plan | None = None
     phases: NodePhases | None = None
     output: tuple[str, ...] = ()
+    replica: int | None = None
+    run_token: str = ""
 
     @property
     def is_relevant(self) -> bool:
@@ -56,6 +61,7 @@ def parse_event(line: bytes) -> AgentEvent:
     try:
         body = msgspec.json.decode(line, type=dict[str, Any])
         event = {name: body[name] for name in ("event", "time", "run_id", "node_id", "generation")}
+        event |= {name: body[name] for name in ("replica", "run_token") if name in body}
         match event["event"]:
             case "fault_detected":
                 event |= _fault(body)
@@ -102,6 +108,8 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
         hint = nearest_name(run_id, ids) if ids else "they contain no fault and no plan"
         raise ConfigError(f"--rdzv-id: no run {shown(run_id)} in these events; {hint}")
     chosen = [e for e in events if e.run_id == run_id]
+    if chosen and chosen[-1].run_token:  # each replica has a start of its own
+        return run_id, [e for e in chosen if e.run_token == chosen[-1].run_token]
     starts: dict[str, float] = {}
     for e in chosen:
         if e.plan is not None and e.plan.action == "start":
@@ -112,6 +120,36 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
 
 def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents, oldest first. ``events`` are those of one run, in order of time."""
+    replicas = sorted({e.replica for e in events if e.replica is not None})
+    if not replicas:
+        return _incidents(events)
+    found = [i.of_replica(r) for r in replicas for i in _incidents_of_replica([e for e in events if e.replica == r])]
+    return sorted(found, key=lambda incident: incident.time or math.inf)
+
+
+def _incidents_of_replica(events: Sequence[AgentEvent]) -> list[Incident]:
+    """Return the incidents of one replica. Its plans begin anew when all its agents have left, as after a drain."""
+    found: list[Incident] = []
+    starts: set[str] = set()
+    begin = 0
+    for at, e in enumerate(events):
+        if e.plan is not None and e.plan.action == "start" and e.plan.plan_id not in starts:
+            starts.add(e.plan.plan_id)
+            if len(starts) == 1:
+                continue
+            reason = f"the replica started again on {', '.join(node.node_id for node in e.plan.active)}"
+            found += [
+                replace(i, action="replace", plan_id=e.plan.plan_id, reason=reason, time=e.time)
+                if i.action == PENDING
+                else i
+                for i in _incidents(events[begin:at])
+            ]
+            begin = at
+    return found + _incidents(events[begin:])
+
+
+def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
+    """Return the incidents of one series of plans."""
     plans: dict[int, tuple[Plan, float]] = {}
     for e in events:
         if e.plan is not None:
@@ -139,6 +177,9 @@ def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
             )
     newest = max(plans, default=0)
     faults = [e for e in events if e.fault is not None and e.generation == newest]
+    if not plans and events and events[-1].replica is not None:  # the events of its lost node are missing
+        newest = events[-1].generation
+        faults = [e for e in events if e.fault is not None]
     over = any(e.event == "run_finished" for e in events) or (newest > 0 and plans[newest][0].action == "stop")
     if newest > 0 and faults and not over:
         reason = "these events contain no plan for this failure"

@@ -6,7 +6,7 @@ They are built from the run's records here, and from its agents' events in ``eve
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from lmres.observer.run import next_decision, recoveries
 from lmres.rendezvous.decide import Commit, Finish, Wait
@@ -123,6 +123,16 @@ class Incident:
     time: float | None = None
     replica: int | None = None
     rank0_output: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The id for people: ``REPLICA.ID`` in ``mode: quorum``."""
+        return str(self.id) if self.replica is None else f"{self.replica}.{self.id}"
+
+    def of_replica(self, replica: int | None) -> Incident:
+        """Return this incident of a replica with the slots of the whole run."""
+        first = (replica or 0) * len(self.moves)
+        return replace(self, replica=replica, moves=tuple(replace(m, slot=first + m.slot) for m in self.moves))
 
 
 def planned_incident(

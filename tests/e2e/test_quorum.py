@@ -87,7 +87,7 @@ def test_newcomers_die_while_they_join(tmp_path: Path) -> None:
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
 
 
-def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path) -> None:
+def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     policy = f"observe: {{prometheus_port: {free_port()}}}\n"
     with training(tmp_path, "a", "b", "s", policy=policy) as run:
         pids = run.pid(0), run.pid(1)
@@ -96,7 +96,15 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path) -> None:
         lost = run.holder(pids[0])
         lost.kill_node()
         run.wait_back(0, pids[0])
+        folders = [str(node.state_dir) for node in run.agents.nodes.values()]
+        living = [str(node.state_dir) for node in run.agents.living()]
+        for source in (["--rdzv-endpoint", run.agents.endpoint], ["--events", *folders], ["--events", *living]):
+            assert main(["incidents", "0.2", "--json", "--rdzv-id", run.agents.run_id, *source]) == 0
+            (incident,) = json.loads(capsys.readouterr().out)["incidents"]
+            assert (incident["failure_class"], incident["action"]) == ("node_lost", "replace")
+            assert [seen["node_id"] for seen in incident["evidence"]] == [lost.name]
         run.end(lost)
+        assert len(run.agents.all_events("fault_detected", failure_class="node_lost", replica=0)) == 1
         assert {note["pid"] for note in run.notes(1)} == {pids[1]}
 
 
@@ -195,6 +203,9 @@ def test_only_one_side_of_a_divided_network_goes_on(tmp_path: Path) -> None:
         last = max(run.notes(slot)[-1]["step"] for slot in cut)
         wait_until("steps of the others", lambda: run.notes(others[0])[-1]["step"] > last + MORE_STEPS)
         run.end(nodes["h3"], nodes["h4"])
+        assert {event["replica"] for event in run.agents.all_events("fault_detected", failure_class="node_lost")} == {
+            *cut
+        }
         assert all({note["pid"] for note in run.notes(slot)} == {pids[slot]} for slot in range(4))
 
 

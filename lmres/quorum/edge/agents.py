@@ -1,31 +1,39 @@
 """The list of the agents in ``mode: quorum``.
 
 The run of a replica knows only its own agents, and a standby is in no such run. So the rules for all agents are here:
-which agent may join, and when the store counts as lost.
+which agent may join, when the store counts as lost, and who reports the loss of a replica's only agent.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from lmres.errors import ConfigError, StoreError, StoreLost, StoreRefused
-from lmres.ports import Store, TxnResult
+from lmres.errors import ConfigError, RecordError, StoreError, StoreLost, StoreRefused
+from lmres.ports import Compare, Put, Range, Store, Txn, TxnResult
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import is_alive
 from lmres.quorum.epoch import Epoch, Replica, joined
 from lmres.rendezvous.agreement import config_difference, name_in_use, too_many
+from lmres.rendezvous.codec import decode, encode
 from lmres.rendezvous.edge.driver import REFUSED_S
-from lmres.rendezvous.records import RunConfig
+from lmres.rendezvous.notes import fault_note
+from lmres.rendezvous.records import Gone, Keys, Lease, Member, RunConfig
+from lmres.rendezvous.rounds import Note
+from lmres.rendezvous.view import View
 
+_REQUEST_MS = 10_000
 _RETRY_S = 0.2
 
 
 class AgentList(Membership):
     """One agent's view of all agents. It never ends the process, because the agent must report why it ends."""
 
+    on_removed: Callable[[int, str], None] | None = None
+    """Gets the place of an agent that this one has found dead, and the reason."""
     _lost: StoreLost | None = None
     _lost_at_s = math.inf
     """When the store counts as lost, unless it answers before."""
@@ -43,6 +51,40 @@ class AgentList(Membership):
             if self._lost is not None:
                 raise self._lost
         return self.next(after)
+
+    def remove(self, replica: Replica, reason: str) -> None:
+        super().remove(replica, reason)
+        if self.on_removed is not None:
+            with contextlib.suppress(StoreError):  # the next agent in this place reports it then
+                self.on_removed(replica.slot, reason)
+
+    def declare_lost(self, place: int, keys: Keys, reason: str, *, is_next: bool) -> list[Note]:
+        """Write to the run of a replica of one node that its agent is lost. Return the events about it.
+
+        The next agent in this place continues that run, and need not wait for a lease to expire. It calls this too,
+        before it registers there (``is_next``). Only the first caller gets events. Raises StoreError."""
+        view, notes = View(keys=keys), []
+        reads = tuple(Range(prefix=prefix) for prefix in (keys.ctl, keys.reg, keys.leases))
+        result = self._store.transact(Txn(success=reads), timeout_ms=_REQUEST_MS)
+        control, register, leases = result.reads
+        view.apply((*control, *register), result.revision)
+        epoch = self.newest()  # read last: an agent has its place before it registers
+        holders = {m.node_id for m in epoch.members if m.slot == place} if epoch else set()
+        for member in view.live_members():
+            if member.node_id in holders and not is_next:
+                continue
+            gone = Gone(
+                node_id=member.node_id, incarnation=member.incarnation, how="lost", reason=reason, by=self._me.node_id
+            )
+            with contextlib.suppress(RecordError):
+                lease = next((entry.value for entry in leases if entry.key == keys.lease(member.node_id)), "")
+                gone = replace(gone, step=decode(Lease, lease).step)
+            read = (keys.of(kind, member.node_id) for kind in (Member, Gone))
+            unchanged = tuple(Compare(key=key, mod_revision=view.mod_revision(key)) for key in read)
+            txn = Txn(compares=unchanged, success=(Put(key=keys.of_record(gone), value=encode(gone)),))
+            if self._store.transact(txn, timeout_ms=_REQUEST_MS).succeeded:
+                notes.append(fault_note(view.gone_cause(gone), "primary", gone.by, view.generation))
+        return notes
 
     def _admitted(self, epoch: Epoch, config: RunConfig) -> Epoch | None:
         """Return the epoch with this agent. Agents that have died are no reason to refuse it."""

@@ -161,6 +161,8 @@ class QuorumHandler(LmresHandler):
         )
         size, role, node.events.destination = torch_agent.worker_settings(torch_agent.calling_agent())
         config = make_config(options, policy, node_id=node.node_id, local_world_size=size, role=role)
+        if policy.quorum.replica_nodes == 1:  # else the other agents of the replica report it
+            self._agents.on_removed = self._report_lost
         self._others = self._agents.admit(config)
         node.events.emit("agent_joined", 0, address=found.address, reason="registered")
         for work, name in ((self._follow, "lmres-places"), (self._report, "lmres-members")):
@@ -170,15 +172,15 @@ class QuorumHandler(LmresHandler):
         """Wait until this agent has one of the places, then prepare the run of its replica. A standby waits here."""
         node, options, policy, quorum = self._pending, self._options, self._policy, self._quorum
         assert node is not None and policy is not None
+        node.events.common = {"run_token": self._others.config.token if self._others.config else ""}
         node.start_metrics(self._store.address)
         self._place = self._await_place(self._others, node)
         slot, world = self._slot, options.min_nodes if quorum.world == "fixed" else None
         node.replica = ReplicaPart(run_id=options.run_id, number=slot, nodes=quorum.replica_nodes, world_nodes=world)
         node.events.common = {**node.events.common, "replica": slot}
         node.options, node.policy = _run_of(slot, options, quorum), _policy_within(policy)
-        if quorum.replica_nodes == 1:  # so the run need not find out first that its last agent is lost
-            records = DeletePrefix(prefix=Keys(run=node.options.run_key).base)
-            self._store.store.transact(Txn(success=(records,)), timeout_ms=_REQUEST_MS)
+        if quorum.replica_nodes == 1:
+            self._report_lost(slot, "its agent does not answer", is_next=True)
         if quorum.world == "fixed":
             node.worker_env = self._env_of_unchanged(slot, self._store.address, policy)
             threading.Thread(target=self._await_others, args=(node,), name="lmres-start", daemon=True).start()
@@ -191,6 +193,12 @@ class QuorumHandler(LmresHandler):
                 "REPLICA_GROUP_ID": str(slot),
                 "NUM_REPLICA_GROUPS": str(self._places // quorum.replica_nodes),
             }
+
+    def _report_lost(self, slot: int, reason: str, *, is_next: bool = False) -> None:
+        """Report that the only agent of this replica is lost. ``is_next``: this agent takes its place."""
+        keys = Keys(run=_run_of(slot, self._options, self._quorum).run_key)
+        for note in self._agents.declare_lost(slot, keys, reason, is_next=is_next):
+            self._newest_node.events.emit(note.event, **note.fields, replica=slot)
 
     def _env_of_unchanged(self, slot: int, address: str, policy: Policy) -> dict[str, str]:
         """Return the variables that make the workers of an unchanged program one replica."""
@@ -365,6 +373,7 @@ def _run_of(slot: int, options: AgentOptions, quorum: Quorum) -> AgentOptions:
 
 def _policy_within(policy: Policy) -> Policy:
     """Return the policy for the run of one replica."""
+    policy = replace(policy, recovery=replace(policy.recovery, on_no_standby="wait"))  # a replica needs all its nodes
     if policy.quorum.world == "dynamic":  # the program gives its state to others by itself
         return replace(policy, checkpoint=replace(policy.checkpoint, enabled=False))
     return replace(

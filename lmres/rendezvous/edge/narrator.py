@@ -75,8 +75,10 @@ class Narrator:
             marks.formed_ms = now_ms()
 
     def _report_note(self, note: Note) -> None:
-        if self._is_replica and note.event == "agent_joined":  # reported when it joined the whole run
-            return
+        if self._replica is not None:
+            is_last_agent = self._replica.nodes == 1 and note.fields.get("failure_class") == "node_lost"
+            if note.event == "agent_joined" or (note.event == "fault_detected" and is_last_agent):
+                return  # reported already, for the whole run
         fields = dict(note.fields)
         generation = int(fields.pop("generation", self._agent.view.generation))
         if self._replica is not None and note.event == "plan_committed":

@@ -20,6 +20,7 @@ from lmres.rendezvous.edge.registration import make_config
 from lmres.rendezvous.records import RunConfig
 from tests.memory_store import MemoryStore
 from tests.unit.quorum.test_options import options
+from tests.unit.rendezvous.kit import KEYS, running
 
 KEY = "/agents"
 DEAD = "127.0.0.1 1"
@@ -91,4 +92,15 @@ def test_a_standby_does_not_wait_for_a_lost_store(
     here = AgentList(MemoryStore(), KEY, me, rank=0, timeout_s=30.0, lost_after_s=limit_s)
     with pytest.raises(StoreLost, match="no answer"):
         here.next_unless_lost(1)
+    here.leave(has_finished=False)
+
+
+@pytest.mark.parametrize(("holder", "is_next", "events"), [("a", False, 0), ("a", True, 1), ("s", False, 1)])
+def test_an_agent_is_declared_lost_once_and_only_without_its_place(holder: str, is_next: bool, events: int) -> None:
+    store = MemoryStore()
+    running(store._shared.engine, "a")
+    epoch = listed(DEAD, holder)
+    store.transact(Txn(success=(Put(key=KEY, value=encode(epoch)),)), timeout_ms=1_000)
+    here = AgentList(store, KEY, epoch.members[0], rank=0, timeout_s=30.0)
+    assert [len(here.declare_lost(0, KEYS, "silent", is_next=is_next)) for _ in range(2)] == [events, 0]
     here.leave(has_finished=False)
