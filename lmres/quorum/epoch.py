@@ -141,6 +141,12 @@ def held(epoch: Epoch, node_id: str, reason: str | None) -> Epoch | None:
     return replace(epoch, number=epoch.number + 1, drained=drained)
 
 
+def relieved(epoch: Epoch, node_id: str, reason: str, size: int) -> Epoch | None:
+    """Return the epoch in which a sick node is drained. None: no standby is left for its slot below ``size``."""
+    usable = sum(member.node_id not in epoch.drained for member in epoch.members)
+    return held(epoch, node_id, reason) if usable > size else None
+
+
 def without(epoch: Epoch, life: str, *, has_finished: bool) -> Epoch | None:
     """Return the epoch without a replica, None if it is not a member. ``has_finished``: it has completed the
     training."""

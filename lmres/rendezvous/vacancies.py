@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
+from lmres.errors import ExitCode
 from lmres.policy import Recovery
 from lmres.rendezvous import blame
 from lmres.rendezvous.plan import ActiveNode, Cause, Plan, Strike
@@ -179,9 +180,27 @@ def struck(
         return [Vacancy(node=charged, reason=reason, hard=True, dismissed=True)]
     count = sum(s.node_id == charged.node_id for s in strikes)
     if count >= policy.node_strikes:
-        reason = f"{charged.node_id} has had {count} process faults (recovery.node_strikes is {policy.node_strikes})"
+        reason = _too_many_faults(charged.node_id, count, policy)
         return [Vacancy(node=charged, reason=reason, hard=False, quarantine=True)]
     return []
+
+
+def sickness(view: View, me: Member, policy: Recovery) -> str:
+    """Return why a standby should replace this node in ``mode: quorum``, "" if it should not.
+
+    A worker there ends with code 75 if it must start again because of another replica. That is no strike.
+    """
+    if (why := view.unfit_reason(me.node_id)) is not None:
+        return f"{me.node_id} is unhealthy ({why})"
+    head = view.head()
+    strikes = {s.at_run_ms for s in head.strikes if s.node_id == me.node_id} if head is not None else set()
+    causes = [p.cause for p in view.plans_after(0) if p.cause and p.run_ms in strikes] if strikes else []
+    count = sum(c.incarnation == me.incarnation and c.exit_status != ExitCode.INFRASTRUCTURE_LOST for c in causes)
+    return _too_many_faults(me.node_id, count, policy) if count >= policy.node_strikes else ""
+
+
+def _too_many_faults(node_id: str, count: int, policy: Recovery) -> str:
+    return f"{node_id} has had {count} process faults (recovery.node_strikes is {policy.node_strikes})"
 
 
 def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str]) -> SlotChanges:

@@ -22,6 +22,7 @@ from lmres.observer.edge.observer import RunAddress
 from tests.e2e.cluster import free_port, wait_until, without_numpy
 from tests.e2e.hosts import hosts
 from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes, training
+from tests.e2e.test_health import Clinic
 from tests.e2e.test_hosts import GLOO
 from tests.e2e.test_metrics import shown_role
 
@@ -111,7 +112,8 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.
 def test_drained_nodes_leave_between_two_steps_and_come_back(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with training(tmp_path, "a", "b", "s") as run:
+    clinic = Clinic(tmp_path / "clinic")
+    with training(tmp_path, "a", "b", "s", policy=clinic.policy()) as run:
 
         def ask(kind: str, node: str) -> str:
             assert main([kind, node, "--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id]) == 0
@@ -126,9 +128,17 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         wait_until("the second node is out of use", lambda: second.events("agent_parked"))
         assert "may be used again" in ask("readmit", first.name)
         run.wait_back(1, pids[1])
-        run.end()
-        assert len({note["pid"] for slot in (0, 1) for note in run.notes(slot)}) == 4, "each worker started once"
         assert not run.agents.all_events("fault_detected")
+
+        sick = run.pid(0)
+        clinic.falls_sick(standby)
+        fault = run.holder(sick).wait_event("fault_detected", failure_class="node_unhealthy")
+        ask("readmit", second.name)
+        run.wait_back(0, sick)
+        assert "fan 3 stands still" in run.holder(sick).events("agent_parked")[-1]["reason"]
+        run.end()
+        assert len({note["pid"] for slot in (0, 1) for note in run.notes(slot)}) == 5, "each worker started once"
+        assert run.agents.all_events("fault_detected") == [fault]
 
 
 @pytest.mark.parametrize(("program", "shards"), [("quorum_ddp.py", 1), ("quorum_lanes.py", 2)])

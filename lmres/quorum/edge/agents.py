@@ -16,7 +16,7 @@ from lmres.errors import ConfigError, RecordError, StoreError, StoreLost, StoreR
 from lmres.ports import Compare, Put, Range, Store, Txn, TxnResult
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import is_alive
-from lmres.quorum.epoch import Epoch, Replica, joined
+from lmres.quorum.epoch import Epoch, Replica, joined, relieved
 from lmres.rendezvous.agreement import config_difference, name_in_use, too_many
 from lmres.rendezvous.codec import decode, encode
 from lmres.rendezvous.edge.driver import REFUSED_S
@@ -51,6 +51,10 @@ class AgentList(Membership):
             if self._lost is not None:
                 raise self._lost
         return self.next(after)
+
+    def drain(self, reason: str, size: int) -> None:
+        """Drain this node, if a standby can take its place below ``size``. Raises StoreError."""
+        self._commit(lambda newest: newest and relieved(newest, self._me.node_id, reason, size))
 
     def remove(self, replica: Replica, reason: str) -> None:
         super().remove(replica, reason)

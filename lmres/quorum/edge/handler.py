@@ -7,7 +7,7 @@ of all replicas meet by themselves (``worker.py``).
 With ``world: dynamic`` there are no standbys. The program uses ``lmres.quorum`` and sees only its own replica.
 
 If the operator drains a node, its replica leaves the training between two steps. Then the agent gives up its place, and
-waits like a standby until the node is readmitted.
+waits like a standby until the node is readmitted. A sick node drains itself if there is a standby.
 """
 
 from __future__ import annotations
@@ -184,6 +184,7 @@ class QuorumHandler(LmresHandler):
         if quorum.world == "fixed":
             node.worker_env = self._env_of_unchanged(slot, self._store.address, policy)
             threading.Thread(target=self._await_others, args=(node,), name="lmres-start", daemon=True).start()
+            threading.Thread(target=self._drain_if_sick, args=(node,), name="lmres-sick", daemon=True).start()
         else:
             node.worker_env = {
                 ENDPOINT: options.endpoint,
@@ -258,8 +259,16 @@ class QuorumHandler(LmresHandler):
                 return
             self._leave_if_drained()
 
+    def _drain_if_sick(self, node: AgentNode) -> None:
+        """Drain this node when it is sick, a standby waits, and another replica can give the state to that standby."""
+        while not node.is_closed:
+            if (reason := node.sickness) and may_leave(self._training, self._slot, 1):
+                with contextlib.suppress(StoreError):  # the node's own threads handle that
+                    self._agents.drain(reason, self._places)
+            time.sleep(node.policy.heartbeat.interval_s)
+
     def _leave_if_drained(self) -> None:
-        """Let this replica leave the training if the operator has drained this node.
+        """Let this replica leave the training if this node is drained.
 
         Without a standby, ``min_replicas`` others must stay. A worker that starts now is asked when it trains."""
         with self._leaving:

@@ -57,6 +57,7 @@ from lmres.rendezvous.plan import Cause
 from lmres.rendezvous.records import Lease, ProgramImports
 from lmres.rendezvous.resume import Checkpointing
 from lmres.rendezvous.rounds import Inputs, Leave, Look, Order, Outcome, Pause, ShowSuccess, StopWorkers
+from lmres.rendezvous.vacancies import sickness
 from lmres.rendezvous.vault_orders import VaultScene, scene_of
 
 log = logging.getLogger("lmres")
@@ -104,6 +105,8 @@ class Runtime(ABC):
         """More variables for the workers."""
         self.replica: ReplicaPart | None = None
         """In quorum mode, the replica to which this node belongs."""
+        self.sickness = ""
+        """In quorum mode, why a standby should replace this node now."""
         self._metrics: Any = None
 
     @property
@@ -333,6 +336,10 @@ class Runtime(ABC):
             self._warm_standby(self._forks, is_parked=outcome.standing == "standby" and outcome.plan is not None)
         for order in outcome.orders:
             self._carry_out(order)
+        if self.replica is not None:
+            # Until the workers train again, this node's vault may have the only copy of the state.
+            trains = bool(self._crew.step) and not self._crew.stopping and not self._crew.has_failure
+            self.sickness = sickness(self._agent.view, self._agent.me, self.policy.recovery) if trains else ""
         self._watch.follow(self._agent)
         with self._changed:
             self._outcome = outcome

@@ -1,4 +1,4 @@
-"""What ``lmres drain`` answers in mode quorum."""
+"""What ``lmres drain`` answers in mode quorum, and when a node drains itself."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ import pytest
 
 from lmres.cli.replicas import _drained
 from lmres.policy import Policy, Quorum
+from lmres.quorum.epoch import Epoch, Replica, relieved
+from lmres.rendezvous.vacancies import sickness
+from tests.golden.story import Story
 
 TWO = replace(Policy(), quorum=Quorum(min_replicas=2))
 
@@ -28,3 +31,22 @@ def test_the_answer_says_what_happens_to_the_slot(
     text = _drained("a", slot, standby, others=others, policy=TWO)
     assert text.startswith(answer)
     assert text.endswith("a stays out of use until 'lmres readmit a'")
+
+
+@pytest.mark.parametrize(("status", "is_sick"), [(-11, True), (75, False)])
+def test_only_its_own_faults_make_a_node_sick(status: int, is_sick: bool) -> None:
+    story = Story(min_nodes=1).joins("a")
+    story.commits()
+    (me,) = story.view.live_members()
+    for step in (10, 20):
+        assert not sickness(story.view, me, story.policy)
+        story.forms().exits("a", status, step=step).commits(generation_ms=1_000)
+    assert ("2 process faults" in sickness(story.view, me, story.policy)) == is_sick
+    assert not sickness(story.view, replace(me, incarnation="readmitted"), story.policy)
+
+
+def test_one_standby_replaces_only_one_sick_node() -> None:
+    members = tuple(Replica(slot=slot, life=name, pulses=("",), node_id=name) for slot, name in enumerate("abs"))
+    epoch = relieved(Epoch(number=1, members=members), "a", "sick", 2)
+    assert epoch is not None and epoch.drained == {"a": "sick"}
+    assert relieved(epoch, "b", "sick", 2) is None
