@@ -51,6 +51,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         assert node.events("generation_started", slot=1, ranks=[1], world_size=2)
         assert {event["rank"] for event in node.events() if "rank" in event} == {1}
         assert node.events("quorum_changed", generation=2)
+        assert not node.events("resume_degraded")
         assert {note["run"] for note in run.notes(1)} == {f"run {first}"}, "what the set-up has agreed on still holds"
         last = [run.notes(slot)[-1] for slot in (0, 1)]
         assert last[0]["best"] == last[1]["best"], "the program's own variables are those of the others"
@@ -229,6 +230,17 @@ def test_all_replicas_continue_from_memory_when_their_workers_are_lost(tmp_path:
             run.wait_back(slot, pid)
         run.end()
         assert run.first_step_again(2) > last - 15
+        assert not run.agents.all_events("resume_degraded")
+
+
+def test_lost_steps_are_reported_when_no_state_is_left(tmp_path: Path) -> None:
+    policy = "checkpoint: {enabled: false}\nobserve: {log_level: error}\n"
+    with training(tmp_path, "a", nnodes="1:1", program="quorum_saving.py", policy=policy) as run:
+        node = run.agents.nodes["a"]
+        os.kill(run.pid(0), signal.SIGKILL)
+        event = node.wait_event("resume_degraded", to="own_checkpoint")
+        assert event["step"] > 0 and event["step"] + event["steps_lost"] > MORE_STEPS
+        assert "[lmres " not in node.log
 
 
 def test_a_replica_that_dies_after_the_others_have_ended_ends_its_work(tmp_path: Path) -> None:

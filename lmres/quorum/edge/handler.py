@@ -217,6 +217,7 @@ class QuorumHandler(LmresHandler):
             backend=quorum.backend,
             timeout_s=policy.heartbeat.timeout_s,
             adapter=policy.adapter,
+            log_level=policy.observe.log_level,
         )
         first = dict.fromkeys(("LMRES_RESUME_STEP", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP"), "0")
         return {REPLICA_VARIABLE: settings.encode(), **first}  # the loop always begins anew

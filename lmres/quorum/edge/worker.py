@@ -66,6 +66,7 @@ class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
     backend: str
     timeout_s: float
     adapter: str | None
+    log_level: str
 
     def encode(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -75,7 +76,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     """Take part in the training with the rank that torchrun has given. ``text``: the encoded ``ReplicaSettings``.
     ``state``: the encoded ``ResumeSettings``, None if no states are kept."""
     settings = msgspec.json.decode(text, type=ReplicaSettings)
-    _set_up_log()
+    _set_up_log(settings.log_level)
     rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     ranks = local_ranks * settings.nodes
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
@@ -105,7 +106,15 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     resume, vault, stored = _open_vault(state, place.rank, session, reporter)
     resume = replace(resume, adapter=settings.adapter)
     counter.follow(0)
-    session.attachment = attachment = build(resume, vault, stored, reporter, counter.reached)
+
+    def on_step(step: int) -> None:
+        if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
+            with engine.ours:
+                made = attachment.keeper.step_of_optimizers() if engine.has_loaded else None
+            reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1)
+        counter.reached(step)
+
+    session.attachment = attachment = build(resume, vault, stored, reporter, on_step)
     engine = attachment.engine
     if stored is None:  # else it does so already
         loads.watch(engine)
@@ -132,12 +141,12 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     atexit.register(leave, replicas, membership)
 
 
-def _set_up_log() -> None:
+def _set_up_log(level: str) -> None:
     """Leave the root logger to the program: its ``basicConfig`` does nothing if there is a handler already."""
     log, handler = logging.getLogger("lmres"), logging.StreamHandler()
     handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
     log.addHandler(handler)
-    log.setLevel(logging.INFO)
+    log.setLevel(level.upper())
     log.propagate = False
 
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.plan import Fallback, Plan
 
 log = logging.getLogger("lmres")
 
@@ -68,3 +69,22 @@ class Degraded:
         remedy = f". {REMEDY}" if plan.fallback.failures else ""
         log.warning("the program continues from %s and repeats %d steps: %s%s", where, lost, reason, remedy)
         self._before = rung
+
+
+class ReplicaDegraded(Degraded):
+    """In ``mode: quorum`` a plan does not show a loss, because other replicas may have the state. If none has, the
+    workers report that they began without it."""
+
+    _plan: Plan | None = None
+    _made = 0
+
+    def follow(self, plan: Plan) -> None:
+        failed_at = plan.cause.step if plan.cause is not None else None
+        self._plan, self._made = plan, max(self._made, plan.fallback.steps_made, failed_at or 0)
+
+    def worker_began(self, generation: int, message: Mapping[str, Any]) -> None:
+        if self._plan is not None and self._made:
+            lost = Fallback(reason="no replica has the training state", begins_again=True, steps_made=self._made)
+            self._made = 0
+            super().follow(replace(self._plan, fallback=lost))
+            super().worker_began(generation, message)

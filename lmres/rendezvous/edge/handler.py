@@ -189,7 +189,13 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return spec.get_entrypoint_name() if spec is not None else "training"
 
 
-_NOT_IN_QUORUM = ("checkpoint.replicas", "detection.corruption.")
+_NOT_IN_QUORUM = (
+    "checkpoint.replicas",
+    "detection.corruption.",
+    "detection.straggler.action",
+    "recovery.on_no_standby",
+    "workers.resume",
+)
 
 
 def warn_of_idle_settings(policy: Policy) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from lmres.rendezvous.edge.context import AgentContext
 from lmres.rendezvous.edge.crew import Crew, now_ms
-from lmres.rendezvous.edge.degraded import Degraded
+from lmres.rendezvous.edge.degraded import Degraded, ReplicaDegraded
 from lmres.rendezvous.edge.workers.process import WorkerProcess
 from lmres.rendezvous.phases import Marks
 from lmres.rendezvous.plan import Plan
@@ -37,7 +37,7 @@ class Narrator:
         self._events = context.events
         self.recovered: tuple[Recovered, ...] = ()
         """Records of the finished recoveries for the store, oldest first."""
-        self._degraded = Degraded(context.events.emit)
+        self._degraded = (ReplicaDegraded if self._is_replica else Degraded)(context.events.emit)
         self._marks: Marks | None = None
         self._marked_generation = 0
         self._noticed: dict[tuple[int, str], int] = {}
@@ -123,8 +123,7 @@ class Narrator:
             return
         if self._started_reported < crew.generation:
             self._started_reported = crew.generation
-            if not self._is_replica:  # else the others have the steps
-                self._degraded.follow(plan)
+            self._degraded.follow(plan)
             size, pids = self._context.local_world_size, crew.pids()
             world_nodes = self._replica.world_nodes if self._replica else None
             self._events.emit(

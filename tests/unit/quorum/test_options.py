@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.policy import Quorum
+from lmres.policy import Quorum, parse_policy
 from lmres.quorum.edge.handler import check_nodes
+from lmres.rendezvous.edge import handler
 from lmres.rendezvous.options import AgentOptions, parse_options
 
 
@@ -21,3 +22,13 @@ def test_the_nodes_must_be_enough_for_the_policy() -> None:
         check_nodes(options(3, 4), Quorum(replica_nodes=2))
     with pytest.raises(ConfigError, match="allows only 2 replicas"):
         check_nodes(options(2, 6), Quorum(min_replicas=3))
+
+
+@pytest.mark.parametrize("mode", ["restart", "quorum"])
+def test_settings_without_effect_are_named(monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+    named: list[str] = []
+    monkeypatch.setattr(handler.log, "warning", lambda text, names: named.extend(names.split(", ")))
+    more = "workers: {resume: exact}\nrecovery: {on_no_standby: fail}\ndetection: {straggler: {action: replace}}"
+    handler.warn_of_idle_settings(parse_policy(f"schema_version: 1\nmode: {mode}\n{more}", source="test"))
+    idle = ["detection.straggler.action", "recovery.on_no_standby", "workers.resume"]
+    assert named == (idle if mode == "quorum" else [])
