@@ -180,7 +180,7 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     if not plans and events and events[-1].replica is not None:  # the events of its lost node are missing
         newest = events[-1].generation
         faults = [e for e in events if e.fault is not None]
-    over = any(e.event == "run_finished" for e in events) or (newest > 0 and plans[newest][0].action == "stop")
+    over = any(e.event == "run_finished" for e in events) or (newest in plans and plans[newest][0].action == "stop")
     if newest > 0 and faults and not over:
         reason = "these events contain no plan for this failure"
         activities = worker_activities(_first_sights(faults))

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from lmres.errors import ConfigError, RecordError, StoreError, StoreLost, StoreRefused
-from lmres.ports import Compare, Put, Range, Store, Txn, TxnResult
+from lmres.ports import Compare, DeletePrefix, Get, Put, Range, Store, Txn, TxnResult
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import is_alive
 from lmres.quorum.epoch import Epoch, Replica, joined, relieved
@@ -61,6 +61,13 @@ class AgentList(Membership):
         if self.on_removed is not None:
             with contextlib.suppress(StoreError):  # the next agent in this place reports it then
                 self.on_removed(replica.slot, reason)
+
+    def delete_if_older(self, keys: Keys) -> None:
+        """Delete the records of a replica if an earlier run with this id has left them. Raises StoreError."""
+        reads = Txn(success=(Get(key=keys.of(RunConfig)), Get(key=self._key)))
+        replica, agents = self._store.transact(reads, timeout_ms=_REQUEST_MS).reads
+        if replica and agents and replica[0].create_revision < agents[0].create_revision:
+            self._store.transact(Txn(success=(DeletePrefix(prefix=keys.base),)), timeout_ms=_REQUEST_MS)
 
     def declare_lost(self, place: int, keys: Keys, reason: str, *, is_next: bool) -> list[Note]:
         """Write to the run of a replica of one node that its agent is lost. Return the events about it.

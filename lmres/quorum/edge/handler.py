@@ -180,6 +180,7 @@ class QuorumHandler(LmresHandler):
         node.events.common = {**node.events.common, "replica": slot}
         node.options, node.policy = _run_of(slot, options, quorum), _policy_within(policy)
         if quorum.replica_nodes == 1:
+            self._agents.delete_if_older(Keys(run=node.options.run_key))
             self._report_lost(slot, "its agent does not answer", is_next=True)
         if quorum.world == "fixed":
             node.worker_env = self._env_of_unchanged(slot, self._store.address, policy)

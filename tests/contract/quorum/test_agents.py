@@ -10,7 +10,7 @@ import pytest
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, StoreError, StoreLost, StoreRefused, StoreUnavailable
 from lmres.policy import Policy, Quorum
-from lmres.ports import Put, Txn, TxnResult
+from lmres.ports import Put, Range, Txn, TxnResult
 from lmres.quorum.edge import agents
 from lmres.quorum.edge.agents import AgentList
 from lmres.quorum.edge.pulse import Pulse, is_alive
@@ -103,4 +103,16 @@ def test_an_agent_is_declared_lost_once_and_only_without_its_place(holder: str, 
     store.transact(Txn(success=(Put(key=KEY, value=encode(epoch)),)), timeout_ms=1_000)
     here = AgentList(store, KEY, epoch.members[0], rank=0, timeout_s=30.0)
     assert [len(here.declare_lost(0, KEYS, "silent", is_next=is_next)) for _ in range(2)] == [events, 0]
+    here.leave(has_finished=False)
+
+
+def test_only_the_records_of_an_earlier_run_are_deleted() -> None:
+    """They may have a request to stop that no agent has carried out."""
+    store = MemoryStore()
+    here = AgentList(store, KEY, listed(DEAD, "s").members[0], rank=0, timeout_s=30.0)
+    for stay in (False, True):
+        running(store._shared.engine, "a")
+        here.admit(config("s"))
+        here.delete_if_older(KEYS)
+        assert bool(store.transact(Txn(success=(Range(prefix=KEYS.base),)), timeout_ms=1_000).reads[0]) == stay
     here.leave(has_finished=False)
