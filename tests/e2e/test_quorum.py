@@ -107,6 +107,7 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.
             assert [seen["node_id"] for seen in incident["evidence"]] == [lost.name]
         run.end(lost)
         assert len(run.agents.all_events("fault_detected", failure_class="node_lost", replica=0)) == 1
+        assert len(run.agents.all_events("agent_parked")) == 1
         assert {note["pid"] for note in run.notes(1)} == {pids[1]}
 
 

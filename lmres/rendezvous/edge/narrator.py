@@ -106,7 +106,7 @@ class Narrator:
         standing = outcome.standing if self._agent.view.generation > 0 else "joining"
         if standing != self._standing:
             self._standing = standing
-            if standing in ("standby", "quarantined"):
+            if standing == "quarantined" or (standing == "standby" and self._replica is None):  # else it has a place
                 reason = standing if standing == "standby" else outcome.waiting_for
                 me = self._agent.me
                 self._events.emit("agent_parked", self._agent.view.generation, address=me.address, reason=reason)
