@@ -18,11 +18,11 @@ from lmres.observer.edge.requests import (
     stop_run,
     wait_for_end,
 )
-from lmres.observer.incidents import Incident, incidents_of_run
+from lmres.observer.incidents import Incident, incident_of_loss, incidents_of_run
 from lmres.observer.run import Unreadable, run_policy, unreadable
 from lmres.observer.status import RunStatus, status_of_replicas
 from lmres.policy import Policy
-from lmres.quorum.epoch import Epoch, held
+from lmres.quorum.epoch import Epoch, ReplicaLoss, held, loss_key
 from lmres.rendezvous.codec import decode, encode
 from lmres.rendezvous.plan import Plan
 
@@ -66,13 +66,20 @@ class ReplicaGroup:
 
     def incidents(self) -> tuple[list[Incident], tuple[Unreadable, ...]]:
         """Return the incidents of all replicas, also of those that have no agent now, and the unreadable records."""
-        found = self.each(Observer.read, range(self.agents.config.max_nodes) if self.agents.config else None)
-        incidents = [i.of_replica(slot) for slot, snapshot in found.items() for i in incidents_of_run(snapshot.view)]
-
-        def planned_at(incident: Incident) -> float:
-            return found[incident.replica or 0].view.revision_of(Plan, incident.id) or math.inf
-
-        return sorted(incidents, key=planned_at), tuple(u for snapshot in found.values() for u in unreadable(snapshot))
+        slots = range(self.agents.config.max_nodes) if self.agents.config else self.slots
+        found = self.each(Observer.read, slots)
+        by_revision = [
+            (snapshot.view.revision_of(Plan, incident.id) or math.inf, incident.of_replica(slot))
+            for slot, snapshot in found.items()
+            for incident in incidents_of_run(snapshot.view)
+        ]
+        for slot in slots:
+            if (loss := self.observer.get(loss_key(self.observer.keys.quorum, slot))) is not None:
+                by_revision.append(
+                    (loss.mod_revision, incident_of_loss(decode(ReplicaLoss, loss.value)).of_replica(slot))
+                )
+        incidents = [incident for _, incident in sorted(by_revision, key=lambda pair: pair[0])]
+        return incidents, tuple(u for snapshot in found.values() for u in unreadable(snapshot))
 
     def combined(self, found: dict[int, RunStatus]) -> RunStatus:
         """Return the status of the run, given that of each slot. Raises NoSuchRun if there is none."""

@@ -135,8 +135,6 @@ def _incidents_of_replica(events: Sequence[AgentEvent]) -> list[Incident]:
     for at, e in enumerate(events):
         if e.plan is not None and e.plan.action == "start" and e.plan.plan_id not in starts:
             starts.add(e.plan.plan_id)
-            if len(starts) == 1:
-                continue
             reason = f"the replica started again on {', '.join(node.node_id for node in e.plan.active)}"
             found += [
                 replace(i, action="replace", plan_id=e.plan.plan_id, reason=reason, time=e.time)

@@ -196,6 +196,13 @@ def pending_incident(
     )
 
 
+def incident_of_loss(cause: Cause, generation: int, reporter: str, heir: str) -> Incident:
+    """Return the incident of a replica that has lost its only node. No plan is made for that."""
+    evidence = (_observation(cause, reporter, "primary", first=True),)
+    reason = f"the replica started again on {heir}"
+    return replace(pending_incident(generation + 1, reason, evidence, ()), action="replace")
+
+
 def worker_activities(sights: Iterable[tuple[str, WorkerSight]]) -> tuple[WorkerActivity, ...]:
     """Return what each worker was doing, by rank, from pairs of a node id and what its agent saw."""
     return tuple(_activity(node_id, sight) for node_id, sight in sorted(sights, key=lambda pair: pair[1].rank))

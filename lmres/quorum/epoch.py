@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import count
 
+from lmres.rendezvous.plan import Cause
 from lmres.rendezvous.records import RunConfig
 
 NEAR_STEPS = 100
@@ -139,6 +140,21 @@ def held(epoch: Epoch, node_id: str, reason: str | None) -> Epoch | None:
     if reason is not None:
         drained[node_id] = reason
     return replace(epoch, number=epoch.number + 1, drained=drained)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaLoss:
+    """A replica has lost its only node in this generation, and has started again on the node ``heir``."""
+
+    cause: Cause
+    generation: int
+    reporter: str
+    heir: str
+
+
+def loss_key(root: str, slot: int) -> str:
+    """Return the key of a replica's newest ``ReplicaLoss``."""
+    return f"{root}lost/{slot}"
 
 
 def relieved(epoch: Epoch, node_id: str, reason: str, size: int) -> Epoch | None:

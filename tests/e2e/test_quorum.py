@@ -105,6 +105,8 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.
             (incident,) = json.loads(capsys.readouterr().out)["incidents"]
             assert (incident["failure_class"], incident["action"]) == ("node_lost", "replace")
             assert [seen["node_id"] for seen in incident["evidence"]] == [lost.name]
+            assert main(["incidents", "--rdzv-id", run.agents.run_id, *source]) == 0
+            assert "started again on" in capsys.readouterr().out
         run.end(lost)
         assert len(run.agents.all_events("fault_detected", failure_class="node_lost", replica=0)) == 1
         assert len(run.agents.all_events("agent_parked")) == 1

@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from lmres.errors import ConfigError, RecordError, StoreError, StoreLost, StoreRefused
-from lmres.ports import Compare, DeletePrefix, Get, Put, Range, Store, Txn, TxnResult
+from lmres.ports import Compare, DeletePrefix, Put, Range, Store, StoreEntry, Txn, TxnResult
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import is_alive
-from lmres.quorum.epoch import Epoch, Replica, joined, relieved
+from lmres.quorum.epoch import Epoch, Replica, ReplicaLoss, joined, relieved
 from lmres.rendezvous.agreement import config_difference, name_in_use, too_many
 from lmres.rendezvous.codec import decode, encode
 from lmres.rendezvous.edge.driver import REFUSED_S
@@ -27,6 +27,7 @@ from lmres.rendezvous.view import View
 
 _REQUEST_MS = 10_000
 _RETRY_S = 0.2
+_ASK_AGAIN_S = 1.0
 
 
 class AgentList(Membership):
@@ -34,15 +35,29 @@ class AgentList(Membership):
 
     on_removed: Callable[[int, str], None] | None = None
     """Gets the place of an agent that this one has found dead, and the reason."""
+    _silent_at_s = 0.0
+    """From when on an agent that does not answer is no reason to refuse this one."""
     _lost: StoreLost | None = None
     _lost_at_s = math.inf
     """When the store counts as lost, unless it answers before."""
 
-    def admit(self, config: RunConfig) -> Epoch:
-        """Join the agents, and return that epoch. Raises StoreLost, and ConfigError if this agent is refused."""
-        epoch = self._commit_patiently(lambda newest: self._admitted(newest or Epoch(number=0, members=()), config))
-        assert epoch is not None
-        return epoch
+    def admit(self, config: RunConfig, *, may_change: Callable[[], bool] = bool) -> Epoch:
+        """Join the agents, and return that epoch. Raises StoreLost, and ConfigError if this agent is refused.
+
+        The agents in its way may be those of the last job. So a refusal must last as long as a death may stay
+        unnoticed, and beyond the time in which ``may_change`` returns True."""
+        self._silent_at_s = end_s = time.monotonic() + self._timeout_s
+        while True:
+            try:
+                epoch = self._commit_patiently(lambda now: self._admitted(now or Epoch(number=0, members=()), config))
+                assert epoch is not None
+                return epoch
+            except ConfigError:
+                if may_change():
+                    end_s = time.monotonic() + self._timeout_s
+                elif time.monotonic() >= end_s:
+                    raise
+                time.sleep(_ASK_AGAIN_S)
 
     def next_unless_lost(self, after: int) -> Epoch:
         """Wait for an epoch newer than ``after``, and return the newest. Raises StoreLost."""
@@ -62,23 +77,38 @@ class AgentList(Membership):
             with contextlib.suppress(StoreError):  # the next agent in this place reports it then
                 self.on_removed(replica.slot, reason)
 
-    def delete_if_older(self, keys: Keys) -> None:
-        """Delete the records of a replica if an earlier run with this id has left them. Raises StoreError."""
-        reads = Txn(success=(Get(key=keys.of(RunConfig)), Get(key=self._key)))
-        replica, agents = self._store.transact(reads, timeout_ms=_REQUEST_MS).reads
-        if replica and agents and replica[0].create_revision < agents[0].create_revision:
-            self._store.transact(Txn(success=(DeletePrefix(prefix=keys.base),)), timeout_ms=_REQUEST_MS)
+    def begin_anew(self, keys: Keys, loss_key: str) -> None:
+        """Delete the run of a replica of one node: its faults must not count against this one. If its agent was lost,
+        keep a ``ReplicaLoss`` at ``loss_key``. Raises StoreError."""
+        (view, _), kept = self._read_run(keys), []
+        for _, gone in view.under(Gone):
+            if not gone.planned:
+                loss = ReplicaLoss(
+                    cause=view.gone_cause(gone), generation=view.generation, reporter=gone.by, heir=self._me.node_id
+                )
+                kept = [Put(key=loss_key, value=encode(loss))]
+        self._store.transact(Txn(success=(*kept, DeletePrefix(prefix=keys.base))), timeout_ms=_REQUEST_MS)
+
+    def is_leaving(self, keys: Keys) -> bool:
+        """Return whether an agent of this replica was told to end. Raises StoreError."""
+        view, _ = self._read_run(keys)
+        return any(view.leaving(member.node_id) for member in view.live_members())
+
+    def _read_run(self, keys: Keys) -> tuple[View, Sequence[StoreEntry]]:
+        """Return the records of a replica's run, and its leases."""
+        reads = tuple(Range(prefix=prefix) for prefix in (keys.ctl, keys.reg, keys.leases))
+        result = self._store.transact(Txn(success=reads), timeout_ms=_REQUEST_MS)
+        control, register, leases = result.reads
+        view = View(keys=keys)
+        view.apply((*control, *register), result.revision)
+        return view, leases
 
     def declare_lost(self, place: int, keys: Keys, reason: str, *, is_next: bool) -> list[Note]:
         """Write to the run of a replica of one node that its agent is lost. Return the events about it.
 
-        The next agent in this place continues that run, and need not wait for a lease to expire. It calls this too,
-        before it registers there (``is_next``). Only the first caller gets events. Raises StoreError."""
-        view, notes = View(keys=keys), []
-        reads = tuple(Range(prefix=prefix) for prefix in (keys.ctl, keys.reg, keys.leases))
-        result = self._store.transact(Txn(success=reads), timeout_ms=_REQUEST_MS)
-        control, register, leases = result.reads
-        view.apply((*control, *register), result.revision)
+        The next agent in this place calls this too (``is_next``). Only the first caller gets events. Raises
+        StoreError."""
+        (view, leases), notes = self._read_run(keys), []
         epoch = self.newest()  # read last: an agent has its place before it registers
         holders = {m.node_id for m in epoch.members if m.slot == place} if epoch else set()
         for member in view.live_members():
@@ -119,9 +149,8 @@ class AgentList(Membership):
 
     def _any_answers(self, members: Sequence[Replica]) -> bool:
         """Return whether one of these agents answers before it would count as lost."""
-        end_s = time.monotonic() + self._timeout_s
         while not any(is_alive(member.pulse(0)) for member in members):
-            if not members or time.monotonic() >= end_s:
+            if not members or time.monotonic() >= self._silent_at_s:
                 return False
             time.sleep(_RETRY_S)
         return True

@@ -34,7 +34,7 @@ from lmres.quorum.edge.follower import BEGUN
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import Pulse
 from lmres.quorum.edge.worker import ReplicaSettings
-from lmres.quorum.epoch import Epoch, Replica, may_leave, standbys
+from lmres.quorum.epoch import Epoch, Replica, loss_key, may_leave, standbys
 from lmres.rendezvous.codec import decode
 from lmres.rendezvous.edge import torch_agent
 from lmres.rendezvous.edge.connect import connect
@@ -163,7 +163,10 @@ class QuorumHandler(LmresHandler):
         config = make_config(options, policy, node_id=node.node_id, local_world_size=size, role=role)
         if policy.quorum.replica_nodes == 1:  # else the other agents of the replica report it
             self._agents.on_removed = self._report_lost
-        self._others = self._agents.admit(config)
+        end_s = time.monotonic() + options.join_timeout_s
+        self._others = self._agents.admit(
+            config, may_change=lambda: time.monotonic() < end_s and self._is_any_leaving()
+        )
         node.events.emit("agent_joined", 0, address=found.address, reason="registered")
         for work, name in ((self._follow, "lmres-places"), (self._report, "lmres-members")):
             threading.Thread(target=work, name=name, daemon=True).start()
@@ -180,8 +183,8 @@ class QuorumHandler(LmresHandler):
         node.events.common = {**node.events.common, "replica": slot}
         node.options, node.policy = _run_of(slot, options, quorum), _policy_within(policy)
         if quorum.replica_nodes == 1:
-            self._agents.delete_if_older(Keys(run=node.options.run_key))
             self._report_lost(slot, "its agent does not answer", is_next=True)
+            self._agents.begin_anew(self._keys_of(slot), loss_key(self._root, slot))
         if quorum.world == "fixed":
             node.worker_env = self._env_of_unchanged(slot, self._store.address, policy)
             threading.Thread(target=self._await_others, args=(node,), name="lmres-start", daemon=True).start()
@@ -196,10 +199,16 @@ class QuorumHandler(LmresHandler):
                 "NUM_REPLICA_GROUPS": str(self._places // quorum.replica_nodes),
             }
 
+    def _keys_of(self, slot: int) -> Keys:
+        return Keys(run=_run_of(slot, self._options, self._quorum).run_key)
+
+    def _is_any_leaving(self) -> bool:
+        slots = range(self._places // self._quorum.replica_nodes)
+        return any(self._agents.is_leaving(self._keys_of(slot)) for slot in slots)
+
     def _report_lost(self, slot: int, reason: str, *, is_next: bool = False) -> None:
         """Report that the only agent of this replica is lost. ``is_next``: this agent takes its place."""
-        keys = Keys(run=_run_of(slot, self._options, self._quorum).run_key)
-        for note in self._agents.declare_lost(slot, keys, reason, is_next=is_next):
+        for note in self._agents.declare_lost(slot, self._keys_of(slot), reason, is_next=is_next):
             self._newest_node.events.emit(note.event, **note.fields, replica=slot)
 
     def _env_of_unchanged(self, slot: int, address: str, policy: Policy) -> dict[str, str]:

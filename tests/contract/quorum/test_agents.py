@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -14,8 +16,8 @@ from lmres.ports import Put, Range, Txn, TxnResult
 from lmres.quorum.edge import agents
 from lmres.quorum.edge.agents import AgentList
 from lmres.quorum.edge.pulse import Pulse, is_alive
-from lmres.quorum.epoch import Epoch, Replica
-from lmres.rendezvous.codec import encode
+from lmres.quorum.epoch import Epoch, Replica, ReplicaLoss
+from lmres.rendezvous.codec import decode, encode
 from lmres.rendezvous.edge.registration import make_config
 from lmres.rendezvous.records import RunConfig
 from tests.memory_store import MemoryStore
@@ -36,13 +38,13 @@ def listed(pulse: str, *names: str) -> Epoch:
     return Epoch(number=1, members=tuple(members), config=config(names[0]))
 
 
-def admit(epoch: Epoch, mine: RunConfig, pulse: str = "127.0.0.1 2") -> Epoch:
+def admit(epoch: Epoch, mine: RunConfig, pulse: str = "127.0.0.1 2", **more: Any) -> Epoch:
     store = MemoryStore()
     store.transact(Txn(success=(Put(key=KEY, value=encode(epoch)),)), timeout_ms=1_000)
     me = Replica(slot=-1, life="new", pulses=(pulse,), node_id=mine.written_by)
     here = AgentList(store, KEY, me, rank=0, timeout_s=0.1)
     try:
-        return here.admit(mine)
+        return here.admit(mine, **more)
     finally:
         here.leave(has_finished=False)
 
@@ -106,13 +108,26 @@ def test_an_agent_is_declared_lost_once_and_only_without_its_place(holder: str, 
     here.leave(has_finished=False)
 
 
-def test_only_the_records_of_an_earlier_run_are_deleted() -> None:
-    """They may have a request to stop that no agent has carried out."""
+def test_the_next_agent_of_a_replica_keeps_only_the_loss_of_the_last_one() -> None:
     store = MemoryStore()
+    running(store._shared.engine, "a")
     here = AgentList(store, KEY, listed(DEAD, "s").members[0], rank=0, timeout_s=30.0)
-    for stay in (False, True):
-        running(store._shared.engine, "a")
-        here.admit(config("s"))
-        here.delete_if_older(KEYS)
-        assert bool(store.transact(Txn(success=(Range(prefix=KEYS.base),)), timeout_ms=1_000).reads[0]) == stay
+    assert not here.is_leaving(KEYS)
+    here.declare_lost(0, KEYS, "silent", is_next=True)
+    here.begin_anew(KEYS, "/loss")
+    (left,) = store.transact(Txn(success=(Range(prefix="/"),)), timeout_ms=1_000).reads[0]
+    assert decode(ReplicaLoss, left.value).cause.failure_class == "node_lost"
     here.leave(has_finished=False)
+
+
+def test_an_agent_waits_for_one_of_the_last_job_that_still_saves_its_state() -> None:
+    pulse, looks = Pulse("127.0.0.1"), itertools.count(1)
+    wait_until("a pulse", lambda: is_alive(pulse.address))
+
+    def is_leaving() -> bool:
+        if next(looks) == 2:
+            pulse.close()
+        return True
+
+    assert admit(listed(pulse.address, "a"), config("a"), may_change=is_leaving).slots == (0,)
+    assert next(looks) == 3
