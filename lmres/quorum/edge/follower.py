@@ -47,6 +47,9 @@ BEGUN = "begun"
 REAL_BATCHES = 4
 """The program may fetch so many batches ahead."""
 
+Given = tuple[int, torch.Tensor, tuple[torch.Tensor, torch.Tensor] | None, list[int]]
+"""What a newcomer gets: the step, the log, the state, and the groups whose buckets are not ordered yet."""
+
 
 class LogMemory:
     """Has the log of tensor reads, in place of a vault. It takes no captures."""
@@ -73,9 +76,13 @@ class LogMemory:
 def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None] | None = None) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` is called there first."""
     arguments: list[Any] = [None]
+    were_enough = True  # the replicas that have made the last step
 
     def at_boundary(step: int, given: tuple[Any, Any]) -> None:
+        nonlocal were_enough
         arguments[0], replicas.first_results = given, None
+        # A newcomer must repeat a step. It may begin at this one: at step 0, or from the program's own checkpoint.
+        replicas.owes_step, were_enough = were_enough, False
         if before is not None:
             before(step)
         if engine.keeper is not None:  # else this process can not give its state to newcomers
@@ -89,9 +96,12 @@ def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None]
             start = journal.start_of(newcomer.step, start + newcomer.log_bytes)
         log = bytearray(journal.memory[start : journal.length])
         image = None if far else tuple(map(Joined, engine.keeper.image(arguments[0])))
-        return replicas.step, torch.frombuffer(log, dtype=torch.uint8) if log else torch.empty(0), image
+        unordered = [group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets]
+        return replicas.step, torch.frombuffer(log, dtype=torch.uint8) if log else torch.empty(0), image, unordered
 
     def change() -> None:
+        nonlocal were_enough
+        were_enough = not replicas.trains_alone and len(replicas.contributors.slots) >= replicas.least
         replicas.can_give, replicas.first_results = False, None
 
     replicas.state, engine.is_followed = state, True
@@ -103,7 +113,7 @@ def stored_state(stored: Restored, log: memoryview, newcomer: Standing, far: boo
     start = Replay(log, stored.log_length).start
     parts = (bytearray(part) for part in (log[start : stored.log_length], stored.own, stored.shared))
     text, own, shared = (torch.frombuffer(part, dtype=torch.uint8) if part else torch.empty(0) for part in parts)
-    return stored.step, text, (own, shared)
+    return stored.step, text, (own, shared), []
 
 
 def _as_restored(step: int, image: tuple[torch.Tensor, torch.Tensor], log_length: int) -> Restored:
@@ -194,6 +204,8 @@ class Follower(Replay):
         self._end = 0
         self._known: dict[int, Any] = {}
         """The last number that was read in each line."""
+        self._unordered: list[int] = []
+        """The groups of DDP modules whose buckets the others have not ordered yet."""
         self._has_state = False
         self._has_joined = False
         self._received: Any = None
@@ -210,6 +222,8 @@ class Follower(Replay):
         if self._received is not None or self._stored is not None:
             self._has_joined = True
             self.follow()
+        else:
+            self._replicas.can_give = False  # the program has no state yet
 
     def follow(self) -> None:
         """Bring the program to the step of the others, once its loop begins."""
@@ -254,7 +268,7 @@ class Follower(Replay):
             )
         return self.marks[0]
 
-    def _learn(self, received: tuple[int, torch.Tensor, tuple[torch.Tensor, torch.Tensor] | None] | None) -> None:
+    def _learn(self, received: Given | None) -> None:
         """Take what another replica has sent: its step, its log from the end of the known part on, and its state if
         this one is near. None: the stored state is the newest."""
         if received is None:
@@ -263,7 +277,7 @@ class Follower(Replay):
             state: Restored | None = self._stored
             step, self._length = self._stored.step, self._stored.log_length
         else:
-            step, log, image = received
+            step, log, image, self._unordered = received
             if self._stored is not None:  # from now on the others have the newest state
                 self._stored = None
                 self._vault.begin_log()
@@ -329,10 +343,12 @@ class Follower(Replay):
 
     def _order_buckets(self) -> None:
         """Let DDP order its buckets while this process is alone: that is a collective, which the others have made long
-        ago."""
-        for root in (*self._engine.roots, *ddp_modules()):
-            if isinstance(root, DistributedDataParallel):
-                root.reducer._rebuild_buckets()
+        ago. If they have not, all make it together in the next forward."""
+        modules = ddp_modules()
+        later = [modules.get(group) for group in self._unordered]
+        for root in (*self._engine.roots, *modules.values()):
+            if isinstance(root, DistributedDataParallel) and root not in later and root.reducer._rebuild_buckets():
+                root._has_rebuilt_buckets = True
 
     def _ask(self, ask: Callable[[], Any]) -> None:
         try:

@@ -120,6 +120,8 @@ def _is_plain(parameter: torch.Tensor) -> bool:
     return not parameter.is_complex() and torch.empty_like(parameter, device="meta").stride() == parameter.stride()
 
 
-def ddp_modules() -> list[Any]:
-    """Return the DDP modules that join replicas. The program may never call them: ``replicate()`` hides its one."""
-    return [group.ddp for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup)]
+def ddp_modules() -> dict[int, Any]:
+    """Return the DDP modules that join replicas, by the number of their group. The program may never call them:
+    ``replicate()`` hides its one."""
+    groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup))
+    return {group.units.group: group.ddp for group in groups if group.ddp is not None}

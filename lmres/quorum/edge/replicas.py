@@ -80,6 +80,8 @@ class Replicas(Connections):
         """Whether gradients are not averaged. Then newcomers enter only when the parameters are."""
         self.can_give = False
         """Whether the state is still that of the step after which all enter the epoch: newcomers can start from it."""
+        self.owes_step = False
+        """Whether too few replicas make one more step before they wait."""
         self.first_results: FirstResults | None = None
         """Set during the program's set-up."""
         self.presence = Presence()
@@ -215,7 +217,8 @@ class Replicas(Connections):
         know of a death before another."""
         if self.least == 1 or step % self.enters_every:
             return False
-        is_waiting = torch.tensor(int(self._now.takes_part and len(self.slots) < self.least and not self._is_last))
+        are_few = self._now.takes_part and len(self.slots) < self.least
+        is_waiting = torch.tensor(int(are_few and not self._is_last and not self.owes_step))
         if self.local is not None:
             self.run_within("allreduce", ([is_waiting], _MAXIMUM))
         return bool(is_waiting)

@@ -110,6 +110,18 @@ def test_an_unchanged_program_waits_if_too_few_replicas_are_left(
     assert len(alone) <= 2, "only the interrupted step was finished by one replica"
 
 
+@pytest.mark.parametrize("step", [0, 10], ids=["in the set-up", "after a checkpoint"])
+def test_too_few_replicas_wait_where_a_new_one_can_enter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
+    """After step 1, DDP has not ordered its buckets yet."""
+    monkeypatch.setenv("LEAST", "2")
+    monkeypatch.setenv("DIES_AFTER", str(step))
+    digests = train("saving.py", tmp_path, 2, 13, f"1@{step + 1}")
+    assert different(digests) == []
+    assert [each for each, found in digests.items() if 1 not in found] == [step + 1]
+
+
 def test_each_sample_is_used_once_when_replicas_die_and_come_back(tmp_path: Path) -> None:
     launch("sampled", tmp_path, 3, 0, "1@15", "0@60")
     weights = [torch.load(tmp_path / f"{slot}.pt") for slot in range(3)]
