@@ -24,11 +24,12 @@ UNEVEN = (
 
 
 class JoinBlock:
-    """The newest ``with model.join()`` of this process. It is a part of the training state."""
+    """The ``with model.join()`` blocks of this process. They are a part of the training state."""
 
     def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
-        self._begun_at = 0
+        self._begun_at: list[int] = []
+        """The steps after which a block began."""
         self._idle = 0
         """How many forwards of other ranks this one has only answered."""
 
@@ -40,9 +41,11 @@ class JoinBlock:
                 "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or give"
                 " all ranks the same number of batches, for example with DistributedSampler"
             )
-        self._begun_at, self._idle = self._engine.attempts, 0
+        self._idle = 0
         if keeper is not None:
             keeper.states["lmres.join"] = self
+            if self._engine.phase != "setup":
+                self._begun_at.append(self._engine.steps)
 
     def note_uneven(self, *, is_idle: bool) -> None:
         self._idle += is_idle
@@ -57,13 +60,15 @@ class JoinBlock:
         with self._engine.ours:
             return int(order) % int(group.size())
 
-    def state_dict(self) -> dict[str, bool]:
-        return {"is_first_step": self._begun_at == self._engine.attempts}
+    def state_dict(self) -> dict[str, list[int]]:
+        return {"begun_at": list(self._begun_at)}
 
-    def load_state_dict(self, state: dict[str, bool]) -> None:
-        """Raises ValueError if this rank's data has ended just at the step of the state, and that of its giver not."""
-        if state != self.state_dict():
+    def load_state_dict(self, state: dict[str, list[int]]) -> None:
+        """Raises ValueError if this rank's data has ended at other steps than that of the state's giver."""
+        start = self._engine.started_at or 0  # the program may have loaded a checkpoint of its own
+        if any(step > start for step in set(state["begun_at"]) ^ set(self._begun_at)):
             raise ValueError(UNEVEN)
+        self._begun_at = list(state["begun_at"])
 
 
 def install(engine: ResumeEngine, replicas: Replicas) -> None:
