@@ -40,9 +40,9 @@ class Equality:
         keys = [f"{replicas.epoch}/{replicas.rank}/{slot}" for slot in replicas.slots]
         mine = self._samples()
         try:
-            store.set(f"{replicas.epoch}/{replicas.rank}/{replicas.slot}", msgspec.json.encode(mine))
+            store.set(f"{replicas.epoch}/{replicas.rank}/{replicas.slot}", msgspec.msgpack.encode(mine))
             store.wait(keys, timedelta(seconds=WAIT_S))
-            everyone = [msgspec.json.decode(found, type=list[float]) for found in store.multi_get(keys)]
+            everyone = [msgspec.msgpack.decode(found, type=list[float]) for found in store.multi_get(keys)]
         except RuntimeError:  # a replica was lost
             return
         if any(not _are_close(mine, other) for other in everyone):

@@ -36,6 +36,19 @@ def _allow_copies() -> None:
     DistributedDataParallel._check_default_group = check_ranks
 
 
+def _replace_builtin_hooks() -> None:
+    """Use Python for DDP's built-in hooks. Those in C++ can not read the result of a work that is written in Python."""
+
+    def register(self: Any, kind: Any) -> None:
+        from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+        compresses = kind == dist.BuiltinCommHookType.FP16_COMPRESS
+        hook = default_hooks.fp16_compress_hook if compresses else default_hooks.allreduce_hook
+        self.register_comm_hook(self.process_group, hook)
+
+    DistributedDataParallel._register_builtin_comm_hook = register
+
+
 def _hide_from_compiler() -> None:
     """Keep ``torch.compile`` out of the groups. A compiled DDP module calls them in its forward."""
     for kind in (ProgramGroup, GradientGroup, Reductions, LaterWork):
@@ -115,6 +128,7 @@ def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> No
     DistributedDataParallel.__init__ = create_elastic
     distributed_c10d._tensor_to_object = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
     _allow_copies()
+    _replace_builtin_hooks()
     _hide_from_compiler()
     checkpoints.install()
     uneven.install(engine, replicas)

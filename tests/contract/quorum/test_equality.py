@@ -49,6 +49,10 @@ def test_equal_replicas_pass() -> None:
     assert compare(whole) == {(0, 0): "", (1, 0): ""}
 
 
+def test_equal_replicas_may_have_infinite_parameters() -> None:
+    assert compare(lambda slot: [torch.full((3,), -torch.inf, requires_grad=True)]) == {(0, 0): "", (1, 0): ""}
+
+
 @pytest.mark.parametrize("first", [150, 100], ids=["parts of the same size", "parts of other sizes"])
 def test_all_replicas_say_that_each_has_a_part(first: int) -> None:
     errors = compare(lambda slot: whole(slot)[first:] if slot else whole(slot)[:first])

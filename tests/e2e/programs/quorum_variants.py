@@ -54,10 +54,12 @@ unused = DistributedDataParallel(Parts(first_only=False).to(device), find_unused
 static = DistributedDataParallel(Parts(first_only=True).to(device), static_graph=True)
 hooked = DistributedDataParallel(nn.Linear(16, 16, device=device))
 hooked.register_comm_hook(None, fp16_compress_hook)
+builtin = DistributedDataParallel(nn.Linear(16, 16, device=device))
+builtin._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
 views = DistributedDataParallel(nn.Linear(16, 16, device=device), gradient_as_bucket_view=True)
 layers = nn.Linear(16, 16), SharedNorm() if device == "cpu" else nn.SyncBatchNorm(16), nn.Linear(16, 16)
 normed = DistributedDataParallel(nn.Sequential(*layers).to(device), bucket_cap_mb=1e-4)
-models = nn.ModuleList([accumulating, unused, static, hooked, views, normed])
+models = nn.ModuleList([accumulating, unused, static, hooked, builtin, views, normed])
 optimizer = torch.optim.SGD(models.parameters(), lr=1e-2, momentum=0.9)
 generator = torch.Generator().manual_seed(rank)
 
@@ -69,7 +71,7 @@ def note(step):
 
 def check_collectives(step):
     ones = torch.ones(3, device=device)
-    dist.all_reduce(ones)
+    ones = dist.all_reduce(ones, async_op=True).get_future().then(lambda done: done.value()[0]).wait()
     assert ones.tolist() == [world] * 3, "a missing slot counts too, so that means are right"
     least, mean = torch.tensor(step, device=device), torch.tensor(step + 0.5, device=device)
     dist.all_reduce(least, dist.ReduceOp.MIN)
@@ -99,7 +101,7 @@ while True:
         accumulating(batch).square().mean().backward()
     (accumulating(batch + 1) - 1).square().mean().backward()
     (unused(batch, step) - 1).square().mean().backward()
-    for model in (static, hooked, views, normed):
+    for model in (static, hooked, builtin, views, normed):
         (model(batch) - 1).square().mean().backward()
     torch.nn.utils.clip_grad_norm_(models.parameters(), 1.0)
     optimizer.step()

@@ -35,7 +35,12 @@ OBJECTS = ("gather_object", "scatter_object_list")
 
 
 class DoneWork:
-    """Replaces a ``Work`` that is finished."""
+    """Replaces a ``Work`` that is finished. ``written``: the first argument of its collective."""
+
+    def __init__(self, written: Any) -> None:
+        self._future: torch.futures.Future[Any] = torch.futures.Future()
+        tensors = written if isinstance(written, list) else []
+        self._future.set_result([written] if torch.is_tensor(written) else tensors)
 
     def wait(self, *args: Any) -> bool:
         return True
@@ -46,11 +51,11 @@ class DoneWork:
     def is_success(self) -> bool:
         return True
 
-    def get_future(self) -> DoneWork:
-        return self
+    def get_future(self) -> torch.futures.Future[Any]:
+        return self._future
 
-    def value(self) -> list[Any]:
-        return []
+    def result(self) -> Any:
+        return self._future.value()
 
 
 def install(engine: ResumeEngine) -> None:
@@ -59,7 +64,7 @@ def install(engine: ResumeEngine) -> None:
         return
 
     def fake(*args: Any, **kwargs: Any) -> Any:
-        return DoneWork() if kwargs.get("async_op") else None
+        return DoneWork(args[0] if args else kwargs.get("tensor")) if kwargs.get("async_op") else None
 
     for name in TENSORS:
         stand_in(engine, distributed, name, fake)
