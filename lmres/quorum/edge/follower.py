@@ -73,16 +73,23 @@ class LogMemory:
         """Do nothing: there are no captures."""
 
 
+def _steps_to_repeat() -> int:
+    """Return how many steps a newcomer must repeat before DDP can order its buckets."""
+    return 2 if any(ddp.static_graph for ddp in ddp_modules().values()) else 1
+
+
 def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None] | None = None) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` is called there first."""
     arguments: list[Any] = [None]
     were_enough = True  # the replicas that have made the last step
+    steps_of_few = 0
 
     def at_boundary(step: int, given: tuple[Any, Any]) -> None:
-        nonlocal were_enough
+        nonlocal were_enough, steps_of_few
         arguments[0], replicas.first_results = given, None
-        # A newcomer must repeat a step. It may begin at this one: at step 0, or from the program's own checkpoint.
-        replicas.owes_step, were_enough = were_enough, False
+        steps_of_few, were_enough = 0 if were_enough else steps_of_few + 1, False
+        # A newcomer may begin where a replica was lost: at step 0, or from the program's own checkpoint.
+        replicas.owes_step = steps_of_few < _steps_to_repeat()
         if before is not None:
             before(step)
         if engine.keeper is not None:  # else this process can not give its state to newcomers
@@ -320,7 +327,7 @@ class Follower(Replay):
                     self._order_buckets()
                     replicas.take_part()
                 return True
-            needs_step = engine.steps == engine.started_at  # DDP orders its buckets after its first one
+            needs_step = engine.steps < (engine.started_at or 0) + _steps_to_repeat()
             if needs_step:
                 time.sleep(PAUSE_S)
             elif replicas.memory is None:

@@ -110,16 +110,17 @@ def test_an_unchanged_program_waits_if_too_few_replicas_are_left(
     assert len(alone) <= 2, "only the interrupted step was finished by one replica"
 
 
-@pytest.mark.parametrize("step", [0, 10], ids=["in the set-up", "after a checkpoint"])
+@pytest.mark.parametrize(("step", "graph", "alone"), [(0, "dynamic", [1]), (10, "static", [11, 12])])
 def test_too_few_replicas_wait_where_a_new_one_can_enter(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int, graph: str, alone: list[int]
 ) -> None:
-    """After step 1, DDP has not ordered its buckets yet."""
+    """One dies in the set-up, or after a checkpoint. After step 1, DDP has not ordered its buckets yet."""
+    monkeypatch.setenv("GRAPH", graph)
     monkeypatch.setenv("LEAST", "2")
     monkeypatch.setenv("DIES_AFTER", str(step))
     digests = train("saving.py", tmp_path, 2, 13, f"1@{step + 1}")
     assert different(digests) == []
-    assert [each for each, found in digests.items() if 1 not in found] == [step + 1]
+    assert [each for each, found in digests.items() if 1 not in found] == alone
 
 
 def test_each_sample_is_used_once_when_replicas_die_and_come_back(tmp_path: Path) -> None:

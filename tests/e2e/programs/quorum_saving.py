@@ -30,7 +30,7 @@ step, is_first = 0, not (out / f"{rank}.jsonl").exists()
 notes = (out / f"{rank}.jsonl").open("a", buffering=1)
 wait_to_be_killed()
 torch.manual_seed(rank)
-model = nn.parallel.DistributedDataParallel(nn.Linear(32, 32))
+model = nn.parallel.DistributedDataParallel(nn.Linear(32, 32), static_graph=os.environ.get("GRAPH") == "static")
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 if file.exists():
     saved = torch.load(file)
