@@ -74,10 +74,10 @@ class ReplicaGroup:
             for incident in incidents_of_run(snapshot.view)
         ]
         for slot in slots:
-            if (loss := self.observer.get(loss_key(self.observer.keys.quorum, slot))) is not None:
-                by_revision.append(
-                    (loss.mod_revision, incident_of_loss(decode(ReplicaLoss, loss.value)).of_replica(slot))
-                )
+            if (entry := self.observer.get(loss_key(self.observer.keys.quorum, slot))) is not None:
+                loss = decode(ReplicaLoss, entry.value)
+                incident = incident_of_loss(loss.cause, loss.generation, loss.reporter, loss.heir)
+                by_revision.append((entry.mod_revision, incident.of_replica(slot)))
         incidents = [incident for _, incident in sorted(by_revision, key=lambda pair: pair[0])]
         return incidents, tuple(u for snapshot in found.values() for u in unreadable(snapshot))
 
