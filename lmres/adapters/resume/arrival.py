@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -10,10 +11,11 @@ from typing import Any
 
 import msgspec
 import torch
+from torch.utils import _pytree as pytree
 
 from lmres.adapters import frameworks, rng
 from lmres.adapters.capture import restore
-from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.capture.tensors import as_bytes, local
 from lmres.adapters.resume import attributes, clocks, first_rank, frames, generators, position
 from lmres.adapters.resume.bundles import unbundle
 from lmres.adapters.resume.certificate import (
@@ -36,6 +38,7 @@ from lmres.adapters.resume.contents import (
     from_json,
     is_usable,
     life,
+    offset_of,
     tensors_of,
 )
 from lmres.adapters.resume.engine import ResumeEngine
@@ -44,6 +47,7 @@ from lmres.adapters.resume.package_tensors import MARK
 from lmres.adapters.resume.passed_over import changed_names
 from lmres.adapters.resume.patches.loaders import Loaders
 from lmres.errors import CaptureError, LmresError, ResumeError, StateError
+from lmres.fields import listed
 
 LATER = -1
 """What rank 0 tells if the program begins at a later step than those in the log."""
@@ -58,6 +62,8 @@ class Arrival:
         self._contents = contents
         self._restored = restored
         self._is_others = False
+        self._older: dict[str, torch.Tensor] = {}
+        self._older_step = 0
         self._captured_first: Mapping[str, Any] = {}
         self._captured_values: Mapping[str, Any] = {}
 
@@ -76,6 +82,13 @@ class Arrival:
             loaders.want(notes)
         except (LmresError, JournalError, KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error!r}") from error
+
+    def keep_variables(self) -> None:
+        """Copy the tensors of the program's variables out of the stored state, before that of another replica replaces
+        it. The other one may lack some: many programs average their weights on rank 0 only."""
+        items = dict(self._loaded.meta["extra_tensors"])
+        self._older = {path: self._loaded.tensors[items[path]].clone() for path in self._captured["tensors"]}
+        self._older_step = self._restored.step
 
     def take(self, restored: Any) -> None:
         """Use the state of another replica. Its random numbers and batches are not those of this process."""
@@ -149,6 +162,8 @@ class Arrival:
             )
         try:
             own_generators = self._own_generators(held) if self._is_others else []
+            if self._is_others:
+                self._restore_unshared(held)
             state, kept = self._match_objects(step, self._state_at_arrival(held, arguments))
             restore.apply(state, self._without_missing(state.extra_tensors, kept))
             for path in held.bundled.keys() & then["tensors"].keys():
@@ -163,6 +178,33 @@ class Arrival:
         self._engine.iterators = int(then["iterators"])
         self._restored = None
         del self._loaded  # the state of another replica lies in this process's memory
+
+    def _restore_unshared(self, held: frames.FrameContents) -> None:
+        """Set the tensors that the other replica lacks to their older values. Fast-forward has computed nonsense."""
+        older, self._older = self._older, {}
+        restored, lost = set(), set()
+        # A checkpoint that the program has loaded holds these too.
+        moments = set(map(id, pytree.tree_leaves([list(each.state.values()) for each in self._engine.optimizers])))
+        for path, tensor in held.tensors.items():
+            if path in self._captured["tensors"] or not tensor.is_floating_point() or path.startswith(MARK):
+                continue
+            if id(tensor) in moments or self._contents.is_constant(tensor) or self._contents.is_constant(tensor._base):
+                continue
+            is_kept = path in older and path not in held.bundled and tensor._base is None  # a view may have moved
+            place = local(tensor.detach(), path) if is_kept else None
+            if place is not None and older[path].shape == place.shape:
+                with torch.inference_mode(place.is_inference()):
+                    place.copy_(older[path])
+                restored.add(variable(path))
+            else:
+                lost.add(variable(path))
+        for names, what in ((restored, f"are those of step {self._older_step}"), (lost, "are lost")):
+            if names:
+                logging.getLogger("lmres").warning(
+                    "only this rank has the tensors in %s, so their values %s. If they matter, keep them on all ranks",
+                    listed(sorted(names)),
+                    what,
+                )
 
     def _own_generators(self, held: frames.FrameContents) -> list[Callable[[], object]]:
         """Return what sets those random generators to their present state that this process must keep."""
@@ -181,13 +223,18 @@ class Arrival:
         kept = {}
         for path, (shape, dtype) in then["tensors"].items():
             place = places.get(path)
-            if self._is_others and place is not None and self._contents.is_constant(place._base):
-                continue  # a batch that is a part of this rank's own data
+            if self._is_others and place is not None and self._is_own_part(path, place):
+                continue
             if place is not None and list(place.shape) == shape and str(place.dtype) == dtype:
                 kept[path] = place.detach()
         of_torch = {p: g for p, g in held.generators.items() if isinstance(g, torch.Generator)}
         ordered = tuple(of_torch[p] for p in then["generators"] if p in of_torch)
         return replace(now, extra_tensors=kept, generators=ordered)
+
+    def _is_own_part(self, path: str, tensor: torch.Tensor) -> bool:
+        """Return whether a tensor is this rank's part of the data, such as a batch or ``order[rank::world]``."""
+        is_elsewhere = offset_of(tensor) != self._captured.get("offsets", {}).get(path, 0)
+        return self._contents.is_constant(tensor._base) or (is_elsewhere and not tensor.is_floating_point())
 
     def _match_objects(self, step: int, state: Any) -> tuple[Any, dict[str, list[int]]]:
         """Match the current models, optimizers and so on with the captured ones, by number.

@@ -149,6 +149,7 @@ class ProgramContents:
             },
             "gone": [p for p in first if p not in values],
             "tensors": {path: [list(t.shape), str(t.dtype)] for path, t in tensors.items()},
+            "offsets": {path: at for path, t in tensors.items() if (at := offset_of(t))},
             "generators": sorted(of_torch),
             "python_generators": {path: state_of(g) for path, g in held.generators.items() if path not in of_torch},
             "first_generators": self.first_generators,
@@ -178,6 +179,11 @@ class ProgramContents:
 def tensors_of(arguments: tuple[Any, Any]) -> dict[str, Any]:
     leaves = pytree.tree_leaves(arguments)
     return {f"argument {i}": leaf for i, leaf in enumerate(leaves) if torch.is_tensor(leaf)}
+
+
+def offset_of(tensor: Any) -> int:
+    """Return where a view begins within its base, 0 for other tensors."""
+    return int(tensor.storage_offset()) if type(tensor) is torch.Tensor and tensor._base is not None else 0
 
 
 def dtype_of(place: Any) -> str:

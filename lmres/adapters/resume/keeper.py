@@ -437,6 +437,10 @@ class StateKeeper:
 
     # -- restore -------------------------------------------------------------------------------------------------------
 
+    def keep_variables(self) -> None:
+        """See ``Arrival.keep_variables``."""
+        self._arrival.keep_variables()
+
     def take(self, restored: Any) -> None:
         """Restore this state, which is that of another replica, at the end of fast-forward."""
         self._restored = restored

@@ -287,6 +287,8 @@ class Follower(Replay):
             step, log, image, self._unordered = received
             if self._stored is not None:  # from now on the others have the newest state
                 self._stored = None
+                assert self._engine.keeper is not None
+                self._engine.keeper.keep_variables()
                 self._vault.begin_log()
                 if image is None:  # else it takes part already
                     self._replicas.has_lost_state()

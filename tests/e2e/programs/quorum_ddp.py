@@ -33,6 +33,7 @@ data = torch.randn(1000, 64)
 loader = DataLoader(data, batch_size=8, sampler=DistributedSampler(data, seed=3))
 notes = open(f"{out}/{rank}.jsonl", "a", buffering=1)  # noqa: SIM115
 step, best, alone, is_over = 0, 1e9, 1e9, False
+average = torch.zeros(64) if rank == 1 else None
 
 
 def digest():
@@ -41,6 +42,7 @@ def digest():
 
 for epoch in itertools.count():
     loader.sampler.set_epoch(epoch)
+    share = torch.arange(2 * world)[rank::world]
     for batch in loader:
         for trouble in Path(out).glob(f"* {rank}"):
             trouble.unlink()
@@ -60,9 +62,11 @@ for epoch in itertools.count():
         best = min(best, mean.item() / world)
         if rank == 1:
             alone = min(alone, loss.item())
+            average.lerp_(model.module[3].bias.detach(), 0.1)
         note = {"time": time.time(), "step": step, "pid": os.getpid(), "digest": digest(), "start": start}
         note |= {"best": best, "alone": alone, "run": run[0]}
         note["names"] = [os.environ.get(name) for name in ("LMRES_RUN_ID", "LMRES_SLOT")]
+        note |= {"share": int(share[0]), "average": average.mean().item() if rank == 1 else None}
         notes.write(json.dumps(note) + "\n")
         told = torch.tensor(int(Path(out, "stop").exists()))
         dist.all_reduce(told, dist.ReduceOp.MAX)
