@@ -47,6 +47,19 @@ def test_a_bootstrap_that_fails_leaves_the_program_alone(tmp_path: Path) -> None
         assert "runs without protection" in run.logs()
 
 
+def test_an_unknown_version_of_a_framework_takes_the_next_rung(tmp_path: Path) -> None:
+    program = ("unknown_version.py", "--adam", "--own", "FOLDER/own.pt")
+    with running(tmp_path, *program, policy=POLICY, env={"HOLD_AT": "15"}) as run:
+        run.cluster.form("a", "b")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
+        run.assert_bitwise()
+        told = run.cluster.all_events("resume_degraded")
+        assert {(e["to"], e["step"], e["generation"]) for e in told} == {("own_checkpoint", 10, 2)}
+        assert all("not with 99.0; set workers.resume: fast_forward" in e["reason"] for e in told), told
+        assert run.cluster.all_events("protection_off", generation=1, reason=told[0]["reason"])
+
+
 def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
     env = {"PLANT": "certificate:nonsense"}
     with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=POLICY) as run:

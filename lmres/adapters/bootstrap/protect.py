@@ -112,8 +112,9 @@ class Reporter:
             f" memory (step {captured})\n"
         )
 
-    def began(self, step: int, *, loaded: bool) -> None:
-        self._send({"kind": "began", "step": step, "loaded": loaded})
+    def began(self, step: int, *, loaded: bool, reason: str) -> None:
+        """Report where the program begins by itself. ``reason``: why it has no state, if the worker knows that."""
+        self._send({"kind": "began", "step": step, "loaded": loaded, "reason": reason})
 
     def nonfinite(self, step: int) -> None:
         """Report once that parameters are not finite: they do not recover by themselves."""

@@ -19,6 +19,7 @@ begin at its own checkpoint. To support another framework here, add a file with 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from lmres.adapters.frameworks.accelerate import Accelerate
@@ -68,3 +69,12 @@ def order_problem(loader: Any) -> str:
 def remarks() -> str:
     """Return what is unusual about the versions of the frameworks that the program has imported."""
     return ". ".join(dict.fromkeys(filter(None, (framework.version_remark() for framework in FRAMEWORKS))))
+
+
+def version_problem(roots: Iterable[Any]) -> str:
+    """Return a sentence if the program trains with an unknown version of a framework; otherwise an empty text. Another
+    version of PyTorch only gets a remark."""
+    for framework in FRAMEWORKS:
+        if "torch" not in framework.packages and framework.is_used(roots) and (remark := framework.version_remark()):
+            return f"{remark}; set workers.resume: fast_forward to try this version anyway"
+    return ""

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import functools
 import shutil
+import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -23,6 +25,10 @@ class Accelerate(Framework):
     name = "accelerate"
     packages: ClassVar = {"accelerate": "accelerate"}
     versions = ("1.16", "1.16")
+
+    def is_used(self, roots: Iterable[Any]) -> bool:
+        state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
+        return bool(getattr(state, "_shared_state", None))
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
         self.after_import(engine, "accelerate.accelerator", lambda module: _count_saves(engine, module.Accelerator))

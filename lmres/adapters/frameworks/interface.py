@@ -44,6 +44,7 @@ from __future__ import annotations
 
 import re
 import sys
+import traceback
 from collections.abc import Callable, Iterable, Mapping
 from importlib import metadata
 from types import ModuleType
@@ -84,6 +85,13 @@ class Framework:
         return ""
 
     # -- detection -----------------------------------------------------------------------------------------------------
+
+    def is_used(self, roots: Iterable[Any]) -> bool:
+        """Return whether the program trains with the framework. Libraries also import frameworks that they do not use.
+        Called at the start of a training forward."""
+        running = (f"{frame.f_globals.get('__name__')}." for frame, _ in traceback.walk_stack(sys._getframe()))
+        own = tuple(f"{module}." for module in self.packages)
+        return any(name.startswith(own) for name in running) or any(map(self.manages, roots))
 
     def manages(self, module: Any) -> bool:
         """Return whether this framework wraps the module, or shards its parameters."""

@@ -18,7 +18,7 @@ from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.equals import equals
 from lmres.adapters.capture.fingerprint import Late
 from lmres.adapters.capture.image import in_pieces, plan_layout
-from lmres.adapters.frameworks import PLAIN, framework_of, remarks
+from lmres.adapters.frameworks import PLAIN, framework_of, remarks, version_problem
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
@@ -143,6 +143,8 @@ class StateKeeper:
     def find_start(self, replay: Replay | None, iterators: int) -> Mark | None:
         """Return the mark where the program begins, None if it has loaded a checkpoint that is newer than the log.
         Raises ResumeError."""
+        if problem := self._version_problem():
+            raise ResumeError(problem)
         if replay is None or not replay.marks:
             return Mark(0, 0, iterators, 0, 0)
         if self.start_step:
@@ -207,12 +209,16 @@ class StateKeeper:
 
     def own_start(self) -> int:
         """Return the step whose parameters the program has now, 0 if it has loaded none. If the previous process ran on
-        this host, its log is still in the vault's memory and identifies the step."""
+        this host, its log is still in the vault's memory and identifies the step.
+
+        Protection ends here if the version of the program's framework is unknown."""
+        if problem := self._version_problem():
+            self._engine.give_up(problem)
         if not self._settings.steps_made:
             return 0
         if not first_rank.decides():
             step = first_rank.ask()
-            self._report.began(step, loaded=step > 0)
+            self._report.began(step, loaded=step > 0, reason=problem)
             return step
         step, loaded = 0, False
         if self._engine.has_loaded:
@@ -221,8 +227,11 @@ class StateKeeper:
             steps = (m.step for m in reversed(marks) if m.fingerprint == fingerprint)
             step = next(steps, self.step_of_optimizers() or 0) if loaded else 0
         first_rank.tell(step)
-        self._report.began(step, loaded=loaded)
+        self._report.began(step, loaded=loaded, reason=problem)
         return step
+
+    def _version_problem(self) -> str:
+        return version_problem(self._engine.roots) if self._settings.checks_versions else ""
 
     # -- capture -------------------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ class ResumeSettings:
     ``topology`` must match that of a state before it is used. ``replay_every``: steps between two replays of a part of
     the model, 0 for none. ``steps_made``: completed steps of the run that are not restored, because the program starts
     by itself. ``hands_off``: protection ends once the program is back at its step. ``adapter``: the user's own one, as
-    ``package.module:Class``.
+    ``package.module:Class``. ``checks_versions``: a program with an unknown version of a framework is not protected.
     """
 
     vault: str
@@ -38,6 +38,7 @@ class ResumeSettings:
     steps_made: int = 0
     hands_off: bool = False
     adapter: str | None = None
+    checks_versions: bool = False
 
     def encode(self) -> str:
         return json.dumps(asdict(self))

@@ -41,8 +41,8 @@ class Degraded:
     def worker_began(self, generation: int, message: Mapping[str, Any]) -> None:
         """Handle a worker's report of the step at which its loop begins."""
         if self._pending is not None and self._pending.generation == generation:
-            step = message.get("step")
-            self._report(step if isinstance(step, int) else 0, loaded=message.get("loaded") is True)
+            step, reason = message.get("step"), str(message.get("reason", ""))
+            self._report(step if isinstance(step, int) else 0, loaded=message.get("loaded") is True, reason=reason)
 
     def first_step(self, generation: int) -> None:
         if self._pending is not None and self._pending.generation == generation:
@@ -53,13 +53,13 @@ class Degraded:
         if self._pending is not None:
             self._report(0, loaded=False)
 
-    def _report(self, step: int, *, loaded: bool) -> None:
+    def _report(self, step: int, *, loaded: bool, reason: str = "") -> None:
         plan, self._pending = self._pending, None
         if plan is None:  # another thread has just reported it
             return
         lost = max(0, plan.fallback.steps_made - step)
         rung = "own_checkpoint" if loaded else "start"
-        reason = plan.fallback.reason or plan.reason
+        reason = reason or plan.fallback.reason or plan.reason
         self._emit(
             "resume_degraded",
             plan.generation,

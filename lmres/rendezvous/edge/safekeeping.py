@@ -193,6 +193,7 @@ class Safekeeping:
             steps_made=plan.fallback.steps_made,
             hands_off=plan.fallback.hands_off,
             adapter=self._context.policy.adapter,
+            checks_versions=self._context.policy.workers.resume == "auto",
         )
 
     def close(self, *, hurry: bool = False) -> None:

@@ -11,7 +11,7 @@ from types import ModuleType
 
 import pytest
 
-from lmres.adapters.frameworks import FRAMEWORKS, checkpoints, remarks
+from lmres.adapters.frameworks import FRAMEWORKS, checkpoints, remarks, version_problem
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.frameworks.transformers import Transformers
@@ -49,6 +49,18 @@ def test_a_version_that_the_adapter_does_not_fit_ends_protection(monkeypatch: py
     Transformers().install(engine, None)  # type: ignore[arg-type]
     (problem,) = problems
     assert problem.startswith("the adapter for transformers does not fit") and problem.endswith("not with 99.0")
+
+
+def test_only_the_version_of_a_framework_in_use_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metadata, "version", lambda _: "99.0")
+    for name in ("deepspeed", "accelerate", "transformers.trainer"):
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))
+
+    def problem_in(module: str) -> str:
+        return eval("problem([])", {"__name__": module, "problem": version_problem})
+
+    assert problem_in("transformers.models") == problem_in("torch.nn") == ""
+    assert problem_in("transformers.trainer").startswith("lmres is tested with transformers")
 
 
 def engine_at(step: int, **learned: list[str]) -> ResumeEngine:

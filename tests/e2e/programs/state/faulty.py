@@ -47,13 +47,15 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--own", default="")
+    parser.add_argument("--adam", action="store_true")
     options = parser.parse_args()
     if os.environ.get("PLANT"):
         plant(*os.environ["PLANT"].split(":"))
     dist.init_process_group("gloo")
     torch.manual_seed(7)
     model = DistributedDataParallel(net(dropout=0.0))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    kind, more = (torch.optim.Adam, {}) if options.adam else (torch.optim.SGD, {"momentum": 0.9})
+    optimizer = kind(model.parameters(), lr=0.05, **more)
     first = 0
     if options.own and Path(options.own).exists():
         saved = torch.load(options.own)
