@@ -55,7 +55,15 @@ class Lightning(Framework):
             if hasattr(module, "_ExperimentWriter"):
                 keep_table(engine, module._ExperimentWriter)
 
+        def jump(module: ModuleType) -> None:
+            from lmres.adapters.frameworks.lightning_jump import let_jump  # it needs this package
+
+            if module.pl.__version__.startswith(f"{self.versions[1]}."):  # older loops count in other ways
+                let_jump(engine, module)
+
         for trainer, fabric in _PACKAGES:
+            if engine.begins_late:
+                self.after_import(engine, f"{trainer}.loops.fit_loop", jump)
             strategy = f"{trainer}.strategies.strategy"
             self.after_import(engine, strategy, lambda module: _redirect(engine, forwards, module._ForwardRedirection))
             loop = f"{trainer}.loops.training_epoch_loop"

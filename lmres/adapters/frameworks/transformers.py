@@ -1,6 +1,6 @@
 """Transformers: the loop of its ``Trainer`` is repeated like a program's own. That needs no adapter.
 
-But it can also begin at one of its own checkpoints (``checkpoints``).
+But it can also jump to its position (``transformers_jump``), or begin at one of its own checkpoints (``checkpoints``).
 """
 
 from __future__ import annotations
@@ -23,16 +23,30 @@ class Transformers(Framework):
     versions = ("5.27", "5.27")
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
+        def jump(module: Any) -> None:
+            from lmres.adapters.frameworks.transformers_jump import let_jump  # it needs this package
+
+            if not self.version_remark():
+                let_jump(engine, module.Trainer)
+
+        if engine.may_jump:
+            self.after_import(engine, "transformers.trainer", jump)
         if engine.begins_late:
             self.after_import(engine, "transformers.trainer", lambda module: _begin_late(engine, module.Trainer))
 
 
 def _begin_late(engine: ResumeEngine, kind: Any) -> None:
+    from lmres.adapters.resume.jump import EVERY_STEPS, agreed_step, is_first_loop  # it needs this package
+
     train, save = kind.train, kind._save_checkpoint
 
     @functools.wraps(train)
     def begin(self: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        return train(self, resume_from_checkpoint or checkpoints.to_begin_with(engine), *args, **kwargs)
+        if not resume_from_checkpoint:
+            step = agreed_step(engine, self.args.world_size) if engine.resume_step and is_first_loop(engine) else 0
+            is_near = step and engine.resume_step - step <= EVERY_STEPS
+            resume_from_checkpoint = None if is_near else checkpoints.to_begin_with(engine)
+        return train(self, resume_from_checkpoint, *args, **kwargs)
 
     @functools.wraps(save)
     def _save_checkpoint(self: Any, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:

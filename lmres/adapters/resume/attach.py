@@ -15,6 +15,7 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.keeper import StateKeeper
 from lmres.adapters.resume.limits import Limits
 from lmres.adapters.resume.patches import (
+    boards,
     caches,
     collectives,
     compilers,
@@ -74,6 +75,7 @@ def build(
         untraced(ours.__code__, all_below=True)
     engine.jump = settings.resume == "env"
     engine.begins_late = settings.resume == "framework"
+    engine.may_jump = settings.resume in ("auto", "framework")
     if settings.resume in ("auto", "framework"):
         reads_env.watch(engine)
     scalars.install(engine)
@@ -84,6 +86,7 @@ def build(
     collectives.install(engine)
     orders.install(engine)
     caches.install(engine)
+    boards.install(engine)
     noted = loaders.install(engine)
     cycles.install(noted)
     compilers.install(engine)

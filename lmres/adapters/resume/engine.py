@@ -47,8 +47,7 @@ if TYPE_CHECKING:
 
 BLIND_STEPS = 3
 MAX_REAL_STEPS = 16
-ASIDE = 1 << 30
-"""More than any depth of calls."""
+ASIDE = 1 << 30  # more than any depth of calls
 _NO_LINE = 0
 _OWN = -1
 
@@ -80,8 +79,8 @@ class ResumeEngine:
         self.resume_step = resume_step
         self.jump = False  # the program starts its loop at the wanted step itself, without fast-forward
         self.is_jump_guessed = False  # because the program has read that step; it may also have printed it only
-        self.begins_late = False
-        """After a failure the program's framework begins at its own newest checkpoint, and fast-forward there."""
+        self.may_jump = False  # a framework's loop may leave out steps of fast-forward where that is certainly exact
+        self.begins_late = False  # it may also do so elsewhere, or begin at its own newest checkpoint
         self.has_loaded = False
         self.iterators = 0
         self.roots = Roots()
@@ -104,8 +103,7 @@ class ResumeEngine:
         """For each restart, when the restored state was captured and when the next process began (Unix seconds)."""
         self.on_return: list[Callable[[], None]] = []  # called when fast-forward begins
         self.on_arrival: list[Callable[[], None]] = []  # called when fast-forward ends
-        self.on_skipping: list[Callable[[bool], None]] = []
-        """Called with True when skipping begins, and with False when it ends."""
+        self.on_skipping: list[Callable[[bool], None]] = []  # called with True when skipping begins, False at its end
         self._returning = False
         self.on_skipped: Callable[[int], None] | None = None
         self.on_failure: Callable[[ResumeError], None] | None = None
@@ -114,18 +112,15 @@ class ResumeEngine:
         may average their parameters there, so it is called without protection too."""
         self.on_change: Callable[[], None] | None = None
         """Called before an optimizer changes the parameters of the live program."""
-        self.is_followed = False
-        """Whether other processes may repeat this one's steps alone, with its log."""
-        self.fetches = False
-        """Fetch real batches during fast-forward, because its end is near."""
+        self.is_followed = False  # other processes may repeat this one's steps alone, with its log
+        self.fetches = False  # fetch real batches during fast-forward, because its end is near
         self.on_aside: Callable[[], None] | None = None
         """If set, protection ends once the program is back at its step, and this is called."""
         self._main = threading.get_ident()
         self._on_step = on_step
         self._on_problem = on_problem
         self._rounds = Rounds()
-        self._stepped_by = 0
-        """The number of the optimizer that stepped since the last boundary, 0 if none did."""
+        self._stepped_by = 0  # the number of the optimizer that stepped since the last boundary, 0 if none did
         self._real_since = 0
         self._desync: str | None = None
         self._refused: str | None = None
@@ -312,12 +307,17 @@ class ResumeEngine:
         else:
             self._return_from(mark, arguments)
 
-    def _return_from(self, mark: Mark, arguments: tuple[Any, Any]) -> None:
-        """Go to the wanted step from this one, where the program begins."""
-        self.started_at = self.steps = mark.step
-        self.iterators = mark.iterators
+    def go_to(self, mark: Mark) -> None:
+        """Continue fast-forward at this place in the log."""
+        self.steps, self.iterators = mark.step, mark.iterators
+        self._rounds.count = mark.step - (self.started_at or 0)
         if self.replay is not None:
             self.replay.go_to(mark)
+
+    def _return_from(self, mark: Mark, arguments: tuple[Any, Any]) -> None:
+        """Go to the wanted step from this one, where the program begins."""
+        self.started_at = mark.step
+        self.go_to(mark)
         assert self.keeper is not None
         with self.ours:
             self.keeper.begun(mark)

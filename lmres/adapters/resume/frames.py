@@ -108,11 +108,14 @@ def walk(
     modules: Collection[int] = (),
     changed: Collection[str] = frozenset(),
     scratch: Iterable[Any] = (),
+    *,
+    packages: bool = True,
 ) -> FrameContents:
     """Walk the program's frames, innermost first, and then its modules.
 
     ``known``: ids of tensors that are captured elsewhere. ``modules``: ids of modules whose parameters and buffers are
     all among them. ``changed``: names that forwards and hooks change. ``scratch``: tensors whose memory is left out.
+    ``packages``: take the tensors of a framework that runs the loop too.
     """
     walker = _Walker(known, modules, changed)
     files = walker.held.files
@@ -132,7 +135,16 @@ def walk(
     for source, names in _program_modules(len(sys.modules), sys.modules.get("__main__")):
         files.add(source)
         _walk_globals(walker, names, done)
-    walker.held.tensors.update(package_tensors.tensors(walker.seen, scratch))
+    if packages:
+        walker.held.tensors.update(package_tensors.tensors(walker.seen, scratch))
+    return walker.held
+
+
+def walk_values(values: dict[str, Any], known: Collection[int]) -> FrameContents:
+    """Walk these values as if they were variables. ``known``: ids of objects to leave out."""
+    walker = _Walker(known, (), frozenset())
+    for name, value in values.items():
+        walker.visit(name, value, MAX_DEPTH)
     return walker.held
 
 
