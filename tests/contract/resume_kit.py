@@ -13,6 +13,7 @@ from __future__ import annotations
 import atexit
 import faulthandler
 import functools
+import gc
 import importlib
 import itertools
 import json
@@ -254,6 +255,8 @@ def _import_all() -> None:
 
     for name in sys.argv[1:]:
         importlib.import_module(name)
+    if sys.argv[1:]:
+        gc.freeze()  # else each fork would search and copy all objects of the frameworks
 
 
 def _run(job: dict[str, Any]) -> list[int]:

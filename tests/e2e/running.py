@@ -89,6 +89,7 @@ class Run:
         self.cluster = made
         self.reference = program  # ends with the same digests; a test may set it to one without the planted fault
         self.folder = folder
+        self.expected: dict[int, str] = {}  # the last words of the clean run, if the test has made that itself
 
     @property
     def ranks(self) -> int:
@@ -152,7 +153,8 @@ class Run:
         """All agents end well, and the digests are those of the clean run."""
         codes = {name: node.wait_exit() for name, node in self.cluster.nodes.items()}
         assert set(codes.values()) <= {0, -signal.SIGKILL}, f"{codes}\n{self.logs()}"
-        assert ends(self.folder) == clean_end(self.reference, self.ranks, self.cluster.python), self.logs()
+        expected = self.expected or clean_end(self.reference, self.ranks, self.cluster.python)
+        assert ends(self.folder) == expected, self.logs()
 
     def assert_lost_at_most(self, steps: int) -> None:
         """Between what a generation had come to and where the next one goes on."""

@@ -4,6 +4,7 @@ The frameworks are in an environment of their own, ``.venv/frameworks``, which `
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import os
 import random
@@ -11,24 +12,57 @@ import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.contract.resume_kit import Life, Nursery, Trial
-from tests.e2e.running import running
+from tests.e2e.running import Run, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.frameworks]
 
 PYTHON = Path(sys.prefix, "frameworks", "bin", "python")
 COLD = "workers: {warm: false}\n"
 """These runs end before a fork server could import the framework."""
+JUMPED = "the loop jumped from step"
+IMPORTED = (
+    "lightning.pytorch",
+    "transformers.trainer",
+    "transformers.models.gpt2.modeling_gpt2",
+    "accelerate",
+    "deepspeed.runtime.zero.muon.muon_optimizer",  # needs torch's compiler
+    "megatron.core.models.gpt.gpt_layer_specs",
+    "megatron.core.optimizer",
+    "tests.e2e.programs.state.torchtitan_on_cpu",
+)
+TORCHRUN = {"TORCHELASTIC_RUN_ID": "run", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DS_ACCELERATOR", "cpu")
+        patch.setenv("TORCHDYNAMO_DISABLE", "1")  # Megatron would compile its functions
+        found = Nursery(str(PYTHON), IMPORTED)
+    yield found
+    found.close()
+
+
+@contextlib.contextmanager
+def with_agents(nursery: Nursery, folder: Path, program: tuple[str, ...], **settings: Any) -> Iterator[Run]:
+    """Run a program whose workers import the framework themselves. The clean run is forked, which takes less time."""
+    arguments = [each.replace("FOLDER", str(folder / "clean")) for each in program]
+    clean = Trial(nursery, folder, *arguments, ranks=2, env=TORCHRUN).clean()
+    with running(folder, *program, python=str(PYTHON), preload=False, **settings) as run:
+        run.expected = dict(enumerate(clean.last_words))
+        yield run
 
 
 @pytest.mark.parametrize(
     "program",
     [
         ("with_deepspeed.py", "FOLDER", "--pipe=2"),
-        ("with_transformers.py", "FOLDER"),
         ("with_accelerate.py", "FOLDER"),
         ("with_megatron.py", "--tensor=2"),
         ("with_megatron.py", "--pipeline=2"),
@@ -37,10 +71,9 @@ COLD = "workers: {warm: false}\n"
     ],
     ids=" ".join,
 )
-def test_comes_back_exactly(tmp_path: Path, program: tuple[str, ...]) -> None:
-    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh"
+def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
     chance = random.Random(str(program))
-    with running(tmp_path, *program, python=str(PYTHON), preload=False, policy=COLD) as run:
+    with with_agents(nursery, tmp_path, program, policy=COLD) as run:
         run.cluster.form("a", "b")
         run.wait_steps(chance.randint(4, 8))
         run.kill_worker(chance)
@@ -52,10 +85,13 @@ def test_comes_back_exactly(tmp_path: Path, program: tuple[str, ...]) -> None:
 @pytest.mark.parametrize(
     "program", [("with_deepspeed.py", "FOLDER", "--stage=3"), ("with_lightning.py", "FOLDER")], ids=" ".join
 )
-def test_comes_back_after_a_worker_and_a_node(tmp_path: Path, program: tuple[str, ...]) -> None:
+def test_comes_back_after_a_worker_and_a_node(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
     chance = random.Random(str(program))
-    with running(tmp_path, *program, python=str(PYTHON), preload=False) as run:
-        run.lose_a_worker_then_a_node(chance, first=(5, 7), then=(2, 2))
+    jumps = program[0] == "with_lightning.py"  # after the second failure; the first one is too early for it
+    policy = "workers: {resume: framework}\n" if jumps else ""
+    with with_agents(nursery, tmp_path, program, policy=policy, env={"HOLD_AT": "6"} if jumps else {}) as run:
+        run.lose_a_worker_then_a_node(chance, first=(6, 6) if jumps else (5, 7), then=(6, 6) if jumps else (2, 2))
+        assert any(JUMPED in node.log for node in run.cluster.nodes.values()) == jumps
         assert run.cluster.all_events("resume_degraded") == []
 
 
@@ -73,10 +109,10 @@ def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
         ]
 
 
-def test_the_trainer_begins_at_its_own_checkpoint(tmp_path: Path) -> None:
+def test_the_trainer_begins_at_its_own_checkpoint(nursery: Nursery, tmp_path: Path) -> None:
     policy = "workers: {resume: framework, warm: false}\ncheckpoint: {interval_steps: 1}\n"
-    program = ("with_transformers.py", "FOLDER")
-    with running(tmp_path, *program, python=str(PYTHON), preload=False, policy=policy) as run:
+    program = ("with_transformers.py", "FOLDER", "--count")  # so it cannot jump
+    with with_agents(nursery, tmp_path, program, policy=policy) as run:
         run.cluster.form("a", "b")
         run.wait_steps(9)  # it saves after steps 6 and 12, and loses 2 steps at most
         run.kill_worker(random.Random(1))
@@ -85,28 +121,22 @@ def test_the_trainer_begins_at_its_own_checkpoint(tmp_path: Path) -> None:
         assert "repeats the steps from 6 on" in run.logs()
 
 
+def test_the_trainer_jumps(nursery: Nursery, tmp_path: Path) -> None:
+    """After step 8, to which it jumps, it repeats an evaluation and a checkpoint."""
+    policy = "workers: {resume: framework, warm: false}\ncheckpoint: {interval_steps: 1}\n"
+    with with_agents(
+        nursery, tmp_path, ("with_transformers.py", "FOLDER"), policy=policy, env={"HOLD_AT": "14"}
+    ) as run:
+        run.cluster.form("a", "b")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
+        run.assert_bitwise()
+        run.assert_lost_at_most(2)
+        assert all(JUMPED in node.log for node in run.cluster.nodes.values())
+        assert run.cluster.all_events("resume_degraded") == []
+
+
 # -- without agents: all programs return to a step, and meet files that they wrote in a later one ----------------------
-
-IMPORTED = (
-    "lightning.pytorch",
-    "transformers",
-    "accelerate",
-    "deepspeed.runtime.zero.muon.muon_optimizer",  # needs torch's compiler
-    "megatron.core.models.gpt.gpt_layer_specs",
-    "megatron.core.optimizer",
-    "tests.e2e.programs.state.torchtitan_on_cpu",
-)
-TORCHRUN = {"TORCHELASTIC_RUN_ID": "run", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}
-
-
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DS_ACCELERATOR", "cpu")
-        patch.setenv("TORCHDYNAMO_DISABLE", "1")  # Megatron would compile its functions
-        found = Nursery(str(PYTHON), IMPORTED)
-    yield found
-    found.close()
 
 
 @pytest.mark.parametrize(
@@ -117,12 +147,11 @@ def nursery() -> Iterator[Nursery]:
         ("with_deepspeed.py", ".", "--stage=2", "--offload=torch"),
         ("with_deepspeed.py", ".", "--stage=3", "--precision=bf16"),
         ("with_lightning.py", ".", "--bf16", "--no-checkpoints"),
-        ("with_lightning.py", ".", "--no-validation"),
         ("with_megatron.py",),
         ("with_megatron.py", "--half=bf16", "--distributed-optimizer", "--experts=4"),
         ("with_megatron.py", "--half=fp16", "--pipeline=2", "--chunks=2"),
-        ("with_transformers.py", ".", "--bf16", "--no-workers"),
         ("with_accelerate.py", ".", "--bf16", "--no-workers"),
+        ("with_accelerate.py", ".", "--bare", "--no-workers"),
         ("with_torchtitan.py", "--tensor=2", "--steps=8"),
     ],
     ids=" ".join,
@@ -162,6 +191,29 @@ def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> N
         assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
         assert resumed.last_words == clean.last_words
     assert "repeats the steps from 16 on" in resumed.err[0]
+
+
+@pytest.mark.parametrize(
+    ("program", "resume", "says"),
+    [
+        ("with_transformers.py . --stock", "auto", JUMPED),  # into an epoch
+        ("with_transformers.py . --bare --no-workers", "framework", JUMPED),  # to the beginning of an epoch
+        ("with_transformers.py . --bf16 --no-workers", "auto", "could not jump: the Trainer calls code of the program"),
+        ("with_lightning.py . --long", "framework", JUMPED),
+        ("with_lightning.py . --no-validation", "framework", JUMPED),
+        ("with_lightning.py . --no-validation --drop", "framework", "could not jump: values of the program change"),
+    ],
+)
+def test_jumps_where_that_is_exact(nursery: Nursery, tmp_path: Path, program: str, resume: str, says: str) -> None:
+    trial = Trial(nursery, tmp_path, *program.split(), ranks=2, env=TORCHRUN)
+    clean, recorded = trial.clean(), trial.recorded(9, 12, resume=resume)
+    resumed = trial.resumed(9, files=12, resume=resume)
+    assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
+    assert len(resumed.noted("restored")) == 2
+    assert says in resumed.err[1]
+    assert (JUMPED in resumed.err[0]) == (says == JUMPED)
+    assert recorded.last_words == clean.last_words
+    assert resumed.last_words == clean.last_words
 
 
 def test_returns_to_the_step_of_its_own_checkpoint(nursery: Nursery, tmp_path: Path) -> None:

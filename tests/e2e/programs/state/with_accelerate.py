@@ -1,6 +1,6 @@
 """A loop of the program's own with Accelerate, with its own checkpoints in a folder. Accumulation, clipping, a
 schedule, evaluation after each epoch, workers of the loader unless ``--no-workers``. With ``--bf16`` in mixed
-precision."""
+precision. ``--bare``: neither evaluation nor checkpoints."""
 
 import os
 import sys
@@ -43,11 +43,11 @@ def main():
             if accelerator.sync_gradients:
                 step += 1
                 accelerator.gather(loss.detach()).mean().item()
-                if step % 3 == 0:
+                if step % 3 == 0 and "--bare" not in sys.argv:
                     accelerator.save_state()
                 pace(step)
         model.eval()
-        for x, y in others:
+        for x, y in () if "--bare" in sys.argv else others:
             with torch.no_grad():
                 guesses = accelerator.gather_for_metrics((model(x).argmax(1), y))
             right += guesses[0].eq(guesses[1]).sum().item()

@@ -1,5 +1,6 @@
 """Lightning's Trainer, with its own logs in a folder. Accumulation, clipping, a schedule. Validation and its own
-checkpoints, unless ``--no-validation`` or ``--no-checkpoints``. With ``--bf16`` in mixed precision."""
+checkpoints, unless ``--no-validation`` or ``--no-checkpoints``. With ``--bf16`` in mixed precision.
+``--long``: epochs of 5 steps, progress bar, early stopping and TensorBoard. ``--drop``: rank 1 raises its dropout."""
 
 import os
 import sys
@@ -8,8 +9,8 @@ import lightning
 import torch
 import torch.nn.functional as F
 from common import Rows, finish, net, pace, written
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from torch.utils.data import DataLoader
 
 
@@ -26,6 +27,14 @@ class Model(lightning.LightningModule):
             pace(self.global_step + 1)
         return loss
 
+    def on_train_epoch_start(self):
+        if "--drop" in sys.argv and self.current_epoch == self.global_rank == 1:
+            self.net[3].p = 0.5
+
+    def on_train_batch_start(self, batch, index):
+        for board in self.loggers[1:]:
+            board.experiment.flush()
+
     def validation_step(self, batch, index):
         x, y = batch
         self.log("validation", F.cross_entropy(self.net(x), y), sync_dist=True)
@@ -36,31 +45,44 @@ class Model(lightning.LightningModule):
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
 
+def shown(folder):
+    """The values that TensorBoard's two readers in Python find."""
+    from tensorboard.backend.event_processing import event_accumulator, plugin_event_accumulator
+
+    old, new = (each.EventAccumulator(folder).Reload() for each in (event_accumulator, plugin_event_accumulator))
+    tags = ("loss_step", "loss_epoch", "validation", "lr-AdamW")
+    return [([(e.step, e.value) for e in old.Scalars(tag)], [e.step for e in new.Tensors(tag)]) for tag in tags]
+
+
 def main():
     lightning.seed_everything(1)
     folder = os.path.join(sys.argv[1], "lightning")
     saves = ModelCheckpoint(monitor="loss_step", save_top_k=2, save_last=True, every_n_train_steps=2)
     has_checkpoints = "--no-checkpoints" not in sys.argv
+    is_long = "--long" in sys.argv
+    more = [EarlyStopping("validation", min_delta=9, patience=2), LearningRateMonitor()] if is_long else []
+    boards = [TensorBoardLogger(os.path.join(sys.argv[1], "board"))] if is_long else []
     trainer = lightning.Trainer(
         accelerator="cpu",
         strategy="ddp",
         devices=int(os.environ["LOCAL_WORLD_SIZE"]),
         num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
-        max_epochs=4,
+        max_epochs=5,
         precision="bf16-mixed" if "--bf16" in sys.argv else "32-true",
         accumulate_grad_batches=2,
         gradient_clip_val=1.0,
         log_every_n_steps=1,
-        logger=CSVLogger(folder, flush_logs_every_n_steps=2),
-        callbacks=[saves] if has_checkpoints else [],
+        logger=[CSVLogger(folder, flush_logs_every_n_steps=3 if is_long else 2), *boards],
+        callbacks=[saves, *more] if has_checkpoints else [],
         enable_checkpointing=has_checkpoints,
-        enable_progress_bar=False,
+        enable_progress_bar=is_long,
         limit_val_batches=0 if "--no-validation" in sys.argv else 2,
     )
     model = Model()
-    trainer.fit(model, DataLoader(Rows(), 4, shuffle=True), DataLoader(Rows(16), 4))
+    trainer.fit(model, DataLoader(Rows(80 if is_long else 64), 4, shuffle=True), DataLoader(Rows(16), 4))
     best = os.path.relpath(saves.best_model_path, folder) if has_checkpoints else ""
-    finish(model, trainer.optimizers[0], trainer.global_step, best, written(folder) if trainer.is_global_zero else ())
+    files = [written(folder), *(shown(board.log_dir) for board in boards)] if trainer.is_global_zero else ()
+    finish(model, trainer.optimizers[0], trainer.global_step, best, files)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """The Trainer of Transformers with a small GPT-2, and its own checkpoints in a folder. Accumulation, warmup, evaluation
 after each epoch, workers of the loader unless ``--no-workers``. With ``--bf16`` in mixed precision, with
-``--deepspeed`` through DeepSpeed."""
+``--deepspeed`` through DeepSpeed. ``--bare``: neither evaluation nor checkpoints. ``--stock``: early stopping instead
+of a callback of its own. ``--count``: its callback counts the steps."""
 
 import os
 import sys
@@ -8,7 +9,15 @@ import sys
 import torch
 import transformers.training_args
 from common import finish, pace, written
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments, set_seed
+from transformers import (
+    EarlyStoppingCallback,
+    GPT2Config,
+    GPT2LMHeadModel,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+    set_seed,
+)
 
 DEEPSPEED = {
     "zero_optimization": {"stage": 2},
@@ -34,6 +43,8 @@ class Words(torch.utils.data.Dataset):
 class Pace(TrainerCallback):
     def on_step_end(self, args, state, control, **more):
         pace(state.global_step)
+        if "--count" in sys.argv:
+            self.step = state.global_step
 
 
 def main():
@@ -43,22 +54,24 @@ def main():
 
         deepspeed.ops.__compatible_ops__.update(deepspeed_shm_comm=False)  # else it compiles a helper for a minute
         transformers.training_args.is_torch_bf16_gpu_available = lambda: True  # DeepSpeed computes it on the CPU too
+    is_bare, is_stock = "--bare" in sys.argv, "--stock" in sys.argv
     set_seed(1)
     folder = os.path.join(sys.argv[1], "transformers")
     model = GPT2LMHeadModel(GPT2Config(vocab_size=64, n_positions=16, n_embd=32, n_layer=2, n_head=2))
     arguments = TrainingArguments(
         folder,
-        num_train_epochs=3,
+        num_train_epochs=3.25 if is_bare else 3,
         per_device_train_batch_size=4,
         gradient_accumulation_steps=2,
         learning_rate=1e-3,
         warmup_steps=2,
-        logging_steps=1,
-        save_strategy="steps",
+        logging_steps=3 if is_stock else 1,
+        save_strategy="no" if is_bare else "steps",
         save_steps=6,
         save_total_limit=2,
         dataloader_num_workers=0 if "--no-workers" in sys.argv else 1,
-        eval_strategy="epoch",
+        eval_strategy="no" if is_bare else "epoch",
+        metric_for_best_model="loss" if is_stock else None,
         use_cpu=not through_deepspeed,
         deepspeed=DEEPSPEED if through_deepspeed else None,
         bf16="--bf16" in sys.argv,
@@ -66,10 +79,16 @@ def main():
         report_to=[],
         disable_tqdm=True,
     )
-    trainer = Trainer(model, arguments, train_dataset=Words(72), eval_dataset=Words(16), callbacks=[Pace()])
+    callback = EarlyStoppingCallback(9, 1.0) if is_stock else Pace()
+    words = Words(64 if is_bare else 72)  # 4 or 5 steps in an epoch of two ranks
+    trainer = Trainer(model, arguments, train_dataset=words, eval_dataset=Words(16), callbacks=[callback])
     trainer.train()
     files = written(folder) if trainer.is_world_process_zero() else ()
-    finish(model, trainer.optimizer.optimizer, trainer.state.global_step, files)
+    history = [
+        {k: v for k, v in row.items() if not k.endswith(("time", "second"))} for row in trainer.state.log_history
+    ]
+    remembered = (history, trainer.state.best_metric, vars(callback)) if is_stock or is_bare else ()
+    finish(model, trainer.optimizer.optimizer, trainer.state.global_step, files, remembered)
 
 
 if __name__ == "__main__":
