@@ -111,7 +111,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
             with engine.ours:
                 made = attachment.keeper.step_of_optimizers() if engine.has_loaded else None
-            reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1)
+            reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1, reason="")
         counter.reached(step)
 
     session.attachment = attachment = build(resume, vault, stored, reporter, on_step)
