@@ -7,10 +7,12 @@ and enters the wanted epoch in the way that the Trainer has for its own checkpoi
 from __future__ import annotations
 
 import functools
+import inspect
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from lmres.adapters.resume.frames import is_program
 from lmres.adapters.resume.jump import LoopJump, foreign_class, is_first_loop, loader_problem
 
 if TYPE_CHECKING:
@@ -71,9 +73,11 @@ class TrainerJump(LoopJump):
         """Return whether fast-forward would run code of the program, which may do anything."""
         trainer, optimizers = self._trainer, list(self.engine.optimizers)
         parts = [trainer, *trainer.callback_handler.callbacks]
+        methods = [each for part in parts for each in vars(type(part)).values() if inspect.isfunction(each)]
         return (
             any(type(part) is not foreign_class(part) for part in [*parts, *optimizers])
             or any(callable(getattr(type(part), name, None)) for part in parts for name in vars(part))
+            or any(is_program(each.__code__.co_filename) for each in methods)
             or any(getattr(trainer, name) is not None for name in _FUNCTIONS)
             or any(each._optimizer_step_pre_hooks or each._optimizer_step_post_hooks for each in optimizers)
             or not trainer._created_lr_scheduler

@@ -157,11 +157,12 @@ class LoopJump(ABC):
         engine, found = self.engine, None
         noted = engine.learned.get(_POSITION)
         if noted is not None and noted["step"] > engine.steps and self._tried(self._change) == "":
-            found = self._tried(lambda: None if self.problem() else _unpack(noted["packed"], self._shared()))
+            packed, is_plain = noted["packed"], not engine.begins_late
+            found = self._tried(lambda: None if self.problem() else _unpack(packed, self._shared(), is_plain=is_plain))
         if agreed_step(engine, self._ranks, is_ready=found is not None) and found is not None:
             position, self._common = found
             return position
-        if problem := engine.learned.get(_PROBLEM):
+        if problem := "another rank lacks this position" if found is not None else engine.learned.get(_PROBLEM):
             self._say(f"the loop could not jump: {problem}")
         return None
 
@@ -200,6 +201,7 @@ class LoopJump(ABC):
             "requires_grad": [parameter.requires_grad for parameter in parameters],
             "the optimizers": [len(self._groups()), engine.optimizers.count, engine.schedulers.count],
             "the models": len(engine.roots),
+            "the classes of the modules": [type(module).__qualname__ for module in modules.values()],
             **{path: tensor.shape for path, tensor in held.tensors.items()},
             **{path: trace_of(tensor) for path, tensor in hidden.tensors.items()},
         }
@@ -278,8 +280,15 @@ def _pack(value: Any, shared: Sequence[Any]) -> str:
     return base64.b64encode(zlib.compress(file.getvalue(), 1)).decode()
 
 
-def _unpack(text: str, shared: Sequence[Any]) -> Any:
+def _unpack(text: str, shared: Sequence[Any], *, is_plain: bool) -> Any:
+    """``is_plain``: accept only plain values. A state may come from a file, and other objects could run any code."""
+
     class PositionUnpickler(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            if is_plain:
+                raise pickle.UnpicklingError(f"it has a {module}.{name}, which needs workers.resume: framework")
+            return super().find_class(module, name)
+
         def persistent_load(self, pid: Any) -> Any:
             return shared[pid]
 
