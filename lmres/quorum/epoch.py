@@ -284,7 +284,8 @@ class Agreement:
     """What the members of an epoch do before they continue. Members are given by their index.
 
     ``present``: those that take part from now on. ``giver`` hands its state to the ``receivers``, and its log to
-    those that are ``far`` behind. If there is no giver, newcomers must wait for the next epoch.
+    those that are ``far`` behind. If there is no giver, newcomers must wait for the next epoch. ``owes_step``:
+    a newcomer must repeat a step that the others have not made yet, so they make it even if they are too few.
     """
 
     hand_overs: tuple[HandOver, ...]
@@ -292,6 +293,7 @@ class Agreement:
     giver: int | None = None
     receivers: tuple[int, ...] = ()
     far: tuple[int, ...] = ()
+    owes_step: bool = False
 
 
 def is_divided(standings: Sequence[Standing]) -> bool:
@@ -330,7 +332,9 @@ def agree(standings: Sequence[Standing]) -> Agreement:
         return Agreement(hand_overs=orders, present=tuple(able))
     far = tuple(i for i in receivers if best is Holds.TRAINED and _is_far(standings[i], standings[giver]))
     near = tuple(i for i in receivers if i not in far)
-    return Agreement(hand_overs=orders, present=tuple(sorted((*able, *near))), giver=giver, receivers=near, far=far)
+    owes_step = any(standings[i].holds is Holds.NOTHING and standings[i].step >= standings[giver].step for i in far)
+    present = tuple(sorted((*able, *near)))
+    return Agreement(hand_overs=orders, present=present, giver=giver, receivers=near, far=far, owes_step=owes_step)
 
 
 def _is_far(newcomer: Standing, giver: Standing) -> bool:

@@ -343,15 +343,18 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     clear = blame.is_clear(first, found)
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
     fallback, limit = Fallback(), policy.no_progress_limit
-    if rules.checkpointing.enabled:
+    if is_consequence := ladder.is_consequence(head, first):
+        streak, fallback = head.streak, head.fallback
+    elif rules.checkpointing.enabled:
         fallback = ladder.next_fallback(head, first, streak, limit=limit)
     restore_failed = fallback.failures > head.fallback.failures
-    if first is not None and not restore_failed and ladder.has_no_progress(first.cause, streak, limit=limit):
+    is_counted = not restore_failed and not is_consequence
+    if first is not None and is_counted and ladder.has_no_progress(first.cause, streak, limit=limit):
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         plan = stop_plan(head, reason, ExitCode.NO_PROGRESS, first.cause, streak, clear=clear)
         return Commit(plan=plan, settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
-    charged = blame.charged_node(first, head, lost) if not restore_failed else None
+    charged = blame.charged_node(first, head, lost) if is_counted else None
     strikes = blame.next_strikes(head, first, charged if clear else None, run_ms, policy)
     vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
     return _fill(

@@ -27,6 +27,8 @@ NO_WAY_BACK = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state."""
 _DAMAGED = "lmres.errors.StateError"
 """The exception type in the report of a worker that found no complete copy of its state."""
+_STATE_LOST = "lmres.quorum.epoch.StateLost"
+"""The exception type in the report of a worker that must begin again, because all other replicas do."""
 MAX_FAILURES = 2
 """After this many failed restores in a row, the run restores no captured state any more."""
 OUTSIDE_FACTOR = 5
@@ -46,7 +48,7 @@ def next_fallback(head: Plan, first: FaultWitness | None, streak: Streak, *, lim
         return Fallback(failures=failures, hands_off=failures >= MAX_FAILURES)
     if way_back_failed(head, first.cause, streak, limit=limit):
         failures += 1
-        if _is_damaged(first.cause) and failures < MAX_FAILURES:
+        if _has_raised(first.cause, _DAMAGED) and failures < MAX_FAILURES:
             return Fallback(failures=failures)  # the agent has banned this state, so an older one is used
         reason = f"returning to step {head.recovery_step} failed: {first.cause.headline()}"
         return Fallback(reason=reason, hands_off=failures >= MAX_FAILURES, failures=failures)
@@ -59,6 +61,11 @@ def next_fallback(head: Plan, first: FaultWitness | None, streak: Streak, *, lim
         reason = "the same failure came again and was first seen right after a restore" if streak.after_restore else ""
         return Fallback(reason=reason, hands_off=True, failures=failures)
     return Fallback(failures=failures)
+
+
+def is_consequence(head: Plan, first: FaultWitness | None) -> bool:
+    """Return whether this failure belongs to the one before, so that it is not counted. Two in a row never do."""
+    return first is not None and _has_raised(first.cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
@@ -75,7 +82,7 @@ def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> 
     A hang right after a restore counts too, unless the generation before ended with the same hang. Failures from
     outside count only if they keep coming.
     """
-    if cause.exception is not None and cause.exception.type_name == NO_WAY_BACK:
+    if _has_raised(cause, NO_WAY_BACK):
         return True
     if not cause.on_way_back or head.recovery_step == 0:
         return False
@@ -84,8 +91,8 @@ def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> 
     return cause.exit_status is not None or streak.count <= 1
 
 
-def _is_damaged(cause: Cause) -> bool:
-    return cause.exception is not None and cause.exception.type_name == _DAMAGED
+def _has_raised(cause: Cause | None, type_name: str) -> bool:
+    return cause is not None and cause.exception is not None and cause.exception.type_name == type_name
 
 
 def is_from_outside(cause: Cause) -> bool:

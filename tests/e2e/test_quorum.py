@@ -250,6 +250,13 @@ def test_lost_steps_are_reported_when_no_state_is_left(tmp_path: Path) -> None:
         assert "[lmres " not in node.log
 
 
+def test_a_program_that_always_fails_ends_with_its_own_error(tmp_path: Path) -> None:
+    with training(tmp_path, "a", "b", env={"FAILS_AFTER": "1"}, max_restarts=3) as run:
+        for node in run.agents.nodes.values():
+            assert node.wait_exit() == 76
+            assert "all ranks fail" in node.events("run_finished")[0]["reason"]
+
+
 def test_a_replica_that_dies_after_the_others_have_ended_ends_its_work(tmp_path: Path) -> None:
     with training(tmp_path, "a", "b", policy="checkpoint: {interval_steps: 5}\n") as run:
         victim, other = run.pid(0), run.holder(run.pid(1))

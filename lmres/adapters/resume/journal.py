@@ -185,7 +185,7 @@ class Replay:
         self._memory = memory
         self._length = length
         self._at = 0
-        self.marks = tuple(_marks(memory, length))
+        self.marks = read_marks(memory, 0, length)
         self.loose: frozenset[int] = frozenset()
         """Sites that run depending on the time, so their reads may differ after a restart."""
 
@@ -285,8 +285,9 @@ class Replay:
         self._at = mark.end
 
 
-def _marks(memory: Any, length: int) -> list[Mark]:
-    marks, at = [], 0
+def read_marks(memory: Any, at: int, length: int) -> list[Mark]:
+    """Return the valid marks from this offset on. Raises JournalError if the log is damaged."""
+    marks = []
     while at < length:
         tag = bytes(memory[at : at + 1])
         if tag == b"S" and at + _STEP.size <= length:

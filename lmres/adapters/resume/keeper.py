@@ -439,6 +439,10 @@ class StateKeeper:
             self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], remarks())
         self._report.captured(pending.step, pending.layout.total_bytes, blocking_ms)
 
+    def fingerprint(self) -> int:
+        """Return the fingerprint of the present parameters, as in a mark of the log."""
+        return self._contents.fingerprint()
+
     def image(self, arguments: tuple[Any, Any]) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         """Return the present state, its own and its shared part, as ``capture.image.in_pieces`` does."""
         snapshot = self._collector.collect(self._contents.state(self._contents.walk(), arguments))

@@ -18,14 +18,14 @@ import mmap
 import os
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.capture.tensors import as_bytes, memory_of
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, marks_left
+from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, marks_left, read_marks
 from lmres.errors import ResumeError
 from lmres.gemini.edge.mapped import Restored
 from lmres.gemini.edge.populate import populate
@@ -47,8 +47,15 @@ BEGUN = "begun"
 REAL_BATCHES = 4
 """The program may fetch so many batches ahead."""
 
-Given = tuple[int, torch.Tensor, tuple[torch.Tensor, torch.Tensor] | None, list[int]]
-"""What a newcomer gets: the step, the log, the state, and the groups whose buckets are not ordered yet."""
+
+class ForNewcomer(NamedTuple):
+    """``mark``: the giver's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
+    is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet."""
+
+    mark: Mark
+    log: torch.Tensor
+    image: tuple[Any, ...] | None
+    unordered: list[int]
 
 
 class LogMemory:
@@ -81,15 +88,9 @@ def _steps_to_repeat() -> int:
 def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None] | None = None) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` is called there first."""
     arguments: list[Any] = [None]
-    were_enough = True  # the replicas that have made the last step
-    steps_of_few = 0
 
     def at_boundary(step: int, given: tuple[Any, Any]) -> None:
-        nonlocal were_enough, steps_of_few
         arguments[0], replicas.first_results = given, None
-        steps_of_few, were_enough = 0 if were_enough else steps_of_few + 1, False
-        # A newcomer may begin where a replica was lost: at step 0, or from the program's own checkpoint.
-        replicas.owes_step = steps_of_few < _steps_to_repeat()
         if before is not None:
             before(step)
         if engine.keeper is not None:  # else this process can not give its state to newcomers
@@ -101,14 +102,13 @@ def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None]
         start = journal.start
         if newcomer.log_bytes > 0:  # it may have the first part from a replica that read values of other sizes
             start = journal.start_of(newcomer.step, start + newcomer.log_bytes)
-        log = bytearray(journal.memory[start : journal.length])
+        log = _as_tensor(journal.memory[start : journal.length])
         image = None if far else tuple(map(Joined, engine.keeper.image(arguments[0])))
         unordered = [group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets]
-        return replicas.step, torch.frombuffer(log, dtype=torch.uint8) if log else torch.empty(0), image, unordered
+        mark = Mark(replicas.step, engine.keeper.fingerprint(), engine.iterators, 0, 0)
+        return ForNewcomer(mark, log, image, unordered)
 
     def change() -> None:
-        nonlocal were_enough
-        were_enough = not replicas.trains_alone and len(replicas.contributors.slots) >= replicas.least
         replicas.can_give, replicas.first_results = False, None
 
     replicas.state, engine.is_followed = state, True
@@ -118,12 +118,15 @@ def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None]
 def stored_state(stored: Restored, log: memoryview, newcomer: Standing, far: bool) -> object:
     """Return what another replica needs to continue from a stored state."""
     start = Replay(log, stored.log_length).start
-    parts = (bytearray(part) for part in (log[start : stored.log_length], stored.own, stored.shared))
-    text, own, shared = (torch.frombuffer(part, dtype=torch.uint8) if part else torch.empty(0) for part in parts)
-    return stored.step, text, (own, shared), []
+    text, own, shared = map(_as_tensor, (log[start : stored.log_length], stored.own, stored.shared))
+    return ForNewcomer(Mark(stored.step, 0, 0, 0, 0), text, (own, shared), [])
 
 
-def _as_restored(step: int, image: tuple[torch.Tensor, torch.Tensor], log_length: int) -> Restored:
+def _as_tensor(memory: memoryview | bytearray) -> torch.Tensor:
+    return torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0)
+
+
+def _as_restored(step: int, image: tuple[torch.Tensor, ...], log_length: int) -> Restored:
     own, shared = map(memory_of, image)
     return Restored(
         step=step,
@@ -275,16 +278,17 @@ class Follower(Replay):
             )
         return self.marks[0]
 
-    def _learn(self, received: Given | None) -> None:
+    def _learn(self, received: ForNewcomer | None) -> None:
         """Take what another replica has sent: its step, its log from the end of the known part on, and its state if
         this one is near. None: the stored state is the newest."""
+        known = self._length
         if received is None:
             assert self._stored is not None
             self._begun.note(has_begun=True)  # a replica that waits to begin together must come back instead
             state: Restored | None = self._stored
             step, self._length = self._stored.step, self._stored.log_length
         else:
-            step, log, image, self._unordered = received
+            (step, *_), log, image, self._unordered = received
             if self._stored is not None:  # from now on the others have the newest state
                 self._stored = None
                 assert self._engine.keeper is not None
@@ -296,15 +300,24 @@ class Follower(Replay):
             self._vault.log[self._length : self._length + len(more)] = more
             self._length += len(more)
             state = _as_restored(step, image, self._length) if image is not None else None
-        self.marks = Replay(self._memory, self._length).marks
-        ends = [*(mark.start for mark in self.marks[1:]), self._length]
-        self._places = {mark.step: (mark.end, end) for mark, end in zip(self.marks, ends, strict=True)}
+        self._add_marks(known)
+        if received is not None and state is None:  # the program may have loaded a checkpoint of this very step
+            self.marks.append(received.mark._replace(start=self._length, end=self._length))
         self._engine.resume_step = step
         if state is not None:
             assert self._engine.keeper is not None
             self._engine.keeper.take(state)
             self._has_state, self._replicas.memory = True, None
             self._replicas.step = step
+
+    def _add_marks(self, start: int) -> None:
+        """Read only the new part of the log, because the others may wait for this."""
+        if self.marks and self.marks[-1].start == start:  # it was not in the log
+            self.marks.pop()
+        marks = read_marks(self._memory, start, self._length)
+        ends = [*(mark.start for mark in marks), self._length][1:]
+        self.marks += marks
+        self._places.update((mark.step, (mark.end, end)) for mark, end in zip(marks, ends, strict=True))
 
     @property
     def is_over(self) -> bool:

@@ -80,8 +80,6 @@ class Replicas(Connections):
         """Whether gradients are not averaged. Then newcomers enter only when the parameters are."""
         self.can_give = False
         """Whether the state is still that of the step after which all enter the epoch: newcomers can start from it."""
-        self.owes_step = False
-        """Whether too few replicas make one more step before they wait."""
         self.first_results: FirstResults | None = None
         """Set during the program's set-up."""
         self.presence = Presence()
@@ -89,6 +87,8 @@ class Replicas(Connections):
         """Epochs in which this process was not present."""
         self._place: Standing | None = None
         self._is_meeting = False
+        self._owes_step = False
+        """See ``Agreement``."""
 
     @property
     def slots(self) -> tuple[int, ...]:
@@ -202,7 +202,7 @@ class Replicas(Connections):
             self.step, met, newest = step, self._met, self._newest
         is_due = newest is not met and newest.entry is not None and newest.entry.is_after(step)
         with self.presence:
-            self.can_give = is_due and self._met is met
+            self.can_give, self._owes_step = is_due and self._met is met, False
             if self.can_give:
                 self.meet()
             self._leave_if_asked(have_met=self.can_give)
@@ -218,7 +218,7 @@ class Replicas(Connections):
         if self.least == 1 or step % self.enters_every:
             return False
         are_few = self._now.takes_part and len(self.slots) < self.least
-        is_waiting = torch.tensor(int(are_few and not self._is_last and not self.owes_step))
+        is_waiting = torch.tensor(int(are_few and not self._is_last and not self._owes_step))
         if self.local is not None:
             self.run_within("allreduce", ([is_waiting], _MAXIMUM))
         return bool(is_waiting)
@@ -354,7 +354,7 @@ class Replicas(Connections):
                     overwrite(written, result)
                 units.end()
                 units.keep()
-        now.present = agreed.present
+        now.present, self._owes_step = agreed.present, agreed.owes_step
         now.takes_part = control.rank in agreed.present
         if control.rank == agreed.giver:
             for newcomer in (*agreed.receivers, *agreed.far):

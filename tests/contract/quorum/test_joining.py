@@ -17,10 +17,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from lmres.adapters.resume.journal import Mark, ResumeJournal
 from lmres.drill.cluster import wait_until
 from lmres.quorum.edge import connections, parcel
 from lmres.quorum.edge.entry import Entry
-from lmres.quorum.edge.follower import Follower, LogMemory
+from lmres.quorum.edge.follower import Follower, ForNewcomer, LogMemory
 from lmres.quorum.edge.gloo import GlooGroup, stop_connecting
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.program_group import ProgramGroup
@@ -298,6 +299,22 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
     with pytest.raises(SystemExit):
         assert follower.is_over
     assert has_ended.is_set()
+
+
+def test_a_newcomer_reads_each_part_of_the_log_once() -> None:
+    memory, anything = LogMemory(), SimpleNamespace(note=print)
+    follower = Follower(anything, anything, anything, memory, anything)  # type: ignore[arg-type]
+    for first, present in ((0, 3), (3, 3), (3, 5)):
+        log = ResumeJournal(bytearray(1 << 10))
+        for step in range(first, present):
+            log.mark(step, 100 + step, 0)
+            log.scalar(step, 7)
+        part = torch.frombuffer(log.memory, dtype=torch.uint8)[: log.length]
+        follower._learn(ForNewcomer(Mark(present, 100 + present, 0, 0, 0), part, None, []))
+        memory.log[:1] = b"?"  # to read it again would fail
+        assert [mark.fingerprint - 100 for mark in follower.marks] == list(range(present + 1))
+        follower.pass_mark(present - 1)
+        assert follower.scalar(7) == present - 1
 
 
 def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:

@@ -280,3 +280,6 @@ def test_a_replica_that_needs_a_step_of_its_own_gets_only_the_log() -> None:
     newcomer = Standing(holds=Holds.NOTHING, can_give=True, step=20, finished=(0,), log_bytes=9, needs_step=True)
     agreed = agree([trained, newcomer])
     assert (agreed.giver, agreed.far, agreed.receivers, agreed.present) == (0, (1,), (), (0,))
+    assert agreed.owes_step
+    assert not agree([trained, replace(newcomer, step=19)]).owes_step
+    assert not agree([trained, replace(newcomer, holds=Holds.STORED)]).owes_step, "its loop has not begun yet"

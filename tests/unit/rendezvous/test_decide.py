@@ -190,6 +190,14 @@ def test_a_streak_is_broken_by_another_failure() -> None:
     assert plan.streak.count == 1
 
 
+def test_a_replica_that_begins_again_with_the_others_is_not_charged_unless_that_repeats() -> None:
+    story, lost = started(), "lmres.quorum.epoch.StateLost"
+    first = story.raises("a", "ValueError", "x", step=5).commits()
+    plan = story.forms().raises("a", lost, "no replica is left").commits()
+    assert (plan.streak, plan.charged) == (first.streak, ())
+    assert story.forms().raises("a", lost, "no replica is left").commits().charged == ("a",)
+
+
 def test_failures_that_differ_only_in_numbers_are_the_same() -> None:
     story = started(no_progress_limit=2)
     story.raises("a", "RuntimeError", "DataLoader worker (pid 4711) died", step=5).commits()
