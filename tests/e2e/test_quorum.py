@@ -270,9 +270,11 @@ def test_a_replica_that_dies_after_the_others_have_ended_ends_its_work(tmp_path:
         assert (tmp_path / "notes" / "0 has saved").exists()
 
 
-@pytest.mark.parametrize("algorithm", ["local_sgd", "diloco"])
-def test_replicas_that_average_now_and_then(tmp_path: Path, algorithm: str) -> None:
-    with training(tmp_path, "a", "b", policy=f"quorum: {{algorithm: {algorithm}, sync_every: 8}}\n") as run:
+@pytest.mark.parametrize(("algorithm", "saves_every"), [("local_sgd", 8), ("diloco", 0)])
+def test_replicas_that_average_now_and_then(tmp_path: Path, algorithm: str, saves_every: int) -> None:
+    """A checkpoint has the parameters from before an average, which are in no log."""
+    policy = f"quorum: {{algorithm: {algorithm}, sync_every: 8}}\n"
+    with training(tmp_path, "a", "b", policy=policy, env={"SAVES_EVERY": str(saves_every)}) as run:
         pids = run.pid(0), run.pid(1)
         os.kill(pids[1], signal.SIGKILL)
         run.wait_back(1, pids[1])
@@ -281,6 +283,7 @@ def test_replicas_that_average_now_and_then(tmp_path: Path, algorithm: str) -> N
         first, second = ({note["step"] - 1: note["start"] for note in run.notes(slot)} for slot in (0, 1))
         differing = [step for step in first.keys() & second.keys() if first[step] != second[step]]
         assert differing and all(step % 8 for step in differing), "equal after each average, and not in between"
+        assert max(first) == max(second) and len(run.agents.all_events("fault_detected")) == 1
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
 
 

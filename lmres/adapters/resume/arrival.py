@@ -112,6 +112,11 @@ class Arrival:
         values = {**{p: v for p, v in first.items() if p not in gone}, **changed}
         self._captured_values = values
 
+    @property
+    def counted(self) -> position.Counted:
+        """The counters in the captured state."""
+        return position.Counted(self._captured.get("started_at", 0), self._captured_first, self._captured_values)
+
     def is_at_beginning(self, marks: Sequence[Mark]) -> bool:
         now = self._contents.walk().values
         return position.is_at_beginning(marks, first=self._captured_first, then=self._captured_values, now=now)

@@ -154,6 +154,7 @@ class ProgramContents:
             "python_generators": {path: state_of(g) for path, g in held.generators.items() if path not in of_torch},
             "first_generators": self.first_generators,
             "iterators": self._engine.iterators,
+            "started_at": self._engine.started_at or 0,
             "learned": self._engine.learned,
             "lost_times": self._engine.lost_times,
             "time": time.time(),

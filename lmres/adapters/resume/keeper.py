@@ -30,6 +30,7 @@ from lmres.adapters.resume.journal import Mark, Replay, ResumeJournal, marks_lef
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
+from lmres.adapters.resume.position import Counted, counted_step
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.standing import CanNotSave, WorkerPause
 from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
@@ -442,6 +443,17 @@ class StateKeeper:
     def fingerprint(self) -> int:
         """Return the fingerprint of the present parameters, as in a mark of the log."""
         return self._contents.fingerprint()
+
+    def counted(self) -> Counted:
+        """Return the program's present counters."""
+        contents = self._contents
+        now = {path: value for path, value in contents.walk().values.items() if type(value) is int}
+        first = {path: contents.first_values.get(path) for path in now}
+        return Counted(self._engine.started_at or 0, first, now, self.step_of_optimizers())
+
+    def counted_step(self, marks: Sequence[Mark], other: Counted | None) -> float | None:
+        """See ``position.counted_step``. Without ``other``, the counters in the state to restore are used."""
+        return counted_step(marks, other or self._arrival.counted, self.counted())
 
     def image(self, arguments: tuple[Any, Any]) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         """Return the present state, its own and its shared part, as ``capture.image.in_pieces`` does."""

@@ -12,13 +12,31 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from lmres.adapters.resume.journal import Mark
 
 
 class Unknown(Exception):
     """The step cannot be determined."""
+
+
+class Counted(NamedTuple):
+    """The numbers of a program when its loop began (``first``, at step ``start``) and at the last mark (``then``).
+    ``made``: the step count in its optimizers then."""
+
+    start: int
+    first: Mapping[str, Any]
+    then: Mapping[str, Any]
+    made: int | None = None
+
+
+def counted_step(marks: Sequence[Mark], other: Counted, mine: Counted) -> float | None:
+    """Return the step at which this program is, by its counters and those of another one. None: they do not tell."""
+    since = [mark for mark in marks if mark.step >= other.start]
+    by_optimizers = marks[-1].step - other.made + mine.made if other.made and mine.made else None
+    steps = set(_steps_by_counters(since, other.first, other.then, mine.then))  # some may depend on the rank
+    return by_optimizers if by_optimizers in steps else max(steps, default=by_optimizers)
 
 
 def start_of(

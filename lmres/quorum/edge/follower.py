@@ -26,6 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lmres.adapters.capture.tensors import as_bytes, memory_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, marks_left, read_marks
+from lmres.adapters.resume.position import Counted
 from lmres.errors import ResumeError
 from lmres.gemini.edge.mapped import Restored
 from lmres.gemini.edge.populate import populate
@@ -50,12 +51,14 @@ REAL_BATCHES = 4
 
 class ForNewcomer(NamedTuple):
     """``mark``: the giver's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
-    is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet."""
+    is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
+    counters, if the replicas have different parameters."""
 
     mark: Mark
     log: torch.Tensor
     image: tuple[Any, ...] | None
     unordered: list[int]
+    counted: Counted | None = None
 
 
 class LogMemory:
@@ -106,7 +109,7 @@ def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None]
         image = None if far else tuple(map(Joined, engine.keeper.image(arguments[0])))
         unordered = [group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets]
         mark = Mark(replicas.step, engine.keeper.fingerprint(), engine.iterators, 0, 0)
-        return ForNewcomer(mark, log, image, unordered)
+        return ForNewcomer(mark, log, image, unordered, engine.keeper.counted() if replicas.trains_alone else None)
 
     def change() -> None:
         replicas.can_give, replicas.first_results = False, None
@@ -216,6 +219,7 @@ class Follower(Replay):
         """The last number that was read in each line."""
         self._unordered: list[int] = []
         """The groups of DDP modules whose buckets the others have not ordered yet."""
+        self._counted: Counted | None = None
         self._has_state = False
         self._has_joined = False
         self._received: Any = None
@@ -269,14 +273,23 @@ class Follower(Replay):
         self.pass_mark(mark.step)
 
     def guess_start(self, made: int | None) -> Mark:
-        """Return the beginning: some of the parameters are random, so they differ from those of the others. Raises
-        ResumeError if the program has loaded an optimizer that has made steps."""
-        if made:
+        """Return the beginning: some of the parameters are random, so they differ from those of the others. Replicas
+        that average now and then always differ, so there the program's counters decide.
+
+        Raises ResumeError if the program has loaded a checkpoint of an unknown step."""
+        engine = self._engine
+        assert engine.keeper is not None
+        step = engine.keeper.counted_step(self.marks, self._counted) if self._replicas.trains_alone else None
+        has_stepped = made if made is not None else any(optimizer.state for optimizer in engine.optimizers)
+        if step is None and not has_stepped:
+            return self.marks[0]
+        mark = next((mark for mark in reversed(self.marks) if mark.step == step), None)
+        if mark is None:
             raise ResumeError(
-                f"the program has loaded a checkpoint of its own (optimizer step {made}), but the other replicas never"
-                " had these parameters. All replicas must load the same checkpoint"
+                "the program has loaded a checkpoint of its own, but the other replicas never had these parameters, so"
+                " its step is not known. All replicas must load the same checkpoint"
             )
-        return self.marks[0]
+        return mark
 
     def _learn(self, received: ForNewcomer | None) -> None:
         """Take what another replica has sent: its step, its log from the end of the known part on, and its state if
@@ -288,7 +301,7 @@ class Follower(Replay):
             state: Restored | None = self._stored
             step, self._length = self._stored.step, self._stored.log_length
         else:
-            (step, *_), log, image, self._unordered = received
+            (step, *_), log, image, self._unordered, self._counted = received
             if self._stored is not None:  # from now on the others have the newest state
                 self._stored = None
                 assert self._engine.keeper is not None

@@ -1,6 +1,7 @@
 """An ordinary DDP program. It knows nothing of what lies under its process group; each rank notes every step.
 It ends when there is a file ``stop``. A file ``hang RANK``, ``fail RANK`` or ``exit RANK`` does that to a rank. With a
-file ``RANK saves`` a rank is not ready to end. All ranks fail after step ``FAILS_AFTER``.
+file ``RANK saves`` a rank is not ready to end. All ranks fail after step ``FAILS_AFTER``. With ``SAVES_EVERY`` it
+writes checkpoints, and continues from the newest one.
 """
 
 import hashlib
@@ -34,6 +35,10 @@ loader = DataLoader(data, batch_size=8, sampler=DistributedSampler(data, seed=3)
 notes = open(f"{out}/{rank}.jsonl", "a", buffering=1)  # noqa: SIM115
 step, best, alone, is_over = 0, 1e9, 1e9, False
 average = torch.zeros(64) if rank == 1 else None
+checkpoint, saves_every = Path(out, "checkpoint.pt"), int(os.environ.get("SAVES_EVERY", "0"))
+if checkpoint.exists():
+    step, weights = torch.load(checkpoint)
+    model.load_state_dict(weights)
 
 
 def digest():
@@ -70,6 +75,9 @@ for epoch in itertools.count():
         note["names"] = [os.environ.get(name) for name in ("LMRES_RUN_ID", "LMRES_SLOT")]
         note |= {"share": int(share[0]), "average": average.mean().item() if rank == 1 else None}
         notes.write(json.dumps(note) + "\n")
+        if saves_every and rank == 0 and step % saves_every == 0:
+            torch.save((step, model.state_dict()), f"{checkpoint}.new")
+            Path(f"{checkpoint}.new").replace(checkpoint)
         told = torch.tensor(int(Path(out, "stop").exists()))
         dist.all_reduce(told, dist.ReduceOp.MAX)
         is_over = bool(told)

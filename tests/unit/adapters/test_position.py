@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.resume.journal import Mark
-from lmres.adapters.resume.position import Unknown, is_at_beginning, start_of
+from lmres.adapters.resume.position import Counted, Unknown, counted_step, is_at_beginning, start_of
 
 FLAT = [Mark(step, 7, 2 + 2 * (step // 4), step, step + 1) for step in range(11)]
 """Eleven boundaries with equal parameters. An epoch has four steps and two iterators."""
@@ -16,6 +16,14 @@ FLAT = [Mark(step, 7, 2 + 2 * (step // 4), step, step + 1) for step in range(11)
 def start(fingerprint: int = 7, *, marks: list[Mark] = FLAT, loaded: bool = True, **given: Any) -> Mark | None:
     values = {"first": {}, "then": {}, "now": {}, "made": None, **given}
     return start_of(marks, fingerprint, loaded=loaded, **values)
+
+
+def test_the_counters_of_another_replica_identify_the_step() -> None:
+    other = Counted(4, {"step": 104, "here": 0, "seed": 4}, {"step": 110, "here": 6, "seed": 10}, made=110)
+    assert counted_step(FLAT, other, Counted(0, {}, {"step": 108, "here": 0})) == 8
+    assert counted_step(FLAT, other, Counted(0, {}, {"step": 108, "seed": 9}, made=108)) == 8
+    assert counted_step(FLAT, other, Counted(0, {}, {}, made=108)) == 8
+    assert counted_step(FLAT, other, Counted(0, {}, {})) is None
 
 
 def test_the_fingerprint_identifies_the_step() -> None:
