@@ -211,8 +211,14 @@ class Ledger:
 
     def clear(self) -> Requests:
         """Delete the run's records, unless an agent has registered since they were read."""
-        yield Txn(compares=(self.unchanged(self.keys.of(Door)),), success=(DeletePrefix(prefix=self.keys.base),))
+        compares = (self.unchanged(self.keys.of(Door)), *self.no_other_mode())
+        yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
         self.view = View(keys=self.keys)
+
+    def no_other_mode(self) -> tuple[Compare, ...]:
+        """Return the condition that no job in ``mode: quorum`` has this run id. A run that has begun needs none."""
+        has_begun = self.keys.of(RunConfig) in self.view.stored
+        return () if has_begun else (Compare(key=self.keys.quorum_agents, mod_revision=0),)
 
     # -- observers ----------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,9 @@ def test_more_than_max_the_same_name_and_other_policies_are_refused(tmp_path: Pa
         twin = c.start("b", conf={"state_dir": str(tmp_path / "twin")})
         neighbour = c.start("b", conf={"state_dir": str(b.state_dir)})
         other = c.start("e", policy="recovery: {node_strikes: 5}\n")
-        assert [n.wait_exit(60) for n in (extra, twin, neighbour, other)] == [64, 64, 64, 64]
+        quorum = c.start("q", policy="mode: quorum\n")
+        assert [n.wait_exit(60) for n in (extra, twin, neighbour, other, quorum)] == [64] * 5
+        assert "policy mode: q has" in quorum.log
         assert str(b.process.pid) in neighbour.log and "node_id" in neighbour.log
         assert not b.events("agent_left")
         assert "takes 3 agents at most" in extra.log

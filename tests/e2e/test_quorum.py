@@ -348,7 +348,9 @@ def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.
         assert check_run(address, str(run.agents.policy))["run_policy"].status == "ok"
         nodes = list(run.agents.nodes.values())
         other = run.agents.start("c", policy="mode: quorum\nquorum: {min_replicas: 2}\n")
-        assert other.wait_exit() == 64
+        other_mode = run.agents.start("d", policy="mode: restart\n")
+        assert [other.wait_exit(), other_mode.wait_exit()] == [64, 64]
+        assert "policy mode: d has" in other_mode.log
         assert "quorum.min_replicas: c has 2, the run has 1" in other.log
         assert main(["stop", "--wait", *where]) == 0
         for node in nodes:

@@ -80,7 +80,7 @@ class AgentList(Membership):
     def begin_anew(self, keys: Keys, loss_key: str) -> None:
         """Delete the run of a replica of one node: its faults must not count against this one. If its agent was lost,
         keep a ``ReplicaLoss`` at ``loss_key``. Raises StoreError."""
-        (view, _), kept = self._read_run(keys), []
+        (view, _), kept = read_run(self._store, keys), []
         for _, gone in view.under(Gone):
             if not gone.planned:
                 loss = ReplicaLoss(
@@ -91,24 +91,14 @@ class AgentList(Membership):
 
     def is_leaving(self, keys: Keys) -> bool:
         """Return whether an agent of this replica was told to end. Raises StoreError."""
-        view, _ = self._read_run(keys)
-        return any(view.leaving(member.node_id) for member in view.live_members())
-
-    def _read_run(self, keys: Keys) -> tuple[View, Sequence[StoreEntry]]:
-        """Return the records of a replica's run, and its leases."""
-        reads = tuple(Range(prefix=prefix) for prefix in (keys.ctl, keys.reg, keys.leases))
-        result = self._store.transact(Txn(success=reads), timeout_ms=_REQUEST_MS)
-        control, register, leases = result.reads
-        view = View(keys=keys)
-        view.apply((*control, *register), result.revision)
-        return view, leases
+        return has_leaver(read_run(self._store, keys)[0])
 
     def declare_lost(self, place: int, keys: Keys, reason: str, *, is_next: bool) -> list[Note]:
         """Write to the run of a replica of one node that its agent is lost. Return the events about it.
 
         The next agent in this place calls this too (``is_next``). Only the first caller gets events. Raises
         StoreError."""
-        (view, leases), notes = self._read_run(keys), []
+        (view, leases), notes = read_run(self._store, keys), []
         epoch = self.newest()  # read last: an agent has its place before it registers
         holders = {m.node_id for m in epoch.members if m.slot == place} if epoch else set()
         for member in view.live_members():
@@ -178,3 +168,18 @@ class AgentList(Membership):
                 return
             except StoreLost:  # the main thread ends the agent
                 self._over.wait(_RETRY_S)
+
+
+def read_run(store: Store, keys: Keys) -> tuple[View, Sequence[StoreEntry]]:
+    """Return the records of a run, and its leases."""
+    reads = tuple(Range(prefix=prefix) for prefix in (keys.ctl, keys.reg, keys.leases))
+    result = store.transact(Txn(success=reads), timeout_ms=_REQUEST_MS)
+    control, register, leases = result.reads
+    view = View(keys=keys)
+    view.apply((*control, *register), result.revision)
+    return view, leases
+
+
+def has_leaver(view: View) -> bool:
+    """Return whether an agent of this run was told to end."""
+    return any(view.leaving(member.node_id) for member in view.live_members())

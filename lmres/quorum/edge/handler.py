@@ -29,6 +29,7 @@ from lmres.listening import ANY
 from lmres.policy import Policy, Quorum
 from lmres.ports import Compare, DeletePrefix, Get, Txn
 from lmres.quorum.edge.agents import AgentList
+from lmres.quorum.edge.earlier_job import EarlierJob, replica_run_id
 from lmres.quorum.edge.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.edge.follower import BEGUN
 from lmres.quorum.edge.membership import Membership
@@ -96,7 +97,7 @@ class QuorumHandler(LmresHandler):
         return RendezvousInfo(torch_agent.passed_barrier_store(size), first + own.rank, size, own.bootstrap_store_info)
 
     def shutdown(self) -> bool:
-        if not hasattr(self, "_agents"):  # the store has never answered
+        if not hasattr(self, "_store"):  # the store has never answered
             return True
         if self._store.upkeep is not None:
             self._store.upkeep.stop()
@@ -104,7 +105,8 @@ class QuorumHandler(LmresHandler):
         if self._node is None:
             self._newest_node.events.emit("agent_left", 0, address=self._store.address, reason=self._why_ended)
             self._newest_node.events.close()
-        self._agents.leave(has_finished=torch_agent.group_state(self._agent) == "succeeded")
+        if hasattr(self, "_agents"):
+            self._agents.leave(has_finished=torch_agent.group_state(self._agent) == "succeeded")
         self._store.store.bye(timeout_ms=_REQUEST_MS)  # else the store would wait for this agent to come back
         return ended
 
@@ -128,6 +130,10 @@ class QuorumHandler(LmresHandler):
         return self._options.min_nodes if self._quorum.world == "fixed" else self._options.max_nodes
 
     @property
+    def _replicas(self) -> int:
+        return self._places // self._quorum.replica_nodes
+
+    @property
     def _slot(self) -> int:
         return self._place // self._quorum.replica_nodes
 
@@ -143,6 +149,10 @@ class QuorumHandler(LmresHandler):
             state_dir=node.state_dir,
             heartbeat_timeout_s=policy.heartbeat.timeout_s,
         )
+        size, role, node.events.destination = torch_agent.worker_settings(torch_agent.calling_agent())
+        config = make_config(options, policy, node_id=node.node_id, local_world_size=size, role=role)
+        # Before the pulse starts: it may get the port of a dead agent, which would then seem to live.
+        EarlierJob(found.store, options.run_id, config, self._replicas).wait(options.read_timeout_s)
         pulse = Pulse(found.address, options.ports).address
         me = Replica(slot=-1, life=self._life, pulses=(pulse,), node_id=node.node_id)
         keys = Keys(run=options.run_key)
@@ -159,8 +169,6 @@ class QuorumHandler(LmresHandler):
         self._workers = Membership(
             found.store.clone(), f"{self._root}workers", me, rank=0, timeout_s=0, lost_after_s=options.read_timeout_s
         )
-        size, role, node.events.destination = torch_agent.worker_settings(torch_agent.calling_agent())
-        config = make_config(options, policy, node_id=node.node_id, local_world_size=size, role=role)
         if policy.quorum.replica_nodes == 1:  # else the other agents of the replica report it
             self._agents.on_removed = self._report_lost
         end_s = time.monotonic() + options.join_timeout_s
@@ -196,15 +204,14 @@ class QuorumHandler(LmresHandler):
                 ADDRESS: self._store.address,
                 RUN: options.run_id,
                 "REPLICA_GROUP_ID": str(slot),
-                "NUM_REPLICA_GROUPS": str(self._places // quorum.replica_nodes),
+                "NUM_REPLICA_GROUPS": str(self._replicas),
             }
 
     def _keys_of(self, slot: int) -> Keys:
         return Keys(run=_run_of(slot, self._options, self._quorum).run_key)
 
     def _is_any_leaving(self) -> bool:
-        slots = range(self._places // self._quorum.replica_nodes)
-        return any(self._agents.is_leaving(self._keys_of(slot)) for slot in slots)
+        return any(self._agents.is_leaving(self._keys_of(slot)) for slot in range(self._replicas))
 
     def _report_lost(self, slot: int, reason: str, *, is_next: bool = False) -> None:
         """Report that the only agent of this replica is lost. ``is_next``: this agent takes its place."""
@@ -377,7 +384,7 @@ def check_nodes(options: AgentOptions, quorum: Quorum) -> None:
 
 def _run_of(slot: int, options: AgentOptions, quorum: Quorum) -> AgentOptions:
     """Return the options for the run of one replica."""
-    name, nodes = f"{options.run_id}.{slot}", quorum.replica_nodes
+    name, nodes = replica_run_id(options.run_id, slot), quorum.replica_nodes
     most = nodes if nodes == 1 else 2 * nodes  # lost agents count until the others remove them
     key = encode_run_id(name)
     return replace(

@@ -20,7 +20,7 @@ from pathlib import Path
 from lmres.detached import signals_blocked
 from lmres.listening import ANY, Ports, listen_on
 from lmres.oom_score import VITAL, set_score
-from lmres.quorum.edge.pulse_main import INTERVAL_S
+from lmres.quorum.edge.pulse_main import INTERVAL_S, SIGN
 
 _BACKLOG = 64
 _OWN_ERRORS = errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM
@@ -53,7 +53,7 @@ def is_alive(address: str) -> bool:
     host, _, port = address.partition(" ")
     try:
         with socket.create_connection((host, int(port)), 4 * INTERVAL_S) as connection:
-            return bool(connection.recv(1))
+            return set(connection.recv(64)) == set(SIGN)  # another service may have the port by now
     except OSError:
         return False
 

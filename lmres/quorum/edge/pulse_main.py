@@ -17,6 +17,7 @@ import sys
 import time
 
 INTERVAL_S = 0.25
+SIGN = b"."
 _END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -52,7 +53,7 @@ def main(listener: socket.socket, pid: int) -> None:
 
 def _is_sent(watcher: socket.socket) -> bool:
     try:
-        watcher.send(b".")
+        watcher.send(SIGN)
     except BlockingIOError:  # it does not read, but may be alive
         pass
     except OSError:

@@ -29,7 +29,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from lmres.adapters.bootstrap.modules import pack, unpack
-from lmres.errors import LmresError, StoreError, StoreLost
+from lmres.errors import LmresError, StoreError, StoreLost, StoreUnavailable
 from lmres.policy import Policy
 from lmres.rendezvous.agent import Agent
 from lmres.rendezvous.edge.connect import connect
@@ -108,6 +108,7 @@ class Runtime(ABC):
         self.sickness = ""
         """In quorum mode, why a standby should replace this node now."""
         self._metrics: Any = None
+        self._earlier_job: Any = None
 
     @property
     def is_closed(self) -> bool:
@@ -273,10 +274,21 @@ class Runtime(ABC):
                     self._metrics.add_round(outcome, inputs, self.replica.number if self.replica else outcome.slot)
                 if inputs.leave is not None:
                     break
+                if outcome.standing == "joining" and self._agent.joining.is_shut_out:
+                    self._look_at_other_mode()
                 self._sleep(outcome.next_ms / 1000)
             self._left.set()
         except BaseException as error:
             self.fail(error)
+
+    def _look_at_other_mode(self) -> None:
+        """Raise ConfigError if a living job in ``mode: quorum`` has this run id. Delete the records of a dead one."""
+        if self._earlier_job is None:  # the package with this class is built on this one
+            kind = resolve_name("lmres.quorum.edge.earlier_job:EarlierJob")
+            self._earlier_job = kind(self._store, self.options.run_id, self._agent.settings.config)
+        with contextlib.suppress(StoreUnavailable):  # the next round deals with that
+            if self._earlier_job.look():
+                self._poke()
 
     def _sleep(self, seconds: float) -> None:
         """Sleep for this time, or until woken. Several wake-ups in a short time count as one."""
