@@ -140,9 +140,10 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
             text = f"{move.before} -> {move.after}" if changed else move.after
             lines += wrap(f"slot {move.slot}: {text}", width=width, indent="    ")
         lines += wrap(f"standby: {listed(incident.standby)}", width=width, indent="    ")
+    how = "drained" if incident.failure_class == "drain" else "quarantined"
     for item in incident.quarantined:
         reason = f": {item.reason}" if item.reason else ""
-        lines += wrap(f"quarantined {item.node_id}{reason}", width=width, indent="    ", hanging="      ")
+        lines += wrap(f"{how} {item.node_id}{reason}", width=width, indent="    ", hanging="      ")
     for node_id, reason in incident.dismissed.items():
         lines += wrap(f"dismissed {node_id}: {reason}", width=width, indent="    ", hanging="      ")
     if incident.charged:

@@ -186,7 +186,10 @@ function plan(incident) {
   const rows = [
     ["Decision", incident.reason],
     ...moved.map((move) => [`Slot ${move.slot}`, `${move.before} → ${move.after}`]),
-    ...incident.quarantined.map((item) => [`Quarantined ${item.node_id}`, item.reason || "–"]),
+    ...incident.quarantined.map((item) => [
+      `${incident.failure_class === "drain" ? "Drained" : "Quarantined"} ${item.node_id}`,
+      item.reason || "–",
+    ]),
     ...Object.entries(incident.dismissed).map(([node, reason]) => [`Dismissed ${node}`, reason]),
     incident.charged.length > 0 && ["Spends a restart", incident.charged.join(", ")],
     known(incident.exit_code) && ["Exit code of the agents", incident.exit_code],

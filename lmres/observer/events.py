@@ -22,6 +22,7 @@ from lmres.observer.incidents import (
     Observation,
     pending_incident,
     planned_incident,
+    started_again,
     worker_activities,
 )
 from lmres.rendezvous.plan import Plan
@@ -135,11 +136,9 @@ def _incidents_of_replica(events: Sequence[AgentEvent]) -> list[Incident]:
     for at, e in enumerate(events):
         if e.plan is not None and e.plan.action == "start" and e.plan.plan_id not in starts:
             starts.add(e.plan.plan_id)
-            reason = f"the replica started again on {', '.join(node.node_id for node in e.plan.active)}"
+            nodes = [node.node_id for node in e.plan.active]
             found += [
-                replace(i, action="replace", plan_id=e.plan.plan_id, reason=reason, time=e.time)
-                if i.action == PENDING
-                else i
+                replace(started_again(i, nodes), plan_id=e.plan.plan_id, time=e.time) if i.action == PENDING else i
                 for i in _incidents(events[begin:at])
             ]
             begin = at

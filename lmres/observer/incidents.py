@@ -199,8 +199,12 @@ def pending_incident(
 def incident_of_loss(cause: Cause, generation: int, reporter: str, heir: str) -> Incident:
     """Return the incident of a replica that has lost its only node. No plan is made for that."""
     evidence = (_observation(cause, reporter, "primary", first=True),)
-    reason = f"the replica started again on {heir}"
-    return replace(pending_incident(generation + 1, reason, evidence, ()), action="replace")
+    return started_again(pending_incident(generation + 1, "", evidence, ()), [heir])
+
+
+def started_again(pending: Incident, nodes: Iterable[str]) -> Incident:
+    """Return a pending incident after its replica has started again on these nodes."""
+    return replace(pending, action="replace", reason=f"the replica started again on {', '.join(nodes)}")
 
 
 def worker_activities(sights: Iterable[tuple[str, WorkerSight]]) -> tuple[WorkerActivity, ...]:

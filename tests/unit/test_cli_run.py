@@ -642,6 +642,7 @@ def test_drain_of_an_active_node_and_back() -> None:
     assert run.roles()["b"] == "active" and not run.drain("b").changed
     plan = run.settle()
     assert plan.active_map() == {"0": "a", "1": "c"} and run.roles()["b"] == "drained"
+    assert "drained b: " in "\n".join(incidents.render_timeline(run.incidents()[-1], 100))
     held = run.readmit("b")
     assert held.changed and held.role == "standby" and "a standby again" in held.message
     assert run.roles()["b"] == "standby" and not run.readmit("b").changed

@@ -130,19 +130,15 @@ class NcclGroup(GlooGroup):
         self._launching = threading.Lock()
 
     def start(self, collective: str, *args: Any) -> Any:
-        if collective != "allreduce" or len(args[0]) != 1 or not Communicator.accepts(args[0][0]):
+        communicator = self._communicator_for(args[0]) if collective == "allreduce" else None
+        if communicator is None:
             return super().start(collective, *args)
         (tensor,), options = args
-        if self._device is None:
-            self._device = tensor.device
-            self._communicator = self._open(tensor.device)
-        if self._communicator is None or tensor.device != self._device:
-            return super().start(collective, *args)
         with self._launching:
             if self._cut.is_set():
                 raise GroupBroken("the group was cut")
             try:
-                kernel = _Kernel(self._communicator.all_reduce(tensor, options.reduceOp))
+                kernel = _Kernel(communicator.all_reduce(tensor, options.reduceOp))
             except dist.DistBackendError as error:
                 self.cut()
                 raise GroupBroken(str(error)) from error
@@ -171,6 +167,15 @@ class NcclGroup(GlooGroup):
             if time.monotonic() > deadline:
                 raise LmresError(f"NCCL still runs {ABORT_S:g} s after its abort. Check the GPU {self._device}")
             time.sleep(_POLL_S)
+
+    def _communicator_for(self, tensors: list[torch.Tensor]) -> Communicator | None:
+        """Return the communicator that reduces these tensors, None if gloo must. The first use connects it."""
+        if len(tensors) != 1 or not Communicator.accepts(tensors[0]):
+            return None
+        if self._device is None:
+            self._device = tensors[0].device
+            self._communicator = self._open(self._device)
+        return self._communicator if tensors[0].device == self._device else None
 
     def _open(self, device: torch.device) -> Communicator | None:
         """Return a connected communicator, None if a member can not create one. Raises GroupBroken."""

@@ -212,8 +212,8 @@ def test_a_process_without_an_agent_ends_if_there_is_another_store(monkeypatch: 
     codes: queue.Queue[int] = queue.Queue()
 
     def end(code: int) -> None:
+        here.leave(has_finished=False)  # ends the calling thread; pytest would report a SystemExit there
         codes.put(code)
-        sys.exit()
 
     monkeypatch.setattr(os, "_exit", end)
     store, pulse = Replaced(), Pulse(HOST)
