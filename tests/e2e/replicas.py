@@ -66,6 +66,9 @@ class Run(Notes):
             if any(pid in event["pids"] for event in node.events("generation_started"))
         )
 
+    def wait_standby(self) -> None:
+        wait_until("a standby", lambda: self.agents.all_events("agent_parked"))
+
     def wait_back(self, slot: int, pid: int) -> None:
         """Wait until a new process has made some steps in this slot."""
 

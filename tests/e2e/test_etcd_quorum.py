@@ -22,6 +22,7 @@ def test_a_standby_leaves_no_records_behind(tmp_path: Path) -> None:
         for name in ("a", "b", "s"):
             run.agents.start(name, conf={"store_type": "etcd"})
         run.pid(0)
+        run.wait_standby()
         run.end()
         assert not run.agents.all_events("fault_detected")
         (left,) = store.transact(Txn(success=(Range(prefix=""),)), timeout_ms=9_000).reads

@@ -150,7 +150,7 @@ def test_standbys_die_and_leave_without_a_trace(tmp_path: Path) -> None:
 
 
 def test_the_store_outlives_the_agent_that_started_it(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "30"}, policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
+    with cluster(tmp_path, env={"STEPS": "100"}) as c:
         for number, name in enumerate("abc", 1):
             c.start(name, args={"--local-addr": f"127.0.0.{number}"}).wait_event("agent_joined")
         a, b, s = c.nodes.values()

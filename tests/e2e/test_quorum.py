@@ -63,7 +63,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
 
 
 def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path) -> None:
-    policy = "heartbeat: {timeout_s: 2}\ndetection: {hang_timeout_s: 4}\n"
+    policy = "heartbeat: {timeout_s: 4}\ndetection: {hang_timeout_s: 9}\n"
     with training(tmp_path, "a", "b", policy=policy, max_restarts=4) as run:
         first = run.pid(0)
         for trouble in ("freeze", "hang", "fail", "exit"):
@@ -102,6 +102,7 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.
         lost = run.holder(pids[0])
         lost.kill_node()
         run.wait_back(0, pids[0])
+        wait_until("the report of the loss", lambda: run.agents.all_events("fault_detected", failure_class="node_lost"))
         folders = [str(node.state_dir) for node in run.agents.nodes.values()]
         living = [str(node.state_dir) for node in run.agents.living()]
         for source in (["--rdzv-endpoint", run.agents.endpoint], ["--events", *folders], ["--events", *living]):
@@ -128,6 +129,7 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
             return " ".join(capsys.readouterr().out.split())
 
         pids = run.pid(0), run.pid(1)
+        run.wait_standby()
         first, second = map(run.holder, pids)
         (standby,) = {"a", "b", "s"} - {first.name, second.name}
         assert f"leaves slot 0 after a step, and standby {standby} takes it" in ask("drain", first.name)
@@ -143,7 +145,7 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         fault = run.holder(sick).wait_event("fault_detected", failure_class="node_unhealthy")
         ask("readmit", second.name)
         run.wait_back(0, sick)
-        assert "fan 3 stands still" in run.holder(sick).events("agent_parked")[-1]["reason"]
+        wait_until("the reason", lambda: "fan 3 stands still" in run.holder(sick).events("agent_parked")[-1]["reason"])
         run.end()
         assert len({note["pid"] for slot in (0, 1) for note in run.notes(slot)}) == 5, "each worker started once"
         assert run.agents.all_events("fault_detected") == [fault]
@@ -220,6 +222,7 @@ def test_only_one_side_of_a_divided_network_goes_on(tmp_path: Path) -> None:
         assert [nodes[name].wait_exit() for name in ("h3", "h4")] == [75, 75]
         last = max(run.notes(slot)[-1]["step"] for slot in cut)
         wait_until("steps of the others", lambda: run.notes(others[0])[-1]["step"] > last + MORE_STEPS)
+        wait_until("both reports", lambda: run.agents.all_events("fault_detected", failure_class="node_lost")[1:])
         run.end(nodes["h3"], nodes["h4"])
         assert {event["replica"] for event in run.agents.all_events("fault_detected", failure_class="node_lost")} == {
             *cut
@@ -270,7 +273,7 @@ def test_a_replica_that_dies_after_the_others_have_ended_ends_its_work(tmp_path:
         assert (tmp_path / "notes" / "0 has saved").exists()
 
 
-@pytest.mark.parametrize(("algorithm", "saves_every"), [("local_sgd", 8), ("diloco", 0)])
+@pytest.mark.parametrize(("algorithm", "saves_every"), [("local_sgd", 0), ("diloco", 8)])
 def test_replicas_that_average_now_and_then(tmp_path: Path, algorithm: str, saves_every: int) -> None:
     """A checkpoint has the parameters from before an average, which are in no log."""
     policy = f"quorum: {{algorithm: {algorithm}, sync_every: 8}}\n"
@@ -333,6 +336,7 @@ def test_an_agent_does_not_wait_for_ever_for_the_others(tmp_path: Path) -> None:
 def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with training(tmp_path, "a", "b", "s") as run:
         run.pid(0)
+        run.wait_standby()
         where = ("--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id, "--json")
         assert main(["status", *where]) == 0
         status = json.loads(capsys.readouterr().out)

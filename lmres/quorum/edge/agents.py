@@ -132,7 +132,7 @@ class AgentList(Membership):
         others = [] if difference else [member for member in others if member not in same_name]
         counted = [member for member in others if member.node_id not in epoch.drained]
         if len(counted) >= config.max_nodes and me.node_id not in epoch.drained:
-            alive = [member.node_id for member in counted if is_alive(member.pulse(0))]
+            alive = [member.node_id for member in counted if self._any_answers([member])]
             if len(alive) >= config.max_nodes:
                 raise ConfigError(too_many(config.max_nodes, alive))
         return joined(replace(epoch, members=tuple(others), config=epoch.config if others else config), me)

@@ -215,8 +215,9 @@ class QuorumHandler(LmresHandler):
 
     def _report_lost(self, slot: int, reason: str, *, is_next: bool = False) -> None:
         """Report that the only agent of this replica is lost. ``is_next``: this agent takes its place."""
+        found_s = time.time()  # before the next agent in this place can start
         for note in self._agents.declare_lost(slot, self._keys_of(slot), reason, is_next=is_next):
-            self._newest_node.events.emit(note.event, **note.fields, replica=slot)
+            self._newest_node.events.emit(note.event, **note.fields, replica=slot, time=found_s)
 
     def _env_of_unchanged(self, slot: int, address: str, policy: Policy) -> dict[str, str]:
         """Return the variables that make the workers of an unchanged program one replica."""

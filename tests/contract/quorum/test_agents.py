@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, StoreError, StoreLost, StoreRefused, StoreUnavailable
 from lmres.policy import Policy, Quorum
 from lmres.ports import Put, Range, Txn, TxnResult
 from lmres.quorum.edge import agents
 from lmres.quorum.edge.agents import AgentList
-from lmres.quorum.edge.pulse import Pulse, is_alive
 from lmres.quorum.epoch import Epoch, Replica, ReplicaLoss
 from lmres.rendezvous.codec import decode, encode
 from lmres.rendezvous.edge.registration import make_config
@@ -49,12 +46,11 @@ def admit(epoch: Epoch, mine: RunConfig, pulse: str = "127.0.0.1 2", **more: Any
         here.leave(has_finished=False)
 
 
-@pytest.fixture(scope="module")
-def alive() -> Iterator[str]:
-    pulse = Pulse("127.0.0.1")
-    wait_until("a pulse", lambda: is_alive(pulse.address))
-    yield pulse.address
-    pulse.close()
+@pytest.fixture
+def alive(monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the address of a pulse that always answers in time."""
+    monkeypatch.setattr(agents, "is_alive", lambda address: address != DEAD)
+    return "127.0.0.1 3"
 
 
 @pytest.mark.parametrize(
@@ -120,14 +116,15 @@ def test_the_next_agent_of_a_replica_keeps_only_the_loss_of_the_last_one() -> No
     here.leave(has_finished=False)
 
 
-def test_an_agent_waits_for_one_of_the_last_job_that_still_saves_its_state() -> None:
-    pulse, looks = Pulse("127.0.0.1"), itertools.count(1)
-    wait_until("a pulse", lambda: is_alive(pulse.address))
+def test_an_agent_waits_for_one_of_the_last_job_that_still_saves_its_state(
+    alive: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looks = itertools.count(1)
 
     def is_leaving() -> bool:
         if next(looks) == 2:
-            pulse.close()
+            monkeypatch.setattr(agents, "is_alive", lambda address: False)
         return True
 
-    assert admit(listed(pulse.address, "a"), config("a"), may_change=is_leaving).slots == (0,)
+    assert admit(listed(alive, "a"), config("a"), may_change=is_leaving).slots == (0,)
     assert next(looks) == 3
