@@ -47,7 +47,7 @@ def next_fallback(head: Plan, first: FaultWitness | None, streak: Streak, *, lim
     if first is None:
         return Fallback(failures=failures, hands_off=failures >= MAX_FAILURES)
     if way_back_failed(head, first.cause, streak, limit=limit):
-        failures += 1
+        failures = min(failures + 1, MAX_FAILURES)  # a new replica goes on trying, so its next failures are counted
         if _has_raised(first.cause, _DAMAGED) and failures < MAX_FAILURES:
             return Fallback(failures=failures)  # the agent has banned this state, so an older one is used
         reason = f"returning to step {head.recovery_step} failed: {first.cause.headline()}"

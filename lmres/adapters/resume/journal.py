@@ -207,10 +207,9 @@ class Replay:
     def is_over(self) -> bool:
         return self._at >= self._length
 
-    def guess_start(self, made: int | None) -> Mark | None:
-        """Return the mark where a program begins that has loaded parameters which are not in the log. None: it is later
-        than the log. ``made``: the step count in its optimizers."""
-        return None
+    def choose_start(self, found: Mark | None) -> Mark | None:
+        """Return the mark where the program begins, given the one with its parameters. None: later than the log."""
+        return found
 
     def find(self, step: int) -> Mark | None:
         """Return the newest mark of a step."""

@@ -30,7 +30,7 @@ from lmres.adapters.resume.journal import Mark, Replay, ResumeJournal, marks_lef
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
-from lmres.adapters.resume.position import Counted, counted_step
+from lmres.adapters.resume.position import Counted
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.standing import CanNotSave, WorkerPause
 from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
@@ -153,8 +153,7 @@ class StateKeeper:
             if mark is None:
                 raise ResumeError(f"the framework begins at step {self.start_step}, which is not in the log")
             return mark
-        made = self.step_of_optimizers()
-        return self._arrival.find_start(replay.marks, made) or replay.guess_start(made)
+        return replay.choose_start(self._arrival.find_start(replay.marks, self.step_of_optimizers()))
 
     def mark(self, step: int, iterators: int) -> None:
         """Record in the log that a training forward begins after ``step``. Raises JournalError."""
@@ -447,13 +446,15 @@ class StateKeeper:
     def counted(self) -> Counted:
         """Return the program's present counters."""
         contents = self._contents
-        now = {path: value for path, value in contents.walk().values.items() if type(value) is int}
-        first = {path: contents.first_values.get(path) for path in now}
+        first, now = (
+            {path: value for path, value in values.items() if type(value) is int}
+            for values in (contents.first_values, contents.walk().values)
+        )
         return Counted(self._engine.started_at or 0, first, now, self.step_of_optimizers())
 
-    def counted_step(self, marks: Sequence[Mark], other: Counted | None) -> float | None:
-        """See ``position.counted_step``. Without ``other``, the counters in the state to restore are used."""
-        return counted_step(marks, other or self._arrival.counted, self.counted())
+    def counted_before(self) -> Counted | None:
+        """Return the counters in the state to restore, None if there is none."""
+        return self._arrival.counted if self._restored is not None else None
 
     def image(self, arguments: tuple[Any, Any]) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         """Return the present state, its own and its shared part, as ``capture.image.in_pieces`` does."""

@@ -11,7 +11,7 @@ Often only rank 0 loads the checkpoint, and the other ranks get the parameters f
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from lmres.adapters.resume.journal import Mark
@@ -31,12 +31,20 @@ class Counted(NamedTuple):
     made: int | None = None
 
 
-def counted_step(marks: Sequence[Mark], other: Counted, mine: Counted) -> float | None:
-    """Return the step at which this program is, by its counters and those of another one. None: they do not tell."""
-    since = [mark for mark in marks if mark.step >= other.start]
+def counted_step(marks: Sequence[Mark], other: Counted | None, last: Counted | None, mine: Counted) -> float | None:
+    """Return the step at which this program is, None if its counters do not tell. ``other``: those of any rank at the
+    last mark. ``last``: those of an earlier process of this rank."""
+    if other is None:
+        return None
     by_optimizers = marks[-1].step - other.made + mine.made if other.made and mine.made else None
-    steps = set(_steps_by_counters(since, other.first, other.then, mine.then))  # some may depend on the rank
-    return by_optimizers if by_optimizers in steps else max(steps, default=by_optimizers)
+    base = next((mark for mark in marks if mark.step == last.start), None) if last is not None else None
+    if last is None or base is None:
+        return by_optimizers
+    counters = list(_counters(other.first, other.then, mine.then, last.first))
+    start = next(mark for mark in marks if mark.step >= other.start)
+    step = max(_steps_by_counters(marks, counters, start, base), default=None)
+    is_of_process = step == base.step and any(risen for _, risen in counters)  # it counts from 0 after each start
+    return by_optimizers if step is None or is_of_process else step
 
 
 def start_of(
@@ -63,7 +71,7 @@ def start_of(
         return next(iter(alike.values()), marks[0])
     if len(alike) < 2:
         return next(iter(alike.values()), None)
-    step = max(_steps_by_counters(marks, first, then, now), default=made)
+    step = max(_steps_by_counters(marks, _counters(first, then, now, first), marks[0], marks[0]), default=made)
     if step is None or (step not in alike and step <= marks[-1].step):
         raise Unknown
     return alike.get(int(step)) if step < math.inf else None
@@ -74,29 +82,30 @@ def is_at_beginning(
 ) -> bool:
     """Return whether a number that counts the steps is as it was at the first mark, and none shows a later place."""
     steps = marks[-1].step - marks[0].step if marks else 0
-    grown = list(_counters(first, then, now))
+    grown = list(_counters(first, then, now, first))
     if any(rose == risen for rose, risen in grown):  # an epoch, beside a count of the steps in this process
         return False
     risen = [risen for rose, risen in grown if steps and rose % steps == 0]
     return bool(risen) and not any(risen)
 
 
-def _counters(first: Mapping[str, Any], then: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[tuple[int, int]]:
-    """Yield, for each number that grew before the restart, by how much it grew, and how much it has grown by now."""
+def _counters(
+    first: Mapping[str, Any], then: Mapping[str, Any], now: Mapping[str, Any], base: Mapping[str, Any]
+) -> Iterator[tuple[int, int]]:
+    """Yield, for each number that grew before the restart, by how much it grew, and how far it is above ``base``."""
     for path, value in now.items():
-        begun, captured = first.get(path), then.get(path)
-        if type(value) is type(begun) is type(captured) is int and captured > begun:
-            yield captured - begun, value - begun
+        begun, captured, before = first.get(path), then.get(path), base.get(path)
+        if type(value) is type(begun) is type(captured) is type(before) is int and captured > begun:
+            yield captured - begun, value - before
 
 
 def _steps_by_counters(
-    marks: Sequence[Mark], first: Mapping[str, Any], then: Mapping[str, Any], now: Mapping[str, Any]
+    marks: Sequence[Mark], counters: Iterable[tuple[int, int]], start: Mark, base: Mark
 ) -> Iterator[float]:
-    start, end = marks[0], marks[-1]
-    steps, epochs = end.step - start.step, end.iterators - start.iterators
-    for rose, risen in _counters(first, then, now):
+    steps, epochs = marks[-1].step - start.step, marks[-1].iterators - start.iterators
+    for rose, risen in counters:
         if steps and rose % steps == 0:
-            yield start.step + risen * steps // rose
+            yield base.step + risen * steps // rose
         elif epochs and epochs % rose == 0:
-            iterators = start.iterators + risen * epochs // rose
+            iterators = base.iterators + risen * epochs // rose
             yield next((m.step for m in marks if m.iterators == iterators), math.inf)

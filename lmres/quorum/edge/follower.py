@@ -27,11 +27,11 @@ from lmres.adapters.capture.tensors import as_bytes, memory_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, marks_left, read_marks
 from lmres.adapters.resume.position import Counted
-from lmres.errors import ResumeError
 from lmres.gemini.edge.mapped import Restored
 from lmres.gemini.edge.populate import populate
 from lmres.quorum.edge.connections import NOT_FIT
 from lmres.quorum.edge.gradients import ddp_modules
+from lmres.quorum.edge.loop_start import LoopStart
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.parcel import Joined
 from lmres.quorum.edge.replicas import Replicas
@@ -52,7 +52,7 @@ REAL_BATCHES = 4
 class ForNewcomer(NamedTuple):
     """``mark``: the giver's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
     is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
-    counters, if the replicas have different parameters."""
+    counters, in the first answer."""
 
     mark: Mark
     log: torch.Tensor
@@ -88,14 +88,14 @@ def _steps_to_repeat() -> int:
     return 2 if any(ddp.static_graph for ddp in ddp_modules().values()) else 1
 
 
-def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None] | None = None) -> None:
-    """Let this program hand its state to newcomers, between two steps. ``before`` is called there first."""
+def give(engine: ResumeEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
+    """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
     arguments: list[Any] = [None]
 
     def at_boundary(step: int, given: tuple[Any, Any]) -> None:
         arguments[0], replicas.first_results = given, None
-        if before is not None:
-            before(step)
+        for call in before:
+            call(step)
         if engine.keeper is not None:  # else this process can not give its state to newcomers
             replicas.at_boundary(step)
 
@@ -109,7 +109,7 @@ def give(engine: ResumeEngine, replicas: Replicas, before: Callable[[int], None]
         image = None if far else tuple(map(Joined, engine.keeper.image(arguments[0])))
         unordered = [group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets]
         mark = Mark(replicas.step, engine.keeper.fingerprint(), engine.iterators, 0, 0)
-        return ForNewcomer(mark, log, image, unordered, engine.keeper.counted() if replicas.trains_alone else None)
+        return ForNewcomer(mark, log, image, unordered, engine.keeper.counted() if newcomer.log_bytes == 0 else None)
 
     def change() -> None:
         replicas.can_give, replicas.first_results = False, None
@@ -203,6 +203,7 @@ class Follower(Replay):
         membership: Membership,
         vault: Any,
         begun: Begun,
+        loop_start: LoopStart,
         stored: Restored | None = None,
     ) -> None:
         """``vault`` is a ``WorkerVault`` or a ``LogMemory``."""
@@ -210,7 +211,7 @@ class Follower(Replay):
         self._own = OwnLog(vault.log)
         self._vault = vault
         self._engine, self._replicas, self._membership = engine, replicas, membership
-        self._begun = begun
+        self._begun, self._loop_start = begun, loop_start
         replicas.on_begin_again = functools.partial(begun.note, has_begun=False)
         self._stored = stored
         self._places: dict[int, tuple[int, int]] = {}
@@ -272,24 +273,8 @@ class Follower(Replay):
     def go_to(self, mark: Mark) -> None:
         self.pass_mark(mark.step)
 
-    def guess_start(self, made: int | None) -> Mark:
-        """Return the beginning: some of the parameters are random, so they differ from those of the others. Replicas
-        that average now and then always differ, so there the program's counters decide.
-
-        Raises ResumeError if the program has loaded a checkpoint of an unknown step."""
-        engine = self._engine
-        assert engine.keeper is not None
-        step = engine.keeper.counted_step(self.marks, self._counted) if self._replicas.trains_alone else None
-        has_stepped = made if made is not None else any(optimizer.state for optimizer in engine.optimizers)
-        if step is None and not has_stepped:
-            return self.marks[0]
-        mark = next((mark for mark in reversed(self.marks) if mark.step == step), None)
-        if mark is None:
-            raise ResumeError(
-                "the program has loaded a checkpoint of its own, but the other replicas never had these parameters, so"
-                " its step is not known. All replicas must load the same checkpoint"
-            )
-        return mark
+    def choose_start(self, found: Mark | None) -> Mark:
+        return self._loop_start.choose(self.marks, found, self._counted)
 
     def _learn(self, received: ForNewcomer | None) -> None:
         """Take what another replica has sent: its step, its log from the end of the known part on, and its state if

@@ -178,6 +178,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         slot, rank = divmod(opts.rootRank, self._ranks)
         options = dist.BroadcastOptions()
         options.rootTensor = opts.rootTensor
+        if self.replicas.first_results is not None and slot == self.replicas.slot and not self.has_equal_values:
+            self.replicas.first_results.was_source = True
 
         def attempt(group: GlooGroup) -> None:
             if not (self.has_equal_values or may_come_from_any()) and self.replicas.is_missing(slot):

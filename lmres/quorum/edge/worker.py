@@ -6,7 +6,6 @@ import atexit
 import logging
 import os
 import uuid
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -25,6 +24,7 @@ from lmres.quorum.edge.equality import Equality
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
 from lmres.quorum.edge.local_steps import STATE, Algorithm, LocalSteps
+from lmres.quorum.edge.loop_start import LoopStart
 from lmres.quorum.edge.nccl import NcclUse
 from lmres.quorum.edge.program_group import ProgramGroup
 from lmres.quorum.edge.torch_store import RunStore
@@ -119,17 +119,18 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     if stored is None:  # else it does so already
         loads.watch(engine)
     engine.on_failure = lambda error: end_worker(session, "lmres.errors.ResumeError", str(error))
-    before: Callable[[int], None] | None = None
+    replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
+    loop_start = LoopStart(engine, program, rank, replicas.first_results)
+    before = [loop_start.at_boundary]
     if settings.algorithm != "ddp":
         steps = LocalSteps(engine, replicas, settings.algorithm, settings.sync_every)
-        before = steps.at_boundary
+        before.append(steps.at_boundary)
         if settings.algorithm == "diloco":
             attachment.keeper.states[STATE] = steps
     elif not is_new:
-        before = Equality(engine, replicas, program).at_boundary
-    give(engine, replicas, before)
-    replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
-    follower = Follower(engine, replicas, membership, vault, begun, stored)
+        before.append(Equality(engine, replicas, program).at_boundary)
+    give(engine, replicas, *before)
+    follower = Follower(engine, replicas, membership, vault, begun, loop_start, stored)
     if is_new:
         follower.follow()
     else:

@@ -32,6 +32,7 @@ from lmres.quorum.edge import interpose, nccl, parcel
 from lmres.quorum.edge.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
+from lmres.quorum.edge.loop_start import LoopStart
 from lmres.quorum.edge.program_group import ProgramGroup
 from lmres.quorum.edge.torch_store import RunStore
 from lmres.quorum.edge.worker import WITHOUT_VAULT
@@ -55,9 +56,11 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     report = SimpleNamespace(off=print, restored=print, captured=print, armed=print, pause_at=lambda: 0)
     engine = build(WITHOUT_VAULT, memory, None, report, lambda step: None).engine
     engine.on_failure = fail
-    give(engine, replicas)
     shared = RunStore(store.clone(), "/lmres/test/program/")
-    follower = Follower(engine, replicas, membership, memory, Begun(shared))
+    replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
+    loop_start = LoopStart(engine, shared, slot, replicas.first_results)
+    give(engine, replicas, loop_start.at_boundary)
+    follower = Follower(engine, replicas, membership, memory, Begun(shared), loop_start)
     received: list[StorageWeakRef] = []
     allocate = follower._allocate
 
@@ -74,7 +77,6 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         follower.begin_together()
     replicas.least = int(os.environ.get("LEAST", "1"))
     ProgramGroup.replicas = replicas
-    replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
     if os.environ.get("BACKEND") == "nccl":  # torch must not refuse it on a host without a GPU
         distributed_c10d.is_nccl_available = lambda: True
         distributed_c10d.ProcessGroupNCCL = SimpleNamespace(Options=SimpleNamespace)
@@ -152,7 +154,8 @@ def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> in
             if status == -signal.SIGKILL and not os.environ.get("STAY_AWAY"):
                 pid = start(method, port, out, slot, slots, steps, is_new=True)
                 live[os.pidfd_open(pid)] = slot, pid
-        if not due and all(steps_of(out, slot, pid) >= steps for slot, pid in live.values()):
+        are_dead = not due and statuses.count(-signal.SIGKILL) >= len(kills)
+        if are_dead and all(steps_of(out, slot, pid) >= steps for slot, pid in live.values()):
             (out / "stop").touch()
         for slot, pid in live.values():
             if slot in due and steps_of(out, slot) >= due[slot]:

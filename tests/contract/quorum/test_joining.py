@@ -294,7 +294,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
     """The replica that trained is lost while this one repeats its loop, and the state in a vault is older."""
     engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), resume_step=450, steps=500, roots=())
     here: Any = SimpleNamespace(log_bytes=9, take_part=print)
-    follower = Follower(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print))  # type: ignore[arg-type]
+    follower = Follower(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
     follower._has_state = True
     with pytest.raises(SystemExit):
         assert follower.is_over
@@ -303,7 +303,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
 
 def test_a_newcomer_reads_each_part_of_the_log_once() -> None:
     memory, anything = LogMemory(), SimpleNamespace(note=print)
-    follower = Follower(anything, anything, anything, memory, anything)  # type: ignore[arg-type]
+    follower = Follower(anything, anything, anything, memory, anything, None)  # type: ignore[arg-type]
     for first, present in ((0, 3), (3, 3), (3, 5)):
         log = ResumeJournal(bytearray(1 << 10))
         for step in range(first, present):
@@ -329,7 +329,7 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
     membership: Any = SimpleNamespace(join=lambda: Epoch(number=1, members=()))
     has_begun: Any = SimpleNamespace(note=print)
     with pytest.raises(SystemExit):
-        Follower(engine, here, membership, LogMemory(), has_begun).open()
+        Follower(engine, here, membership, LogMemory(), has_begun, None).open()  # type: ignore[arg-type]
     assert asked == [2]
 
 

@@ -124,6 +124,17 @@ def test_too_few_replicas_wait_where_a_new_one_can_enter(
     assert [each for each, found in digests.items() if 1 not in found] == alone
 
 
+@pytest.mark.parametrize(("loads", "slot"), [("before DDP", 1), ("on rank 0", 0)])
+def test_a_broadcast_in_the_set_up_does_not_hide_where_the_loop_begins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loads: str, slot: int
+) -> None:
+    """The new replica gets the parameters, or the step, of the first start."""
+    monkeypatch.setenv("LOADS", loads)
+    digests = train("saving.py", tmp_path, 2, 5, f"{slot}@12")
+    assert different(digests) == []
+    assert sorted(digests[max(digests)]) == [0, 1]
+
+
 def test_each_sample_is_used_once_when_replicas_die_and_come_back(tmp_path: Path) -> None:
     launch("sampled", tmp_path, 3, 0, "1@15", "0@60")
     weights = [torch.load(tmp_path / f"{slot}.pt") for slot in range(3)]

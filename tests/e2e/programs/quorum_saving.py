@@ -1,5 +1,5 @@
 """A DDP program with checkpoints of its own. It continues from the newest one. The first process of rank 1 waits to be
-killed after step ``DIES_AFTER``, once there is the checkpoint of that step."""
+killed after step ``DIES_AFTER``, once there is the checkpoint of that step. ``LOADS`` says where it loads."""
 
 import ctypes
 import hashlib
@@ -22,6 +22,16 @@ def wait_to_be_killed():
         time.sleep(1000)
 
 
+def load():
+    if not file.exists():
+        return 0
+    saved = torch.load(file)
+    layer.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+    return saved["step"]
+
+
+loads = os.environ.get("LOADS", "after DDP")
 out, pause = Path(sys.argv[1]), float(sys.argv[2])
 file = out / "checkpoint.pt"
 dist.init_process_group("gloo")
@@ -30,15 +40,20 @@ step, is_first = 0, not (out / f"{rank}.jsonl").exists()
 notes = (out / f"{rank}.jsonl").open("a", buffering=1)
 wait_to_be_killed()
 torch.manual_seed(rank)
-model = nn.parallel.DistributedDataParallel(nn.Linear(32, 32), static_graph=os.environ.get("GRAPH") == "static")
-optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-if file.exists():
-    saved = torch.load(file)
-    model.load_state_dict(saved["model"])
-    optimizer.load_state_dict(saved["optimizer"])
-    step = saved["step"]
+layer = nn.Linear(32, 32)
+optimizer = torch.optim.AdamW(layer.parameters(), lr=1e-3)
+if loads == "before DDP":
+    step = load()
+model = nn.parallel.DistributedDataParallel(layer, static_graph=os.environ.get("GRAPH") == "static")
+if loads == "after DDP":
+    step = load()
+elif loads == "on rank 0":
+    first = torch.tensor(load() if rank == 0 else 0)
+    dist.broadcast(first, 0)
+    step = int(first)
 while True:
-    generator = torch.Generator().manual_seed(step * 2 + rank)
+    seed = step + 1000 * rank
+    generator = torch.Generator().manual_seed(seed)
     loss = (model(torch.randn(8, 32, generator=generator)) - 1).square().mean()
     optimizer.zero_grad()
     loss.backward()
@@ -49,7 +64,7 @@ while True:
     ]
     notes.write(json.dumps({"time": time.time(), "step": step, "pid": os.getpid(), "digest": digest}) + "\n")
     if rank == 0 and step % 10 == 0:
-        torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, f"{file}.new")
+        torch.save({"model": layer.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, f"{file}.new")
         Path(f"{file}.new").replace(file)
     wait_to_be_killed()
     told = torch.tensor(int((out / "stop").exists()))

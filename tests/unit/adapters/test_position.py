@@ -19,11 +19,13 @@ def start(fingerprint: int = 7, *, marks: list[Mark] = FLAT, loaded: bool = True
 
 
 def test_the_counters_of_another_replica_identify_the_step() -> None:
-    other = Counted(4, {"step": 104, "here": 0, "seed": 4}, {"step": 110, "here": 6, "seed": 10}, made=110)
-    assert counted_step(FLAT, other, Counted(0, {}, {"step": 108, "here": 0})) == 8
-    assert counted_step(FLAT, other, Counted(0, {}, {"step": 108, "seed": 9}, made=108)) == 8
-    assert counted_step(FLAT, other, Counted(0, {}, {}, made=108)) == 8
-    assert counted_step(FLAT, other, Counted(0, {}, {})) is None
+    first = {"step": 104, "here": 0, "seed": 4, "round": 1}
+    other = Counted(4, first, {"step": 110, "here": 6, "seed": 10, "round": 4}, made=110)
+    last = Counted(0, {"step": 100, "here": 0, "seed": 1, "round": 0}, {})
+    assert counted_step(FLAT, other, last, Counted(0, {}, {"step": 108, "here": 0, "seed": 9})) == 8
+    assert counted_step(FLAT, other, last, Counted(0, {}, {"step": 100}, made=108)) == 0
+    assert counted_step(FLAT, other, None, Counted(0, {}, {"seed": 9}, made=108)) == 8
+    assert counted_step(FLAT, other, last, Counted(0, {}, {"here": 0, "round": 3})) is None
 
 
 def test_the_fingerprint_identifies_the_step() -> None:

@@ -26,6 +26,7 @@ def after(first: FaultWitness | None, *, failures: int, step: int = 30) -> Fallb
 def test_a_successful_restore_resets_the_count_of_failures() -> None:
     assert after(cause(on_way_back=False), failures=1) == Fallback()
     assert after(cause(on_way_back=True, type_name=NO_WAY_BACK), failures=1).hands_off
+    assert after(cause(on_way_back=True, type_name=NO_WAY_BACK), failures=2).failures == 2, "so it uses up a restart"
 
 
 def test_an_older_state_is_used_after_a_damaged_one() -> None:
