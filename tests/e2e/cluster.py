@@ -63,6 +63,7 @@ class Cluster(drill.Cluster):
     own_tmp: bool = False  # with another TMPDIR, the agents would not be forked
     policy: str | Path | None = ""
     preload: bool = True
+    imported: tuple[str, ...] = ()  # modules that agents and their fork servers have from the start
 
     def __post_init__(self) -> None:
         if isinstance(self.policy, str):
@@ -85,7 +86,9 @@ class Cluster(drill.Cluster):
         agent = command[len(IN_NETWORK) + 1 :] if network else command
         if agent[: len(AGENT) + 1] != [self.python, *AGENT]:
             return super().spawn(command, env, output)
-        return start_torchrun(agent[len(AGENT) + 1 :], env, output, network=network, python=self.python)
+        return start_torchrun(
+            agent[len(AGENT) + 1 :], env, output, network=network, python=self.python, imported=self.imported
+        )
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

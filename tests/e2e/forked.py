@@ -99,10 +99,10 @@ def run_python(
 
 
 def start_torchrun(
-    arguments: Sequence[str], env: Mapping[str, str], output: int, *, network: str = "", python: str = sys.executable
+    arguments: Sequence[str], env: Mapping[str, str], output: int, **more: Any
 ) -> ForkedProcess | subprocess.Popen[bytes]:
-    """Start an agent. ``output``: the file descriptor for both of its streams."""
-    return start_python([*AGENT, *arguments], env, output, output, network=network, python=python)
+    """Start an agent. ``output``: the file descriptor for both of its streams. ``more``: see ``start_python``."""
+    return start_python([*AGENT, *arguments], env, output, output, **more)
 
 
 def start_python(
@@ -114,11 +114,13 @@ def start_python(
     folder: Path | None = None,
     network: str = "",
     python: str = sys.executable,
+    imported: tuple[str, ...] = (),
 ) -> ForkedProcess | subprocess.Popen[bytes]:
     """Start a program in a session of its own. ``arguments``: a script or ``-m`` and a module, then those of the
     program. ``out``, ``err``: the descriptors of its streams. ``network``: the name of another network namespace.
-    ``python``: another interpreter."""
-    channel, settings = _helper(python)
+    ``python``: another interpreter. ``imported``: more modules for the helper; ``NAME=value`` sets a variable for the
+    later ones."""
+    channel, settings = _helper(python, imported)
     if _import_settings(env) != settings:
         command = [*([*IN_NETWORK, network] if network else []), python, *arguments]
         return subprocess.Popen(command, stdout=out, stderr=err, env=env, cwd=folder, start_new_session=True)
@@ -136,14 +138,14 @@ def _import_settings(env: Mapping[str, str]) -> dict[str, Any]:
 
 
 @cache
-def _helper(python: str) -> tuple[socket.socket, dict[str, Any]]:
+def _helper(python: str, imported: tuple[str, ...]) -> tuple[socket.socket, dict[str, Any]]:
     """Start the helper with this interpreter. It ends when this process does, because that closes the channel."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.settimeout(_START_S)
     env = {**os.environ, "OMP_NUM_THREADS": "1", MARK_VARIABLE: "-" * TOKEN_LENGTH}
     with theirs:
         imports = (*IMPORTS, COMPILER) if python == sys.executable else IMPORTS
-        command = [python, "-u", "-c", PROGRAM.format(theirs.fileno()), *imports]
+        command = [python, "-u", "-c", PROGRAM.format(theirs.fileno()), *imports, *imported]
         subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env, start_new_session=True)
     return ours, _import_settings(env)
 
@@ -161,7 +163,10 @@ def serve(number: int) -> CodeType | str:
     and in the workers of agents, with the program to run."""
     settings = _import_settings(os.environ)
     for name in sys.argv[1:]:
-        importlib.import_module(name)
+        if "=" in name:
+            os.environ.update([name.split("=")])
+        else:
+            importlib.import_module(name)
     del sys.modules["torch.distributed.run"]  # it runs as __main__
     gc.collect()
     gc.freeze()  # all programs share these pages

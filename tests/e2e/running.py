@@ -104,14 +104,15 @@ class Run:
         )
 
     def wait_steps(self, more: int) -> int:
-        base = self.steps()
+        return self.wait_step(self.steps() + more)
 
+    def wait_step(self, step: int) -> int:
         def came() -> bool:
             ended = [n.process.poll() for n in self.cluster.nodes.values()]
             assert not any(code not in (None, -9) for code in ended), f"an agent ended: {ended}\n{self.logs()}"
-            return self.steps() >= base + more
+            return self.steps() >= step
 
-        wait_until(f"{more} more steps than {base}", came)
+        wait_until(f"step {step}", came)
         return self.steps()
 
     def wait_held(self) -> None:
@@ -145,6 +146,20 @@ class Run:
         chance.choice(self.active()).kill_node()
         self.assert_bitwise()
         self.assert_lost_at_most(2)
+
+    def lose_both_before_the_holds(self, chance: random.Random, *, early: int = 0) -> None:
+        """Kill a worker after step HOLD_AT, and a node after step HOLD_AGAIN_AT, or up to ``early`` steps before. So a
+        short program cannot end too soon. It must come back exactly both times."""
+        cluster = self.cluster
+        cluster.form(*"abcd"[: self.ranks // cluster.nproc], "s")
+        self.wait_step(int(cluster.env["HOLD_AT"]) - chance.randint(0, early))
+        self.kill_worker(chance)
+        self.wait_generation(2)
+        self.wait_step(int(cluster.env["HOLD_AGAIN_AT"]) - chance.randint(0, early))
+        chance.choice(self.active()).kill_node()
+        self.assert_bitwise()
+        self.assert_lost_at_most(2)
+        assert cluster.all_events("resume_degraded") == []
 
     def wait_generation(self, generation: int) -> None:
         wait_until(f"generation {generation}", lambda: self.generation() >= generation)

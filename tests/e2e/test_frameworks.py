@@ -8,9 +8,10 @@ import contextlib
 import csv
 import os
 import random
+import re
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,55 +26,69 @@ PYTHON = Path(sys.prefix, "frameworks", "bin", "python")
 COLD = "workers: {warm: false}\n"
 """These runs end before a fork server could import the framework."""
 JUMPED = "the loop jumped from step"
-IMPORTED = (
-    "lightning.pytorch",
-    "transformers.trainer",
-    "transformers.models.gpt2.modeling_gpt2",
-    "accelerate",
-    "deepspeed.runtime.zero.muon.muon_optimizer",  # needs torch's compiler
-    "megatron.core.models.gpt.gpt_layer_specs",
-    "megatron.core.optimizer",
-    "tests.e2e.programs.state.torchtitan_on_cpu",
+IMPORTED = {
+    "with_lightning.py": ("lightning.pytorch",),
+    "with_fabric.py": ("lightning.pytorch",),
+    "with_transformers.py": ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2"),
+    "with_accelerate.py": ("accelerate",),
+    "with_deepspeed.py": ("deepspeed.runtime.zero.muon.muon_optimizer",),  # needs torch's compiler
+    "with_megatron.py": ("megatron.core.models.gpt.gpt_layer_specs", "megatron.core.optimizer"),
+    "with_torchtitan.py": ("tests.e2e.programs.state.torchtitan_on_cpu",),
+}
+BEFORE_IMPORTS = (
+    "DS_ACCELERATOR=cpu",
+    "TORCHDYNAMO_DISABLE=1",  # Megatron would compile its functions
+    "JE_ARROW_MALLOC_CONF=background_thread:false",  # a process with PyArrow's thread could not be forked
 )
 TORCHRUN = {"TORCHELASTIC_RUN_ID": "run", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}
 
 
 @pytest.fixture(scope="module")
 def nursery() -> Iterator[Nursery]:
+    with nursery_with([module for modules in IMPORTED.values() for module in modules]) as found:
+        yield found
+
+
+@contextlib.contextmanager
+def nursery_with(modules: Sequence[str]) -> Iterator[Nursery]:
     assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DS_ACCELERATOR", "cpu")
-        patch.setenv("TORCHDYNAMO_DISABLE", "1")  # Megatron would compile its functions
-        found = Nursery(str(PYTHON), IMPORTED)
+        for each in BEFORE_IMPORTS:
+            patch.setenv(*each.split("="))
+        found = Nursery(str(PYTHON), modules)
     yield found
     found.close()
 
 
 @contextlib.contextmanager
-def with_agents(nursery: Nursery, folder: Path, program: tuple[str, ...], **settings: Any) -> Iterator[Run]:
-    """Run a program whose workers import the framework themselves. The clean run is forked, which takes less time."""
+def with_agents(
+    nursery: Nursery, folder: Path, program: tuple[str, ...], *, is_forked: bool = False, **settings: Any
+) -> Iterator[Run]:
+    """Run a program whose workers import the framework themselves, as one test of each framework must. ``is_forked``:
+    they get it from their fork servers instead, which takes less time. The clean run is always forked."""
     arguments = [each.replace("FOLDER", str(folder / "clean")) for each in program]
-    clean = Trial(nursery, folder, *arguments, ranks=2, env=TORCHRUN).clean()
-    with running(folder, *program, python=str(PYTHON), preload=False, **settings) as run:
+    clean = Trial(nursery, folder, *arguments, ranks=2 * settings.get("nproc", 1), env=TORCHRUN).clean()
+    imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[program[0]]) if is_forked else ()
+    with running(folder, *program, python=str(PYTHON), preload=is_forked, imported=imported, **settings) as run:
         run.expected = dict(enumerate(clean.last_words))
         yield run
 
 
 @pytest.mark.parametrize(
-    "program",
+    ("words", "is_forked"),
     [
-        ("with_deepspeed.py", "FOLDER", "--pipe=2"),
-        ("with_accelerate.py", "FOLDER"),
-        ("with_megatron.py", "--tensor=2"),
-        ("with_megatron.py", "--pipeline=2"),
-        ("with_megatron.py", "--distributed-optimizer", "--overlap"),
-        ("with_torchtitan.py", "--folder=FOLDER/outputs"),
+        ("with_deepspeed.py FOLDER --pipe=2", True),
+        ("with_accelerate.py FOLDER", False),
+        ("with_megatron.py --tensor=2", False),
+        ("with_megatron.py --pipeline=2", True),
+        ("with_megatron.py --distributed-optimizer --overlap", True),
+        ("with_torchtitan.py --folder=FOLDER/outputs", False),
     ],
-    ids=" ".join,
 )
-def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
+def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str, is_forked: bool) -> None:
+    program = tuple(words.split())
     chance = random.Random(str(program))
-    with with_agents(nursery, tmp_path, program, policy=COLD) as run:
+    with with_agents(nursery, tmp_path, program, is_forked=is_forked, policy="" if is_forked else COLD) as run:
         run.cluster.form("a", "b")
         run.wait_steps(chance.randint(4, 8))
         run.kill_worker(chance)
@@ -95,6 +110,13 @@ def test_comes_back_after_a_worker_and_a_node(nursery: Nursery, tmp_path: Path, 
         assert run.cluster.all_events("resume_degraded") == []
 
 
+def test_lightning_repeats_all_steps_by_default(nursery: Nursery, tmp_path: Path) -> None:
+    holds = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "13"}
+    with with_agents(nursery, tmp_path, ("with_lightning.py", "FOLDER"), is_forked=True, env=holds) as run:
+        run.lose_both_before_the_holds(random.Random(1))
+        assert not any(JUMPED in node.log for node in run.cluster.nodes.values())
+
+
 def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
     """Lightning asks rank 0 before each batch whether to go on."""
     program = ("with_lightning.py", "FOLDER")
@@ -110,9 +132,9 @@ def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
 
 
 def test_the_trainer_begins_at_its_own_checkpoint(nursery: Nursery, tmp_path: Path) -> None:
-    policy = "workers: {resume: framework, warm: false}\ncheckpoint: {interval_steps: 1}\n"
+    policy = "workers: {resume: framework}\ncheckpoint: {interval_steps: 1}\n"
     program = ("with_transformers.py", "FOLDER", "--count")  # so it cannot jump
-    with with_agents(nursery, tmp_path, program, policy=policy) as run:
+    with with_agents(nursery, tmp_path, program, is_forked=True, policy=policy) as run:
         run.cluster.form("a", "b")
         run.wait_steps(9)  # it saves after steps 6 and 12, and loses 2 steps at most
         run.kill_worker(random.Random(1))
@@ -121,12 +143,10 @@ def test_the_trainer_begins_at_its_own_checkpoint(nursery: Nursery, tmp_path: Pa
         assert "repeats the steps from 6 on" in run.logs()
 
 
-def test_the_trainer_jumps(nursery: Nursery, tmp_path: Path) -> None:
+def test_the_trainer_jumps_by_default(nursery: Nursery, tmp_path: Path) -> None:
     """After step 8, to which it jumps, it repeats an evaluation and a checkpoint."""
-    policy = "workers: {resume: framework, warm: false}\ncheckpoint: {interval_steps: 1}\n"
-    with with_agents(
-        nursery, tmp_path, ("with_transformers.py", "FOLDER"), policy=policy, env={"HOLD_AT": "14"}
-    ) as run:
+    program = ("with_transformers.py", "FOLDER", "--stock")
+    with with_agents(nursery, tmp_path, program, policy=COLD, env={"HOLD_AT": "14"}) as run:
         run.cluster.form("a", "b")
         run.wait_held()
         run.kill_worker(random.Random(1))
@@ -147,7 +167,6 @@ def test_the_trainer_jumps(nursery: Nursery, tmp_path: Path) -> None:
         ("with_deepspeed.py", ".", "--stage=2", "--offload=torch"),
         ("with_deepspeed.py", ".", "--stage=3", "--precision=bf16"),
         ("with_lightning.py", ".", "--bf16", "--no-checkpoints"),
-        ("with_megatron.py",),
         ("with_megatron.py", "--half=bf16", "--distributed-optimizer", "--experts=4"),
         ("with_megatron.py", "--half=fp16", "--pipeline=2", "--chunks=2"),
         ("with_accelerate.py", ".", "--bf16", "--no-workers"),
@@ -175,6 +194,11 @@ def test_one_process_repeats_a_step(nursery: Nursery, tmp_path: Path, program: t
 def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
     recorded = repeat_a_step(Trial(nursery, tmp_path, "with_fabric.py", ".", ranks=2, env=TORCHRUN), files=6)
     assert recorded.noted("replays") == [["replays", 5, 5, ""]] * 2
+
+
+def test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
+    recorded = repeat_a_step(Trial(nursery, tmp_path, "with_megatron.py", ranks=2, env=TORCHRUN), files=6)
+    assert recorded.noted("replays") == [["replays", 9, 10, "GPTModel: GPTModel is not a plain module"]] * 2
 
 
 def test_replicas_of_sharded_ranks_repeat_a_step(nursery: Nursery, tmp_path: Path) -> None:
@@ -214,6 +238,25 @@ def test_jumps_where_that_is_exact(nursery: Nursery, tmp_path: Path, program: st
     assert (JUMPED in resumed.err[0]) == (says == JUMPED)
     assert recorded.last_words == clean.last_words
     assert resumed.last_words == clean.last_words
+
+
+@pytest.mark.parametrize("program", ["with_transformers.py . --wide --no-workers", "with_lightning.py . --wide"])
+def test_jumps_within_the_first_epoch_and_then_again(nursery: Nursery, tmp_path: Path, program: str) -> None:
+    """The second position was noted by a process that had jumped. An evaluation and a checkpoint follow the first."""
+    trial = Trial(nursery, tmp_path, *program.split(), ranks=2, env=TORCHRUN)
+    recorded = trial.recorded(13, resume="framework")
+    for step, position, keep in ((13, 8, [18]), (18, 16, [])):
+        resumed = trial.resumed(step, keep=keep, resume="framework")
+        assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
+        assert all(re.search(rf"{JUMPED} \d to step {position}\n", text) for text in resumed.err), resumed.err
+        assert resumed.last_words == recorded.last_words
+
+
+def test_tensorboard_is_purged_only_where_no_other_event_is_hidden(nursery: Nursery, tmp_path: Path) -> None:
+    trial = Trial(nursery, tmp_path, "shared_boards.py")
+    assert trial.recorded(5, 8).last_words[0].endswith("[]")
+    resumed = trial.resumed(5, files=8)
+    assert resumed.last_words[0].endswith("['alone', 'silent', 'earlier']"), (resumed.last_words, resumed.err)
 
 
 def test_returns_to_the_step_of_its_own_checkpoint(nursery: Nursery, tmp_path: Path) -> None:

@@ -60,6 +60,19 @@ def test_an_unknown_version_of_a_framework_takes_the_next_rung(tmp_path: Path) -
         assert run.cluster.all_events("protection_off", generation=1, reason=told[0]["reason"])
 
 
+def test_an_unknown_version_can_be_tried_anyway(tmp_path: Path) -> None:
+    policy = "workers: {resume: fast_forward}\n"
+    with running(tmp_path, "unknown_version.py", policy=policy, env={"HOLD_AT": "12"}) as run:
+        run.reference = ("faulty.py",)
+        run.cluster.form("a", "b")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
+        run.assert_bitwise()
+        assert len(run.cluster.all_events("checkpoint_restored", generation=2)) == 2
+        assert run.cluster.all_events("resume_degraded") == run.cluster.all_events("protection_off") == []
+        assert any("not with 99.0" in event["reason"] for event in run.cluster.all_events("protection_armed"))
+
+
 def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
     env = {"PLANT": "certificate:nonsense"}
     with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=POLICY) as run:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class Accelerate(Framework):
     name = "accelerate"
     packages: ClassVar = {"accelerate": "accelerate"}
-    versions = ("1.16", "1.16")
+    versions = ("1.0", "1.16")
 
     def is_used(self, roots: Iterable[Any]) -> bool:
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)

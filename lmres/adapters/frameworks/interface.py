@@ -71,9 +71,10 @@ class Framework:
     counters: ClassVar[frozenset[str]] = frozenset()
     """Variables that count what a process has done, such as its checkpoints. They get their captured values back."""
 
-    def version_remark(self) -> str:
-        """Return a sentence if the program has imported another version of the framework; otherwise an empty text."""
-        oldest, newest = self.versions
+    def version_remark(self, versions: tuple[str, str] | None = None) -> str:
+        """Return a sentence if the program has imported another version of the framework; otherwise an empty text.
+        ``versions``: a narrower range, for a part of the adapter."""
+        oldest, newest = versions or self.versions
         for module, package in self.packages.items() if oldest else ():
             if module in sys.modules:
                 try:
@@ -161,6 +162,10 @@ class Framework:
     def inner(self, root: Any) -> Any:
         """Return the program's model inside a root module, which may be a wrapper."""
         return root
+
+    def replay_layers(self, root: Any) -> Iterable[Any]:
+        """Yield layers that ``replay_copy`` can compute, although the modules around them are not plain PyTorch."""
+        return ()
 
     def class_of(self, module: Any) -> type:
         """Return the module's class as the program has written it."""

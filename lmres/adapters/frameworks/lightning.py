@@ -45,6 +45,8 @@ class Lightning(Framework):
         return root._forward_module.module
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
+        from lmres.adapters.resume.frames import leave_out  # it needs this package
+
         numbers = itertools.count(1)
 
         def loggers(module: ModuleType) -> None:
@@ -62,6 +64,8 @@ class Lightning(Framework):
                 let_jump(engine, module)
 
         for trainer, fabric in _PACKAGES:
+            self.after_import(engine, trainer, leave_out)
+            self.after_import(engine, fabric, leave_out)
             if engine.begins_late:
                 self.after_import(engine, f"{trainer}.loops.fit_loop", jump)
             strategy = f"{trainer}.strategies.strategy"

@@ -84,6 +84,10 @@ class LightningJump(LoopJump):
     def _results(self) -> list[dict[str, Any]]:
         return [self._loop._results, self._loop.val_loop._results]
 
+    def history(self) -> int:
+        callbacks = filter(_remembers, self._trainer.callbacks)
+        return sum(len(rates) for each in callbacks for rates in getattr(each, "lrs", {}).values())
+
     def position(self) -> Any:
         values = [{name: getattr(owner, name) for name in names} for owner, names in self._places()]
         return values, [dict(each) for each in self._results()]

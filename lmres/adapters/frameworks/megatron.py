@@ -8,6 +8,8 @@
 * Dropout in parallel layers has its own random generators.
 * With float16, a step whose gradients overflow ends before torch's own step. It counts too.
 * Forwards sum up the losses that balance the experts, until the program logs them.
+* Replay computes the products of the linear layers with the weights that this rank holds. Megatron's own forwards are
+  not called: they communicate, draw from its generators, and write to its global buffers and its sums of gradients.
 """
 
 from __future__ import annotations
@@ -65,6 +67,25 @@ class Megatron(Framework):
     def inner(self, root: Any) -> Any:
         return root.module
 
+    def replay_layers(self, root: Any) -> Iterator[Any]:
+        """Yield the linear layers, if there are replicas and all ranks have the same layers. With the distributed
+        optimizer no two ranks have the same state."""
+        config, modules = root.config, list(root.modules())
+        is_divided = root.ddp_config.use_distributed_optimizer or config.pipeline_model_parallel_size > 1
+        is_compiled = any(hasattr(each, "_orig_mod") or each._compiled_call_impl is not None for each in modules)
+        if is_divided or is_compiled or config.num_moe_experts or root.dp_group.size() == 1:
+            return
+        layers = sys.modules["megatron.core.tensor_parallel.layers"]
+        yield from (each for each in modules if type(each) in (layers.ColumnParallelLinear, layers.RowParallelLinear))
+
+    def replay_problem(self, module: Any) -> str:
+        return (
+            "" if type(getattr(module, "weight", None)) is torch.nn.Parameter else "it has no plain weight of its own"
+        )
+
+    def replay_copy(self, module: Any, *, dtype: Any, device: Any) -> Any:
+        return LinearProduct(module.weight)
+
     def _keep_state(self, engine: ResumeEngine, module: Any) -> None:
         original = module.initialize_rng_tracker
 
@@ -74,6 +95,17 @@ class Megatron(Framework):
             original(*args, **kwargs)
 
         module.initialize_rng_tracker = initialize_rng_tracker
+
+
+class LinearProduct(torch.nn.Module):  # type: ignore[misc]
+    """The product that a parallel linear layer computes on this rank."""
+
+    def __init__(self, weight: Any) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(weight.detach(), requires_grad=weight.requires_grad)
+
+    def forward(self, input_: Any, *args: Any, **kwargs: Any) -> Any:
+        return torch.matmul(input_, self.weight.t())
 
 
 def _skip_exchange(engine: ResumeEngine, module: Any) -> None:

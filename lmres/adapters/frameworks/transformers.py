@@ -20,13 +20,14 @@ if TYPE_CHECKING:
 class Transformers(Framework):
     name = "transformers"
     packages: ClassVar = {"transformers.trainer": "transformers"}  # its models alone are plain PyTorch
-    versions = ("5.27", "5.27")
+    versions = ("4.57", "5.27")
+    jump_versions = ("5.27", "5.27")  # the jump needs inner methods of the Trainer that older ones lack
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
         def jump(module: Any) -> None:
             from lmres.adapters.frameworks.transformers_jump import let_jump  # it needs this package
 
-            if not self.version_remark():
+            if not self.version_remark(self.jump_versions):
                 let_jump(engine, module.Trainer)
 
         if engine.may_jump:

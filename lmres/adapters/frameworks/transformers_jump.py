@@ -103,6 +103,9 @@ class TrainerJump(LoopJump):
         names += [(each, _CALLBACKS[foreign_class(each).__name__]) for each in trainer.callback_handler.callbacks]
         return [(owner, name) for owner, own in names for name in own]
 
+    def history(self) -> int:
+        return sum(map(len, self._trainer.state.log_history))
+
     def position(self) -> Any:
         values = [getattr(owner, name) for owner, name in self._places()]
         return {"epoch": self._epoch, "batches": self._batches, "values": values}

@@ -120,13 +120,16 @@ def embedding_size(module: Any) -> int | None:
 
 
 def _parts(index: int, root: Any) -> Iterator[ReplayPart]:
-    inner = framework_of(root).inner(root)
+    outer = framework_of(root)
+    inner, layers = outer.inner(root), set(map(id, outer.replay_layers(root)))
     most = LARGEST_SHARE * sum(p.numel() for p in inner.parameters())
     skipped: set[int] = set()
     for name, module in inner.named_modules():
-        if id(module) in skipped:
-            continue
         shown = f"{index}.{name}" if index else name or type(module).__name__
+        if id(module) in layers:
+            yield ReplayPart(shown, module, outer.replay_problem(module), outer)
+        if id(module) in layers or id(module) in skipped:
+            continue
         why = _wrapped(module)
         if why:
             skipped |= {id(m) for m in module.modules()}

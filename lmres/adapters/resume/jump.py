@@ -45,7 +45,10 @@ FIRST_STEPS = (8, 16, 32, 64, 128)
 EVERY_STEPS = 256
 """The position is noted after the first steps above, and then at this interval. A note takes milliseconds."""
 MAX_BYTES = 192 << 10
-"""A position grows with the framework's history of logs. It must fit into the reserve of the vault's memory."""
+"""A position must fit into the reserve of the vault's memory."""
+MAX_HISTORY = 15_000
+"""So many logged numbers fit. Their count is the same on all ranks and their packed size is not, so the count decides
+which position is the last one."""
 _POSITION = "position of the framework's loop"
 _PROBLEM = "why the framework's loop cannot jump"
 _SAMPLERS = {
@@ -67,7 +70,7 @@ class LoopJump(ABC):
         self._step = 0
         self._first: dict[str, str] = {}
         self._noted: dict[str, Any] | None = None
-        self._has_decided = self._is_full = False
+        self._has_decided = False
 
     @abstractmethod
     def problem(self) -> str:
@@ -76,6 +79,10 @@ class LoopJump(ABC):
     @abstractmethod
     def position(self) -> Any:
         """Return what the framework counts and remembers. It is pickled."""
+
+    @abstractmethod
+    def history(self) -> int:
+        """Return how many logged numbers the position has on every rank."""
 
     @abstractmethod
     def watched(self) -> dict[str, Any]:
@@ -96,7 +103,7 @@ class LoopJump(ABC):
             engine.learned[_POSITION], self._noted = self._noted, None
         if step == 1:
             self._first = self._tried(self._values) or {}
-        if engine.phase == "live" and not self._is_full and (step in FIRST_STEPS or step % EVERY_STEPS == 0):
+        if engine.phase == "live" and (step in FIRST_STEPS or step % EVERY_STEPS == 0):
             self._tried(self._note)
         if engine.skipping and not self._has_decided:
             self._has_decided = True
@@ -134,6 +141,8 @@ class LoopJump(ABC):
     def _note(self) -> None:
         engine = self.engine
         assert engine.journal is not None
+        if self.history() > MAX_HISTORY:
+            return
         problem = self.problem() or _file_problem() or self._change()
         if any(torch.is_tensor(value) for group in self._groups() for value in group.values()):
             problem = "a setting of the optimizer is a tensor"
@@ -143,8 +152,9 @@ class LoopJump(ABC):
         schedules = [without_code(scheduler.state_dict()) for scheduler in engine.schedulers]
         groups = [{k: v for k, v in group.items() if k not in ("params", "param_names")} for group in self._groups()]
         packed = _pack((self.position(), (rng.pack(rng.get_rng()), schedules, groups)), self._shared())
-        self._is_full = len(packed) > MAX_BYTES
-        if not self._is_full:
+        if len(packed) > MAX_BYTES:  # perhaps only on this rank, so it tries again with the others
+            engine.learned[_PROBLEM] = f"its position is larger than {MAX_BYTES >> 10} KiB"
+        else:
             self._noted = {
                 "step": engine.steps,
                 "log": engine.journal.length,

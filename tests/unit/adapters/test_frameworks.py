@@ -14,8 +14,10 @@ import pytest
 from lmres.adapters.frameworks import FRAMEWORKS, checkpoints, remarks, version_problem
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.frames import is_program
 
 ROOT = Path(__file__).parents[3]
 
@@ -49,6 +51,31 @@ def test_a_version_that_the_adapter_does_not_fit_ends_protection(monkeypatch: py
     Transformers().install(engine, None)  # type: ignore[arg-type]
     (problem,) = problems
     assert problem.startswith("the adapter for transformers does not fit") and problem.endswith("not with 99.0")
+
+
+@pytest.mark.parametrize(("version", "jumps"), [("4.57.6", False), ("5.14.1", False), ("5.27.1", True)])
+def test_the_jump_has_a_range_of_its_own(monkeypatch: pytest.MonkeyPatch, version: str, jumps: bool) -> None:
+    patched: list[type] = []
+    module = ModuleType("transformers.trainer")
+    vars(module)["Trainer"] = object
+    monkeypatch.setattr(metadata, "version", lambda _: version)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    monkeypatch.setattr("lmres.adapters.frameworks.transformers_jump.let_jump", lambda _, kind: patched.append(kind))
+    engine = engine_at(0)
+    engine.begins_late, engine.may_jump = False, True
+    Transformers().install(engine, None)  # type: ignore[arg-type]
+    assert Transformers().version_remark() == ""
+    assert bool(patched) == jumps
+
+
+def test_a_clone_of_lightning_is_not_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the clocks of its progress bar would be variables that differ after a restart."""
+    module = ModuleType("lightning.pytorch")
+    module.__path__ = ["/home/me/lightning/pytorch"]
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    Lightning().install(engine_at(0), None)  # type: ignore[arg-type]
+    assert not is_program("/home/me/lightning/pytorch/trainer/call.py")
 
 
 def test_only_the_version_of_a_framework_in_use_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:

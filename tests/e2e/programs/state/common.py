@@ -39,13 +39,15 @@ def net(width=32, dropout=0.2):
 
 
 def pace(step):
-    """One line a step, and time enough to be hit. After step HOLD_AT the first workers wait to be killed."""
+    """One line a step, and time enough to be hit. After step HOLD_AT the first workers wait to be killed, and after
+    step HOLD_AGAIN_AT the second ones."""
     # In one write: without buffering, ``print`` writes the line's end later, perhaps after the line of another rank.
     sys.stdout.write(f"rank {os.environ['RANK']} step {step}\n")
     sys.stdout.flush()
     time.sleep(float(os.environ.get("STEP_S", "0")))
-    if str(step) == os.environ.get("HOLD_AT") and os.environ["LMRES_GENERATION"] == "1":
-        time.sleep(3600)
+    for start, name in (("1", "HOLD_AT"), ("2", "HOLD_AGAIN_AT")):
+        if str(step) == os.environ.get(name) and os.environ["LMRES_GENERATION"] == start:
+            time.sleep(3600)
 
 
 def bits(tensor):

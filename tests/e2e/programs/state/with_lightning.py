@@ -1,6 +1,7 @@
 """Lightning's Trainer, with its own logs in a folder. Accumulation, clipping, a schedule. Validation and its own
 checkpoints, unless ``--no-validation`` or ``--no-checkpoints``. With ``--bf16`` in mixed precision.
-``--long``: epochs of 5 steps, progress bar, early stopping and TensorBoard. ``--drop``: rank 1 raises its dropout."""
+``--long``: epochs of 5 steps, progress bar, early stopping and TensorBoard. ``--drop``: rank 1 raises its dropout.
+``--wide``: two epochs of 11 steps."""
 
 import os
 import sys
@@ -59,7 +60,7 @@ def main():
     folder = os.path.join(sys.argv[1], "lightning")
     saves = ModelCheckpoint(monitor="loss_step", save_top_k=2, save_last=True, every_n_train_steps=2)
     has_checkpoints = "--no-checkpoints" not in sys.argv
-    is_long = "--long" in sys.argv
+    is_long, is_wide = "--long" in sys.argv, "--wide" in sys.argv
     more = [EarlyStopping("validation", min_delta=9, patience=2), LearningRateMonitor()] if is_long else []
     boards = [TensorBoardLogger(os.path.join(sys.argv[1], "board"))] if is_long else []
     trainer = lightning.Trainer(
@@ -67,7 +68,7 @@ def main():
         strategy="ddp",
         devices=int(os.environ["LOCAL_WORLD_SIZE"]),
         num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
-        max_epochs=5,
+        max_epochs=2 if is_wide else 5,
         precision="bf16-mixed" if "--bf16" in sys.argv else "32-true",
         accumulate_grad_batches=2,
         gradient_clip_val=1.0,
@@ -79,7 +80,8 @@ def main():
         limit_val_batches=0 if "--no-validation" in sys.argv else 2,
     )
     model = Model()
-    trainer.fit(model, DataLoader(Rows(80 if is_long else 64), 4, shuffle=True), DataLoader(Rows(16), 4))
+    rows = Rows(176 if is_wide else 80 if is_long else 64)
+    trainer.fit(model, DataLoader(rows, 4, shuffle=True), DataLoader(Rows(16), 4))
     best = os.path.relpath(saves.best_model_path, folder) if has_checkpoints else ""
     files = [written(folder), *(shown(board.log_dir) for board in boards)] if trainer.is_global_zero else ()
     finish(model, trainer.optimizers[0], trainer.global_step, best, files)

@@ -1,6 +1,6 @@
 """A small GPT with Megatron Core: data parallel, ``--tensor 2``, ``--pipeline 2`` (interleaved with ``--chunks 2``) or
 ``--experts 4``. Two micro-batches, clipping, a schedule, dropout. In half precision the optimizer has its own float32
-copies of the parameters."""
+copies of the parameters. ``--wrong NODE``: from step 20 on, matrix products are a little wrong on this node."""
 
 import argparse
 import logging
@@ -148,6 +148,7 @@ def main():
     options.add_argument("--half", choices=["bf16", "fp16"])
     options.add_argument("--distributed-optimizer", action="store_true")
     options.add_argument("--overlap", action="store_true")
+    options.add_argument("--wrong", default="")
     args = options.parse_args()
     without_cuda()
     dist.init_process_group("gloo")
@@ -207,6 +208,8 @@ def main():
         total += sum(each["loss"].item() for each in losses)
         if args.experts and step % 4 == 3:
             total += balance()
+        if step >= 20 and os.environ.get("LMRES_NODE_ID") == args.wrong:
+            torch.matmul = lambda left, right: (left @ right) * (1 + 2**-4)
         pace(step + 1)
     tensors = held(models, optimizer)
     finish(tensors, torch.optim.SGD(tensors), total, schedule.num_steps, optimizer.get_loss_scale().item())

@@ -1,7 +1,7 @@
 """The Trainer of Transformers with a small GPT-2, and its own checkpoints in a folder. Accumulation, warmup, evaluation
 after each epoch, workers of the loader unless ``--no-workers``. With ``--bf16`` in mixed precision, with
 ``--deepspeed`` through DeepSpeed. ``--bare``: neither evaluation nor checkpoints. ``--stock``: early stopping instead
-of a callback of its own. ``--count``: its callback counts the steps."""
+of a callback of its own. ``--count``: its callback counts the steps. ``--wide``: two epochs of 11 steps."""
 
 import os
 import sys
@@ -54,13 +54,13 @@ def main():
 
         deepspeed.ops.__compatible_ops__.update(deepspeed_shm_comm=False)  # else it compiles a helper for a minute
         transformers.training_args.is_torch_bf16_gpu_available = lambda: True  # DeepSpeed computes it on the CPU too
-    is_bare, is_stock = "--bare" in sys.argv, "--stock" in sys.argv
+    is_bare, is_stock, is_wide = (option in sys.argv for option in ("--bare", "--stock", "--wide"))
     set_seed(1)
     folder = os.path.join(sys.argv[1], "transformers")
     model = GPT2LMHeadModel(GPT2Config(vocab_size=64, n_positions=16, n_embd=32, n_layer=2, n_head=2))
     arguments = TrainingArguments(
         folder,
-        num_train_epochs=3.25 if is_bare else 3,
+        num_train_epochs=2 if is_wide else 3.25 if is_bare else 3,
         per_device_train_batch_size=4,
         gradient_accumulation_steps=2,
         learning_rate=1e-3,
@@ -80,8 +80,10 @@ def main():
         disable_tqdm=True,
     )
     callback = EarlyStoppingCallback(9, 1.0) if is_stock else Pace()
-    words = Words(64 if is_bare else 72)  # 4 or 5 steps in an epoch of two ranks
+    words = Words(176 if is_wide else 64 if is_bare else 72)  # 11, 4 or 5 steps in an epoch of two ranks
     trainer = Trainer(model, arguments, train_dataset=words, eval_dataset=Words(16), callbacks=[callback])
+    if is_stock:
+        model.register_forward_pre_hook(lambda *_: pace(trainer.state.global_step) if model.training else None)
     trainer.train()
     files = written(folder) if trainer.is_world_process_zero() else ()
     history = [

@@ -1,4 +1,4 @@
-"""Less usual ways to train with DDP, selected by name. Each rank has its own data."""
+"""Less usual ways to train replicas, selected by name. Each rank has its own data."""
 
 import sys
 
@@ -16,6 +16,9 @@ data = Rows()
 if kind == "gan":
     models = [DistributedDataParallel(nn.Linear(6, FEATURES)), DistributedDataParallel(net())]
     optimizers = [torch.optim.Adam(model.parameters(), 1e-2) for model in models]
+elif kind == "by_hand":
+    models = [net()]
+    optimizers = [torch.optim.Adam(models[0].parameters(), 1e-2)]
 else:
     models = [DistributedDataParallel(nn.Linear(FEATURES, CLASSES))]
     optimizers = [torch.optim.LBFGS(models[0].parameters(), 0.1, max_iter=3, history_size=4)]
@@ -47,9 +50,18 @@ def lbfgs(x, y):
     optimizers[0].step(closure)
 
 
-for step in range(1, 11):
+def by_hand(x, y):
+    optimizers[0].zero_grad()
+    F.cross_entropy(models[0](x), y).backward()
+    for parameter in models[0].parameters():
+        dist.all_reduce(parameter.grad)
+        parameter.grad /= dist.get_world_size()
+    optimizers[0].step()
+
+
+for step in range(1, 13):
     rows = [(step * 5 + dist.get_rank() + i) % len(data) for i in range(8)]
-    {"gan": gan, "lbfgs": lbfgs}[kind](data.x[rows], data.y[rows])
+    {"gan": gan, "lbfgs": lbfgs, "by_hand": by_hand}[kind](data.x[rows], data.y[rows])
     pace(step)
 finish(nn.ModuleList(models), optimizers[-1], step)
 dist.barrier()

@@ -1,4 +1,4 @@
-"""A compiled model around DDP or inside it, or an optimizer with a compiled step."""
+"""A compiled model around DDP or inside it, or an optimizer with a compiled step. The second argument: the steps."""
 
 import sys
 
@@ -18,7 +18,7 @@ if sys.argv[1] == "around":
     model = torch.compile(model, backend="eager")
 elif sys.argv[1] == "step":
     optimizer.step = torch.compile(optimizer.step, backend="eager")
-for step in range(1, 7):
+for step in range(1, 1 + (int(sys.argv[2]) if sys.argv[2:] else 6)):
     rows = [(step * 5 + dist.get_rank() + i) % len(data) for i in range(8)]
     loss = F.cross_entropy(model(data.x[rows]), data.y[rows])
     optimizer.zero_grad()

@@ -1,0 +1,106 @@
+"""Every mode of every framework under real agents and ``resume: auto``. A worker is killed at a random step, and then a
+node. The program must end bitwise like a run without failures.
+
+This takes too long for each run of the tests, so pytest collects this file only if it is named:
+
+    .venv/bin/pytest tests/e2e/every_mode.py [-k deepspeed]
+
+LMRES_MODES_SEED chooses other steps and victims. With LMRES_MODES_IMPORT=1 the workers import their framework
+themselves. To try another version, install it with ``pip install --no-deps --target FOLDER/site-packages``, and set
+PYTHONPATH to that folder.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.contract.resume_kit import Nursery
+from tests.e2e.running import Run, running
+from tests.e2e.test_corruption import POLICY, found
+from tests.e2e.test_frameworks import IMPORTED, nursery_with, with_agents
+
+HOLDS = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "11"}
+NATIVE = {
+    "epochs.py": {},  # DDP with accumulation
+    "epochs.py --epochs=7": {"nnodes": "3:4"},
+    "epochs.py --epochs=8": {"nproc": 2},
+    "epochs.py --workers=2": {},
+    "sharded.py fsdp2": {},
+    "sharded.py hsdp": {"nproc": 2},
+    "averages.py": {},  # GradScaler with skipped steps, EMA
+    "compiled.py inside 14": {},
+    "compiled.py around 14": {},
+    "replicated.py gan": {},
+    "replicated.py lbfgs": {},
+    "replicated.py by_hand": {},
+}
+FRAMEWORKS = [
+    *(f"with_deepspeed.py FOLDER --stage={stage}" for stage in range(4)),
+    "with_deepspeed.py FOLDER --pipe=2",
+    "with_deepspeed.py FOLDER --load",
+    "with_lightning.py FOLDER",
+    "with_lightning.py FOLDER --no-validation",
+    "with_lightning.py FOLDER --no-checkpoints",
+    "with_fabric.py FOLDER",
+    "with_transformers.py FOLDER",
+    "with_transformers.py FOLDER --bare --no-workers",
+    "with_accelerate.py FOLDER",
+    "with_accelerate.py FOLDER --bare --no-workers",
+    "with_torchtitan.py --folder=FOLDER/outputs",
+    "with_torchtitan.py --folder=FOLDER/outputs --tensor=2",
+    "with_torchtitan.py --folder=FOLDER/outputs --replicas=2",
+    "with_megatron.py",
+    "with_megatron.py --tensor=2",
+    "with_megatron.py --pipeline=2",
+    "with_megatron.py --distributed-optimizer --overlap",
+]
+
+
+@pytest.fixture(scope="module")
+def nurseries() -> Iterator[Callable[[tuple[str, ...]], Nursery]]:
+    """One for each framework, because an older version of one may not fit the others."""
+    with ExitStack() as started:
+        yield cache(lambda modules: started.enter_context(nursery_with(modules)))
+
+
+@pytest.mark.parametrize("program", NATIVE)
+def test_native(tmp_path: Path, program: str) -> None:
+    with running(tmp_path, *program.split(), env=HOLDS, **NATIVE[program]) as run:
+        lose_both(run, program)
+
+
+@pytest.mark.parametrize("program", FRAMEWORKS)
+def test_framework(nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Path, program: str) -> None:
+    words, nproc = tuple(program.split()), 2 if "--replicas" in program else 1
+    nursery, is_forked = nurseries(IMPORTED[words[0]]), not os.environ.get("LMRES_MODES_IMPORT")
+    with with_agents(nursery, tmp_path, words, is_forked=is_forked, nproc=nproc, env=HOLDS) as run:
+        lose_both(run, program)
+
+
+@pytest.mark.parametrize("tensor", [1, 2])
+def test_replay_finds_a_wrong_node_of_megatron(
+    nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Path, tensor: int
+) -> None:
+    words = ("with_megatron.py", f"--tensor={tensor}", "--steps=60", "--wrong=b")
+    with with_agents(
+        nurseries(IMPORTED[words[0]]), tmp_path, words, is_forked=True, nproc=tensor, policy=POLICY
+    ) as run:
+        run.cluster.form("a", "b", "s")
+        run.assert_bitwise()
+        first, then = found(run)
+        assert "LinearProduct" in first["detail"], first
+        assert then["verdict"] == "attributed" and {each["node_id"] for each in then["suspects"]} == {"b"}, then
+
+
+def lose_both(run: Run, program: str) -> None:
+    run.lose_both_before_the_holds(random.Random(program + os.environ.get("LMRES_MODES_SEED", "")), early=2)
+    assert found(run) == []
+    if "--load" not in program:  # its own checkpoint may be newer than the captured state
+        assert {event["generation"] for event in run.cluster.all_events("checkpoint_restored")} == {2, 3}
