@@ -44,7 +44,6 @@ NATIVE = {
 FRAMEWORKS = [
     *(f"with_deepspeed.py FOLDER --stage={stage}" for stage in range(4)),
     "with_deepspeed.py FOLDER --pipe=2",
-    "with_deepspeed.py FOLDER --load",
     "with_lightning.py FOLDER",
     "with_lightning.py FOLDER --no-validation",
     "with_lightning.py FOLDER --no-checkpoints",
@@ -84,11 +83,19 @@ def test_framework(nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Pa
         lose_both(run, program)
 
 
+def test_deepspeed_loads_its_own_checkpoints(nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Path) -> None:
+    """The kills come two steps after a save. Right after one, the checkpoint is newer than the captured state. Then
+    the program resumes by itself, and this one loses its place in the epoch."""
+    words, holds = ("with_deepspeed.py", "FOLDER", "--load"), {"HOLD_AT": "5", "HOLD_AGAIN_AT": "11"}
+    with with_agents(nurseries(IMPORTED[words[0]]), tmp_path, words, is_forked=True, env=holds) as run:
+        lose_both(run, words[0], early=0)
+
+
 @pytest.mark.parametrize("tensor", [1, 2])
 def test_replay_finds_a_wrong_node_of_megatron(
     nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Path, tensor: int
 ) -> None:
-    words = ("with_megatron.py", f"--tensor={tensor}", "--steps=60", "--wrong=b")
+    words = ("with_megatron.py", f"--tensor={tensor}", "--steps=70", "--wrong=b")  # a layer must pass twice
     with with_agents(
         nurseries(IMPORTED[words[0]]), tmp_path, words, is_forked=True, nproc=tensor, policy=POLICY
     ) as run:
@@ -99,8 +106,7 @@ def test_replay_finds_a_wrong_node_of_megatron(
         assert then["verdict"] == "attributed" and {each["node_id"] for each in then["suspects"]} == {"b"}, then
 
 
-def lose_both(run: Run, program: str) -> None:
-    run.lose_both_before_the_holds(random.Random(program + os.environ.get("LMRES_MODES_SEED", "")), early=2)
+def lose_both(run: Run, program: str, early: int = 2) -> None:
+    run.lose_both_before_the_holds(random.Random(program + os.environ.get("LMRES_MODES_SEED", "")), early=early)
     assert found(run) == []
-    if "--load" not in program:  # its own checkpoint may be newer than the captured state
-        assert {event["generation"] for event in run.cluster.all_events("checkpoint_restored")} == {2, 3}
+    assert {event["generation"] for event in run.cluster.all_events("checkpoint_restored")} == {2, 3}

@@ -206,6 +206,11 @@ def test_replicas_of_sharded_ranks_repeat_a_step(nursery: Nursery, tmp_path: Pat
     repeat_a_step(Trial(nursery, tmp_path, *program, ranks=4, env=TORCHRUN), files=6)
 
 
+def test_torchtitans_data_loader_resumes_twice(nursery: Nursery, tmp_path: Path) -> None:
+    numbers = list(range(6))
+    assert Trial(nursery, tmp_path, "stateful_loader.py").recorded().last_words == [f"FINAL {numbers} {numbers}"]
+
+
 def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> None:
     trial = Trial(nursery, tmp_path, "with_torchtitan.py", "--steps=21", ranks=2, env=TORCHRUN)
     clean = trial.clean()

@@ -3,6 +3,9 @@
 Its position is explicit state: the step, the schedule and the data loader. With ``workers.resume: framework`` the
 position is noted now and then, and captured with the state. After a failure the trainer jumps there, so the way back
 does not grow with the run.
+
+Its data loader is that of torchdata. If the dataset has no state, that loader resumes by skipping batches, and counts
+them twice. The next resume would then skip too many, so the count is corrected.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import functools
 import pickle
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from lmres.adapters.bootstrap.import_watch import when_imported
 from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.interrupts import pass_on
 
@@ -35,8 +39,31 @@ class TorchTitan(Framework):
         self.after_import(
             engine, optimizers, lambda module: shield(engine, module, "init_optim_state", must_exist=True)
         )
+        loaders = "torchdata.stateful_dataloader.stateful_dataloader"
+        when_imported(loaders, _count_batches_once, "a data loader of torchdata may skip batches at its second resume")
         if engine.begins_late:
             self.after_import(engine, "torchtitan.trainer", lambda module: _keep_position(engine, module.Trainer))
+
+
+def _count_batches_once(module: Any) -> None:
+    for name in ("_StatefulSingleProcessDataLoaderIter", "_StatefulMultiProcessingDataLoaderIter"):
+        kind: Any = getattr(module, name, None)
+        if kind is not None:
+            kind.__init__ = _with_saved_count(kind.__init__)
+
+
+def _with_saved_count(create: Any) -> Any:
+    @functools.wraps(create)
+    def __init__(self: Any, loader: Any, next_iter_state: Any = None, *args: Any, **kwargs: Any) -> None:
+        create(self, loader, next_iter_state, *args, **kwargs)
+        match next_iter_state:
+            case {"_num_yielded": count}:
+                self._num_yielded = count
+            case {"_snapshot": {"_snapshot_step": step}, "_steps_since_snapshot": since}:  # with workers
+                self._snapshot["_snapshot_step"] -= self._num_yielded - (step + since)
+                self._num_yielded = step + since
+
+    return __init__
 
 
 def _parts(trainer: Any) -> tuple[Any, ...]:
