@@ -47,7 +47,7 @@ def next_fallback(head: Plan, first: FaultWitness | None, streak: Streak, *, lim
     if first is None:
         return Fallback(failures=failures, hands_off=failures >= MAX_FAILURES)
     if way_back_failed(head, first.cause, streak, limit=limit):
-        failures = min(failures + 1, MAX_FAILURES)  # a new replica goes on trying, so its next failures are counted
+        failures = min(failures + 1, MAX_FAILURES)  # only a failure that raises this count uses up no restart
         if _has_raised(first.cause, _DAMAGED) and failures < MAX_FAILURES:
             return Fallback(failures=failures)  # the agent has banned this state, so an older one is used
         reason = f"returning to step {head.recovery_step} failed: {first.cause.headline()}"
@@ -64,7 +64,7 @@ def next_fallback(head: Plan, first: FaultWitness | None, streak: Streak, *, lim
 
 
 def is_consequence(head: Plan, first: FaultWitness | None) -> bool:
-    """Return whether this failure belongs to the one before, so that it is not counted. Two in a row never do."""
+    """Return whether a worker has ended only because all replicas begin again. The second time in a row counts."""
     return first is not None and _has_raised(first.cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
 
 

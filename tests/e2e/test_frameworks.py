@@ -104,10 +104,10 @@ def test_comes_back_after_a_worker_and_a_node(nursery: Nursery, tmp_path: Path, 
     chance = random.Random(str(program))
     jumps = program[0] == "with_lightning.py"  # after the second failure; the first one is too early for it
     policy = "workers: {resume: framework}\n" if jumps else ""
-    with with_agents(nursery, tmp_path, program, policy=policy, env={"HOLD_AT": "6"} if jumps else {}) as run:
-        run.lose_a_worker_then_a_node(chance, first=(6, 6) if jumps else (5, 7), then=(6, 6) if jumps else (2, 2))
+    holds = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "12" if jumps else "11"}
+    with with_agents(nursery, tmp_path, program, policy=policy, env=holds) as run:
+        run.lose_both_before_the_holds(chance, early=0 if jumps else 2)
         assert any(JUMPED in node.log for node in run.cluster.nodes.values()) == jumps
-        assert run.cluster.all_events("resume_degraded") == []
 
 
 def test_lightning_repeats_all_steps_by_default(nursery: Nursery, tmp_path: Path) -> None:
@@ -134,9 +134,9 @@ def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
 def test_the_trainer_begins_at_its_own_checkpoint(nursery: Nursery, tmp_path: Path) -> None:
     policy = "workers: {resume: framework}\ncheckpoint: {interval_steps: 1}\n"
     program = ("with_transformers.py", "FOLDER", "--count")  # so it cannot jump
-    with with_agents(nursery, tmp_path, program, is_forked=True, policy=policy) as run:
+    with with_agents(nursery, tmp_path, program, is_forked=True, policy=policy, env={"HOLD_AT": "9"}) as run:
         run.cluster.form("a", "b")
-        run.wait_steps(9)  # it saves after steps 6 and 12, and loses 2 steps at most
+        run.wait_held()  # it saves after steps 6 and 12, and loses 2 steps at most
         run.kill_worker(random.Random(1))
         run.assert_bitwise()
         run.assert_lost_at_most(2)

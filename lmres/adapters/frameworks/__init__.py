@@ -71,10 +71,15 @@ def remarks() -> str:
     return ". ".join(dict.fromkeys(filter(None, (framework.version_remark() for framework in FRAMEWORKS))))
 
 
+def used_frameworks(roots: Iterable[Any]) -> list[Framework]:
+    """Return the frameworks beside PyTorch that the program trains with. Call it at the start of a training forward."""
+    return [each for each in FRAMEWORKS if "torch" not in each.packages and each.is_used(roots)]
+
+
 def version_problem(roots: Iterable[Any]) -> str:
     """Return a sentence if the program trains with an unknown version of a framework; otherwise an empty text. Another
     version of PyTorch only gets a remark."""
-    for framework in FRAMEWORKS:
-        if "torch" not in framework.packages and framework.is_used(roots) and (remark := framework.version_remark()):
+    for framework in used_frameworks(roots):
+        if remark := framework.version_remark():
             return f"{remark}; set workers.resume: fast_forward to try this version anyway"
     return ""

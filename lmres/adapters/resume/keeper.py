@@ -450,7 +450,8 @@ class StateKeeper:
             {path: value for path, value in values.items() if type(value) is int}
             for values in (contents.first_values, contents.walk().values)
         )
-        return Counted(self._engine.started_at or 0, first, now, self.step_of_optimizers())
+        made = None if len(self._engine.scalers) else self.step_of_optimizers()  # it lacks the steps that were skipped
+        return Counted(self._engine.started_at or 0, first, now, made)
 
     def counted_before(self) -> Counted | None:
         """Return the counters in the state to restore, None if there is none."""

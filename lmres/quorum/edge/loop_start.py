@@ -12,6 +12,7 @@ import contextlib
 import json
 from collections.abc import Sequence
 
+from lmres.adapters.frameworks import used_frameworks
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark
 from lmres.adapters.resume.position import Counted, counted_step
@@ -49,7 +50,8 @@ class LoopStart:
         last = Counted(*json.loads(self._program.get(self._key))) if self._program.check([self._key]) else self._stored
         step = counted_step(marks, other or keeper.counted_before(), last, mine)
         if found is not None and is_later:
-            return marks[0] if self._results.was_source and step == marks[0].step else found
+            is_set_back = self._results.was_source and step == marks[0].step
+            return marks[0] if is_set_back and not used_frameworks(engine.roots) else found  # their counters are hidden
         if step is None and (found is not None or not has_stepped):  # it has loaded only what it loaded at first
             return found or marks[0]
         for mark in reversed(marks):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from dataclasses import replace
 from typing import Any
 
@@ -35,11 +36,11 @@ def listed(pulse: str, *names: str) -> Epoch:
     return Epoch(number=1, members=tuple(members), config=config(names[0]))
 
 
-def admit(epoch: Epoch, mine: RunConfig, pulse: str = "127.0.0.1 2", **more: Any) -> Epoch:
+def admit(epoch: Epoch, mine: RunConfig, pulse: str = "127.0.0.1 2", timeout_s: float = 0.1, **more: Any) -> Epoch:
     store = MemoryStore()
     store.transact(Txn(success=(Put(key=KEY, value=encode(epoch)),)), timeout_ms=1_000)
     me = Replica(slot=-1, life="new", pulses=(pulse,), node_id=mine.written_by)
-    here = AgentList(store, KEY, me, rank=0, timeout_s=0.1)
+    here = AgentList(store, KEY, me, rank=0, timeout_s=timeout_s)
     try:
         return here.admit(mine, **more)
     finally:
@@ -71,6 +72,13 @@ def test_an_agent_is_refused_only_because_of_living_agents(alive: str, mine: Run
 
 def test_an_agent_that_starts_again_on_the_same_port_is_admitted(alive: str) -> None:
     assert admit(listed(alive, "a"), config("a"), alive).slots == (0,)
+
+
+def test_one_missing_answer_leaves_no_room_for_another_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks = itertools.count()
+    monkeypatch.setattr(agents, "is_alive", lambda address: next(looks) > 0)
+    with pytest.raises(SystemExit):  # at the first refusal
+        admit(listed(DEAD, "a", "b"), config("c"), timeout_s=60, may_change=sys.exit)
 
 
 def test_a_drained_agent_leaves_room_for_another(alive: str) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 from collections.abc import Callable
+from fractions import Fraction
 from types import SimpleNamespace
 from typing import Any
 
@@ -45,3 +47,12 @@ def test_the_last_position_is_the_same_on_all_ranks(monkeypatch: pytest.MonkeyPa
     for engine.steps in range(1, 70):
         loop.between_steps()
     assert jump.agreed_step(engine, 1) == 32
+
+
+def test_a_position_runs_no_code_unless_the_policy_allows_it() -> None:
+    plain = {"epoch": 3, "values": [0.5, None, (b"random",)]}
+    assert jump._unpack(jump._pack(plain, ()), (), is_plain=True) == plain
+    text = jump._pack(Fraction(1, 3), ())
+    assert jump._unpack(text, (), is_plain=False) == Fraction(1, 3)
+    with pytest.raises(pickle.UnpicklingError, match="Fraction"):
+        jump._unpack(text, (), is_plain=True)
