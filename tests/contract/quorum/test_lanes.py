@@ -62,11 +62,14 @@ def test_all_ranks_of_a_replica_get_the_same_if_another_one_dies_between_their_c
 
 
 def test_an_all_reduce_that_fails_on_one_living_member_is_repeated_by_all() -> None:
+    both_connected = threading.Barrier(2)
+
     def work(slot: int, rank: int) -> tuple[float, tuple[int, ...], bool]:
         membership, replicas = members.create(slot)
         group, tensor = ProgramGroup(None, slot, 2, replicas=replicas), torch.tensor([slot + 1.0])
         replicas.enter(membership.join().number, Holds.ALIKE, least=2)
         first, connection = replicas.epoch, replicas.connected(group.units)
+        both_connected.wait(30)
         if slot == 1:
             connection.cut()
         group.allreduce(tensor)
