@@ -7,13 +7,17 @@ before all have answered waits there.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import threading
 from collections.abc import Callable
+from datetime import timedelta
+
+import torch.distributed as dist
 
 from lmres.quorum.edge.torch_store import RunStore
 
-_LOOK_AGAIN_S = 0.05
+_LOOK_AGAIN = timedelta(milliseconds=50)
 
 
 class Entry:
@@ -66,10 +70,9 @@ class Entry:
     def _proposed(self, key: str, ahead: int) -> int:
         """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
         while (step := self._step()) is None:
-            if self._store.check([key]):
+            with contextlib.suppress(dist.DistStoreError):  # the others may stand still until this rank has answered
+                self._store.wait([key], _LOOK_AGAIN)
                 return int(self._store.get(key))
-            with self._changed:
-                self._changed.wait(_LOOK_AGAIN_S)
         return int(self._store.compare_set(key, "", str(-(-(step + ahead) // self._every) * self._every)))
 
     def is_after(self, step: int) -> bool:
