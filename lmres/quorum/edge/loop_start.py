@@ -8,17 +8,20 @@ rank, so each process notes its first ones for the next in its place.
 
 from __future__ import annotations
 
-import contextlib
 import json
+import logging
 from collections.abc import Sequence
 
 from lmres.adapters.frameworks import used_frameworks
+from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark
 from lmres.adapters.resume.position import Counted, counted_step
 from lmres.errors import ResumeError
 from lmres.quorum.edge.first_results import FirstResults
 from lmres.quorum.edge.torch_store import RunStore
+
+log = logging.getLogger("lmres")
 
 
 class LoopStart:
@@ -34,8 +37,17 @@ class LoopStart:
         keeper = self._engine.keeper
         if not self._is_noted and keeper is not None and self._engine.started_at is not None:
             self._is_noted = True
-            with contextlib.suppress(RuntimeError):  # training does not need the store
+            try:
                 self._program.set(self._key, json.dumps(keeper.counted()._replace(then={})))
+            except Exception as error:  # training does not need this note
+                pass_on(error)
+                log.warning("the program's first counters can not be noted for later workers: %r", error)
+
+    def _noted(self) -> Counted | None:
+        try:
+            return Counted(*json.loads(self._program.get(self._key))) if self._program.check([self._key]) else None
+        except RuntimeError as error:
+            raise ResumeError(f"the store does not tell where the loop of this rank has begun: {error}") from error
 
     def choose(self, marks: Sequence[Mark], found: Mark | None, other: Counted | None) -> Mark:
         """Return where the loop begins. ``found``: what the parameters show. ``other``: the counters of a replica that
@@ -47,7 +59,7 @@ class LoopStart:
         is_later = found is not None and found.step > marks[0].step
         if not (engine.has_loaded or has_stepped or is_later):
             return found or marks[0]
-        last = Counted(*json.loads(self._program.get(self._key))) if self._program.check([self._key]) else self._stored
+        last = self._noted() or self._stored
         step = counted_step(marks, other or keeper.counted_before(), last, mine)
         if found is not None and is_later:
             is_set_back = self._results.was_source and step == marks[0].step
