@@ -150,7 +150,8 @@ def is_zero(tensor: torch.Tensor) -> bool:
     if tensor.numel() == 0:
         return True
     whole = bits(tensor)
-    if whole.dim() and scalar(whole[:1].any()):  # so most gradients need not be read completely
+    some = whole[tuple(slice(None, None, size // 32 | 1) for size in whole.shape)]
+    if scalar(some.any()):  # so most gradients need not be read completely
         return False
     return not scalar(whole.any())
 
