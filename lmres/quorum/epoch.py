@@ -252,6 +252,23 @@ class Holds(IntEnum):
     TRAINED = 4
 
 
+class PreCopy(IntEnum):
+    """Whether a state is sent beside the training (``edge/precopy.py``).
+
+    ======= ================================== =============================================
+    value   a member that trains               a newcomer
+    ======= ================================== =============================================
+    NONE    can not send one                   wants the whole state at once
+    READY   can send one                       asks for one
+    RUNNING sends one now, and can not another has received one, and wants only what differs
+    ======= ================================== =============================================
+    """
+
+    NONE = 0
+    READY = 1
+    RUNNING = 2
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
     """What a member brings to the meeting of a new epoch.
@@ -259,7 +276,7 @@ class Standing:
     ``finished``: the number of finished units, for each process group of the program. ``can_give``: its state is that
     of a boundary between two steps, so that a newcomer can start from it. ``log_bytes``: how much of the others' log it
     has, if its program must repeat its loop up to their step; else -1. ``needs_step``: it must repeat one more step
-    before it takes part.
+    before it takes part. ``has``: the names of the tensors that need not be sent to it; only the giver finds them out.
     """
 
     holds: Holds
@@ -268,6 +285,8 @@ class Standing:
     finished: tuple[int, ...]
     log_bytes: int = -1
     needs_step: bool = False
+    precopy: PreCopy = PreCopy.NONE
+    has: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -286,6 +305,8 @@ class Agreement:
     ``present``: those that take part from now on. ``giver`` hands its state to the ``receivers``, and its log to
     those that are ``far`` behind. If there is no giver, newcomers must wait for the next epoch. ``owes_step``:
     a newcomer must repeat a step that the others have not made yet, so they make it even if they are too few.
+    ``linked``: the one of ``far`` to which the giver begins a pre-copy. ``compared``: the receivers that may have a
+    part of the state already.
     """
 
     hand_overs: tuple[HandOver, ...]
@@ -294,6 +315,8 @@ class Agreement:
     receivers: tuple[int, ...] = ()
     far: tuple[int, ...] = ()
     owes_step: bool = False
+    linked: int | None = None
+    compared: tuple[int, ...] = ()
 
 
 def is_divided(standings: Sequence[Standing]) -> bool:
@@ -327,14 +350,34 @@ def agree(standings: Sequence[Standing]) -> Agreement:
     if not receivers:
         return Agreement(hand_overs=orders, present=tuple(able))
     newest = tuple(map(max, zip(*(standings[i].finished for i in able), strict=True)))
-    giver = next((i for i in able if standings[i].can_give and standings[i].finished == newest), None)
-    if giver is None:
-        return Agreement(hand_overs=orders, present=tuple(able))
-    far = tuple(i for i in receivers if best is Holds.TRAINED and _is_far(standings[i], standings[giver]))
-    near = tuple(i for i in receivers if i not in far)
-    owes_step = any(standings[i].holds is Holds.NOTHING and standings[i].step >= standings[giver].step for i in far)
-    present = tuple(sorted((*able, *near)))
-    return Agreement(hand_overs=orders, present=present, giver=giver, receivers=near, far=far, owes_step=owes_step)
+    givers = [i for i in able if standings[i].can_give and standings[i].finished == newest]
+    agreed = Agreement(hand_overs=orders, present=tuple(able))
+    if not givers:
+        return agreed
+    giver = min(givers, key=lambda i: standings[i].precopy is PreCopy.RUNNING)
+    return _with_newcomers(agreed, standings[giver], giver, {i: standings[i] for i in receivers})
+
+
+def _with_newcomers(agreed: Agreement, offer: Standing, giver: int, new: Mapping[int, Standing]) -> Agreement:
+    """Add what the giver, whose standing is ``offer``, sends to the ``new`` members."""
+    far = [i for i in new if offer.holds is Holds.TRAINED and _is_far(new[i], offer)]
+    asking = [i for i in new if i not in far and new[i].precopy is PreCopy.READY and offer.precopy is not PreCopy.NONE]
+    near = tuple(i for i in new if i not in far and i not in asking)
+    return replace(
+        agreed,
+        present=tuple(sorted((*agreed.present, *near))),
+        giver=giver,
+        receivers=near,
+        far=(*far, *asking),
+        owes_step=any(new[i].holds is Holds.NOTHING and new[i].step >= offer.step for i in far),
+        linked=asking[0] if asking and offer.precopy is PreCopy.READY else None,
+        # A program that has more steps to repeat may change its tensors after the comparison.
+        compared=tuple(
+            i
+            for i in near
+            if new[i].precopy is PreCopy.RUNNING and new[i].step == offer.step and offer.holds is Holds.TRAINED
+        ),
+    )
 
 
 def _is_far(newcomer: Standing, giver: Standing) -> bool:

@@ -21,7 +21,7 @@ from lmres.cli.main import main
 from lmres.observer.edge.observer import RunAddress
 from tests.e2e.cluster import free_port, wait_until, without_numpy
 from tests.e2e.hosts import hosts
-from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes, training
+from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes, received_at_entry, training
 from tests.e2e.test_health import Clinic
 from tests.e2e.test_hosts import GLOO
 from tests.e2e.test_metrics import shown_role
@@ -160,6 +160,20 @@ def test_all_workers_of_a_node_come_back(tmp_path: Path, program: str, shards: i
         run.wait_back(3, pids[3])
         run.end(shards=shards)
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
+
+
+@pytest.mark.parametrize(("kind", "nproc"), [("plain", 1), ("hsdp", 2)])
+def test_a_large_state_is_sent_beside_the_training(tmp_path: Path, kind: str, nproc: int) -> None:
+    more = {"nproc": nproc, "env": {"KIND": kind}, "policy": "checkpoint: {interval_steps: 5}\n"}
+    with training(tmp_path, "a", "b", program="quorum_large.py", **more) as run:
+        first, victim = run.pid(0), run.pid(nproc)
+        os.kill(victim, signal.SIGKILL)
+        run.wait_back(nproc, victim)
+        run.end(shards=nproc)
+        log = run.holder(victim).log
+        assert log.count("received the state beside the training") == nproc
+        assert received_at_entry(log) < 0.5
+        assert {note["pid"] for note in run.notes(0)} == {first}
 
 
 def test_sharded_replicas_save_and_load_distributed_checkpoints(tmp_path: Path) -> None:

@@ -64,6 +64,7 @@ class Arrival:
         self._is_others = False
         self._older: dict[str, torch.Tensor] = {}
         self._older_step = 0
+        self._right_memory: frozenset[int] = frozenset()
         self._captured_first: Mapping[str, Any] = {}
         self._captured_values: Mapping[str, Any] = {}
 
@@ -71,7 +72,7 @@ class Arrival:
         """Set the random generators as at the first start, before any code of the program runs. Raises StateError."""
         restored, contents = self._restored, self._contents
         try:
-            self._read(restored)
+            self._read(restored, {})
             self._engine.replay = Replay(log, restored.log_length)
             self._engine.learned = self._captured.get("learned", {})  # an older version has not captured it
             now = time.time()
@@ -90,13 +91,17 @@ class Arrival:
         self._older = {path: self._loaded.tensors[items[path]].clone() for path in self._captured["tensors"]}
         self._older_step = self._restored.step
 
-    def take(self, restored: Any) -> None:
-        """Use the state of another replica. Its random numbers and batches are not those of this process."""
-        self._restored, self._is_others = restored, True
-        self._read(restored)
+    def take(self, restored: Any, present: Mapping[str, torch.Tensor]) -> None:
+        """Use the state of another replica. Its random numbers and batches are not those of this process.
 
-    def _read(self, restored: Any) -> None:
-        self._loaded = restore.read(restored.own, restored.shared)
+        ``present``: the tensors that it lacks, because this program has the same values already."""
+        self._restored, self._is_others = restored, True
+        self._right_memory = frozenset(tensor.untyped_storage().data_ptr() for tensor in present.values())
+        self._read(restored, present)
+
+    def _read(self, restored: Any, present: Mapping[str, torch.Tensor]) -> None:
+        loaded = restore.read(restored.own, restored.shared)
+        self._loaded = replace(loaded, tensors={**present, **loaded.tensors})
         self._captured: Mapping[str, Any] = from_json(self._loaded.meta["extra"])
         self._read_values(from_json(self._read_note(FIRST_NOTES)))
         self._first_samples: Mapping[str, str] = from_json(self._read_note(FIRST_SAMPLES))
@@ -194,6 +199,8 @@ class Arrival:
             if path in self._captured["tensors"] or not tensor.is_floating_point() or path.startswith(MARK):
                 continue
             if id(tensor) in moments or self._contents.is_constant(tensor) or self._contents.is_constant(tensor._base):
+                continue
+            if local(tensor.detach(), path).untyped_storage().data_ptr() in self._right_memory:  # as ``weight.data``
                 continue
             is_kept = path in older and path not in held.bundled and tensor._base is None  # a view may have moved
             place = local(tensor.detach(), path) if is_kept else None

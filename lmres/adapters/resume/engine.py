@@ -110,8 +110,8 @@ class ResumeEngine:
         self.on_boundary: Callable[[int, tuple[Any, Any]], None] | None = None
         """Called at each boundary of the live program, before it is logged, with the step and the arguments. Replicas
         may average their parameters there, so it is called without protection too."""
-        self.on_change: Callable[[], None] | None = None
-        """Called before an optimizer changes the parameters of the live program."""
+        self.on_change: Callable[[Any], None] | None = None
+        """Called before the parameters of the live program change, with the optimizer if it steps at once."""
         self.is_followed = False  # other processes may repeat this one's steps alone, with its log
         self.fetches = False  # fetch real batches during fast-forward, because its end is near
         self.on_aside: Callable[[], None] | None = None
@@ -197,9 +197,9 @@ class ResumeEngine:
         if self.phase == "live":
             self._fail(f"after step {self.steps} a backward needs a forward from before that step. {WAYS_OUT}")
 
-    def before_step(self) -> None:
+    def before_step(self, optimizer: Any = None) -> None:
         if self.on_change is not None and self.phase == "live":
-            self.on_change()
+            self.on_change(optimizer)
         if self.keeper is not None and not graphs.is_recording():
             self.keeper.before_step(self.boundaries.void())
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +17,8 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.equals import equals
 from lmres.adapters.capture.fingerprint import Late
-from lmres.adapters.capture.image import in_pieces, plan_layout
+from lmres.adapters.capture.image import plan_layout
+from lmres.adapters.capture.state import ProgramSnapshot
 from lmres.adapters.frameworks import PLAIN, framework_of, remarks, version_problem
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.replay import machine
@@ -82,7 +83,7 @@ class StateKeeper:
         self._engine = engine
         self._settings = settings
         self._vault = vault
-        self._restored = restored
+        self._restored, self._is_partial = restored, False
         self._loaders = loaders
         self._report = report
         self._standing = WorkerPause(report)
@@ -364,7 +365,7 @@ class StateKeeper:
         grant = self._vault.poll_grant(step)
         if grant is None and self._reserved is not None:
             return
-        snapshot = self._collector.collect(self._contents.state(self._contents.walk(), arguments))
+        snapshot = self.snapshot(arguments)
         layout = plan_layout(snapshot)
         if not self._fits(layout):
             if grant is not None:
@@ -457,10 +458,9 @@ class StateKeeper:
         """Return the counters in the state to restore, None if there is none."""
         return self._arrival.counted if self._restored is not None else None
 
-    def image(self, arguments: tuple[Any, Any]) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """Return the present state, its own and its shared part, as ``capture.image.in_pieces`` does."""
-        snapshot = self._collector.collect(self._contents.state(self._contents.walk(), arguments))
-        return in_pieces(snapshot, plan_layout(snapshot))
+    def snapshot(self, arguments: tuple[Any, Any] = ((), {})) -> ProgramSnapshot:
+        """Return the present state, without a copy. ``arguments``: those of the forward that begins."""
+        return self._collector.collect(self._contents.state(self._contents.walk(), arguments))
 
     # -- restore -------------------------------------------------------------------------------------------------------
 
@@ -468,10 +468,10 @@ class StateKeeper:
         """See ``Arrival.keep_variables``."""
         self._arrival.keep_variables()
 
-    def take(self, restored: Any) -> None:
-        """Restore this state, which is that of another replica, at the end of fast-forward."""
-        self._restored = restored
-        self._arrival.take(restored)
+    def take(self, restored: Any, present: Mapping[str, torch.Tensor]) -> None:
+        """Restore the state of another replica at the end of fast-forward. See ``Arrival.take``."""
+        self._restored, self._is_partial = restored, bool(present)
+        self._arrival.take(restored, present)
 
     def put_loaders_back(self) -> None:
         """Set the data loaders to the captured place, after a start from the program's own checkpoint. This may fetch
@@ -487,5 +487,6 @@ class StateKeeper:
         start = replay.start if replay is not None else 0
         self._engine.journal = ResumeJournal(self._vault.log, restored.log_length, start)
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
-            self._reserve(len(restored.shared), len(restored.own))  # early, so that the next step can be captured
+            if not self._is_partial:  # early, so that the next step can be captured
+                self._reserve(len(restored.shared), len(restored.own))
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)

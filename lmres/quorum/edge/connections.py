@@ -92,6 +92,7 @@ class Connections(ABC):
         self._leaving = threading.Event()
         self._threads: list[threading.Thread] = []
         self._stores: list[RunStore] = []
+        self._link: tuple[GlooGroup, str] | None = None
 
     @property
     def slot(self) -> int:
@@ -100,6 +101,40 @@ class Connections(ABC):
         assert index is not None
         return self._now.epoch.slots[index]
 
+    @property
+    def link(self) -> GlooGroup | None:
+        """A group of this process and one of another replica, for a pre-copy. It outlives epochs, but not that replica.
+        One thread owns it, and must call ``end_link``."""
+        link = self._link
+        return link[0] if link is not None else None
+
+    def end_link(self, link: GlooGroup) -> None:
+        """Close a link, which its owner does not use any more."""
+
+        def free() -> None:
+            link.leave()
+            link.free()
+
+        link.cut()
+        with self._changed:
+            if self.link is link:
+                self._link = None
+        self.start_thread(free, "lmres-free")
+
+    def _cut_link(self, unless_in: Epoch | None = None) -> None:
+        """Make the owner of the link end it, unless the other replica is in this epoch."""
+        link = self._link
+        if link is not None and (unless_in is None or unless_in.index(link[1]) is None):
+            link[0].cut()
+
+    def _open_link(self, now: Meeting, pair: tuple[int, int]) -> GlooGroup:
+        """Connect two members of a meeting, given by their index. Raises GroupBroken."""
+        rank = pair.index(now.control.rank)
+        link = self._connect(now, "link", GlooGroup, rank, 2)
+        with self._changed:
+            self._link = link, now.epoch.members[pair[1 - rank]].life
+        return link
+
     def stop(self) -> None:
         """Wait until no thread is in C++ code: Python's exit aborts a process in which one returns from there. One may
         still connect to a member that has died."""
@@ -107,6 +142,7 @@ class Connections(ABC):
             self._leaving.set()
             threads = self._threads
         self._met.cut()
+        self._cut_link()
         gloo.stop_connecting(threads)
         for store in self._stores:
             store.close()
@@ -120,7 +156,7 @@ class Connections(ABC):
 
     def _leave(self, meeting: Meeting) -> None:
         meeting.leave()
-        self._start(meeting.free, "lmres-free")
+        self.start_thread(meeting.free, "lmres-free")
 
     def _follow(self) -> None:
         while True:
@@ -128,6 +164,7 @@ class Connections(ABC):
             with self._changed:
                 self._seen, self._is_last = epoch.number, epoch.is_last
                 self._changed.notify_all()
+            self._cut_link(unless_in=epoch)
             if self._leaving.is_set() or (epoch.is_last and self._until_s < math.inf):
                 return
             if epoch.index(self.me.life) is None:
@@ -137,13 +174,13 @@ class Connections(ABC):
                     return
                 self._end_unfit()
             if len(epoch.members) >= self.least or epoch.is_last:
-                self._start(functools.partial(self._prepare, epoch), "lmres-prepare")
+                self.start_thread(functools.partial(self._prepare, epoch), "lmres-prepare")
 
     def _end_unfit(self) -> NoReturn:
         log.error("the other replicas continue without this one (slot %d), so this process ends", self.slot)
         os._exit(NOT_FIT)
 
-    def _start(self, work: Callable[[], None], name: str) -> None:
+    def start_thread(self, work: Callable[[], None], name: str) -> None:
         """Run ``work`` in a thread that ends before this process does."""
         with self._changed:
             if not self._leaving.is_set():
@@ -184,7 +221,7 @@ class Connections(ABC):
         if has_lost(met.epoch, epoch):
             met.cut()
         if self.local is not None or self._holds is not Holds.TRAINED:
-            self._start(functools.partial(self._stand_in, met), "lmres-stand-in")
+            self.start_thread(functools.partial(self._stand_in, met), "lmres-stand-in")
         try:
             entry.agree()
         except RuntimeError as error:
@@ -194,7 +231,11 @@ class Connections(ABC):
         """Return the group in which the collectives of ``units`` run now. Raises GroupBroken if the epoch has ended."""
         now = self._now
         if units.group not in now.groups:
-            group = self._connect(now, f"group{units.group}")
+            lives = [now.epoch.members[i].life for i in now.present]
+            create: Callable[..., GlooGroup] = GlooGroup
+            if self.nccl is not None and len(lives) > 1:
+                create = functools.partial(NcclGroup, use=self.nccl, in_thread=self.start_thread)
+            group = self._connect(now, f"group{units.group}", create, lives.index(self.me.life), len(lives))
             with self._changed:
                 if self._is_over(now):  # its groups have been cut, this one too late
                     group.cut()
@@ -202,25 +243,20 @@ class Connections(ABC):
                 now.groups[units.group] = group
         return now.groups[units.group]
 
-    def _connect(self, now: Meeting, name: str) -> GlooGroup:
+    def _connect(self, now: Meeting, name: str, create: Callable[..., GlooGroup], rank: int, size: int) -> GlooGroup:
         """Connect in a thread, because it blocks if a member dies meanwhile."""
         made: list[GlooGroup | Exception] = []
-        lives = [now.epoch.members[i].life for i in now.present]
-        create: Callable[[dist.Store, int, int, float], GlooGroup] = GlooGroup
-        if self.nccl is not None and len(lives) > 1:
-            create = functools.partial(NcclGroup, use=self.nccl, in_thread=self._start)
 
         def connect() -> None:
             try:
-                place = dist.PrefixStore(name, now.store)
-                result: GlooGroup | Exception = create(place, lives.index(self.me.life), len(lives), GROUP_S)
+                result: GlooGroup | Exception = create(dist.PrefixStore(name, now.store), rank, size, GROUP_S)
             except RuntimeError as error:
                 result = error
             with self._changed:
                 made.append(result)
                 self._changed.notify_all()
 
-        self._start(connect, "lmres-connect")
+        self.start_thread(connect, "lmres-connect")
         with self._changed:
             while not made and not self._is_over(now):
                 self._changed.wait(POLL_S)
@@ -241,6 +277,7 @@ class Connections(ABC):
         if not have_met:
             self._epochs.renew(met.epoch.number)
             return
+        self._cut_link()
         log.info("this replica leaves the training between two steps, because its node is drained")
         with self._changed:
             self._leaving.set()

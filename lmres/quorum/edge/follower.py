@@ -5,12 +5,12 @@ The new replica was not there in these steps, so it has no log of what the progr
 log of another replica: values that were reduced over all replicas are the same, and others are close.
 
 The log grows while the loop runs. So the new replica asks for the rest each time that it reaches the end. Once it is
-near, the others hand it their state too, and wait until its loop has reached their step.
+near, the others hand it their state too, and wait until its loop has reached their step. A large state is sent before,
+beside the training (``precopy.py``).
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import logging
@@ -18,47 +18,38 @@ import mmap
 import os
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.tensors import as_bytes, memory_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, marks_left, read_marks
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.edge.mapped import Restored
-from lmres.gemini.edge.populate import populate
 from lmres.quorum.edge.connections import NOT_FIT
+from lmres.quorum.edge.giver import ForNewcomer, as_tensor, stored_state
 from lmres.quorum.edge.gradients import ddp_modules
 from lmres.quorum.edge.loop_start import LoopStart
 from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.parcel import Joined
+from lmres.quorum.edge.precopy import PreCopyReceiver, allocate
 from lmres.quorum.edge.replicas import Replicas
 from lmres.quorum.edge.torch_store import RunStore
-from lmres.quorum.epoch import Holds, Standing, StateLost
+from lmres.quorum.epoch import NEAR_STEPS, Holds, PreCopy, StateLost
 
 log = logging.getLogger("lmres")
 
 LOG_BYTES = 1 << 30
 LOG_ROOM = 1 << 20
 PAUSE_S = 0.05
+BUSY_S = 0.5
+"""How long a newcomer waits if all replicas send their state to other ones."""
 BEGUN = "begun"
 """The key of ``Begun``."""
 REAL_BATCHES = 4
 """The program may fetch so many batches ahead."""
-
-
-class ForNewcomer(NamedTuple):
-    """``mark``: the giver's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
-    is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
-    counters, in the first answer."""
-
-    mark: Mark
-    log: torch.Tensor
-    image: tuple[Any, ...] | None
-    unordered: list[int]
-    counted: Counted | None = None
 
 
 class LogMemory:
@@ -86,47 +77,6 @@ class LogMemory:
 def _steps_to_repeat() -> int:
     """Return how many steps a newcomer must repeat before DDP can order its buckets."""
     return 2 if any(ddp.static_graph for ddp in ddp_modules().values()) else 1
-
-
-def give(engine: ResumeEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
-    """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
-    arguments: list[Any] = [None]
-
-    def at_boundary(step: int, given: tuple[Any, Any]) -> None:
-        arguments[0], replicas.first_results = given, None
-        for call in before:
-            call(step)
-        if engine.keeper is not None:  # else this process can not give its state to newcomers
-            replicas.at_boundary(step)
-
-    def state(newcomer: Standing, far: bool) -> object:
-        assert engine.keeper is not None and engine.journal is not None
-        journal = engine.journal
-        start = journal.start
-        if newcomer.log_bytes > 0:  # it may have the first part from a replica that read values of other sizes
-            start = journal.start_of(newcomer.step, start + newcomer.log_bytes)
-        log = _as_tensor(journal.memory[start : journal.length])
-        image = None if far else tuple(map(Joined, engine.keeper.image(arguments[0])))
-        unordered = [group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets]
-        mark = Mark(replicas.step, engine.keeper.fingerprint(), engine.iterators, 0, 0)
-        return ForNewcomer(mark, log, image, unordered, engine.keeper.counted() if newcomer.log_bytes == 0 else None)
-
-    def change() -> None:
-        replicas.can_give, replicas.first_results = False, None
-
-    replicas.state, engine.is_followed = state, True
-    engine.on_boundary, engine.on_change = at_boundary, change
-
-
-def stored_state(stored: Restored, log: memoryview, newcomer: Standing, far: bool) -> object:
-    """Return what another replica needs to continue from a stored state."""
-    start = Replay(log, stored.log_length).start
-    text, own, shared = map(_as_tensor, (log[start : stored.log_length], stored.own, stored.shared))
-    return ForNewcomer(Mark(stored.step, 0, 0, 0, 0), text, (own, shared), [])
-
-
-def _as_tensor(memory: memoryview | bytearray) -> torch.Tensor:
-    return torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0)
 
 
 def _as_restored(step: int, image: tuple[torch.Tensor, ...], log_length: int) -> Restored:
@@ -225,6 +175,7 @@ class Follower(Replay):
         self._has_joined = False
         self._received: Any = None
         """What another replica has sent before the program began."""
+        self._precopy = PreCopyReceiver(engine, replicas)
 
     def begin_together(self) -> None:
         """Join the others before the program of any replica has begun. If a vault has a state of an earlier run, all
@@ -279,14 +230,14 @@ class Follower(Replay):
     def _learn(self, received: ForNewcomer | None) -> None:
         """Take what another replica has sent: its step, its log from the end of the known part on, and its state if
         this one is near. None: the stored state is the newest."""
-        known = self._length
+        known, left_out = self._length, frozenset[str]()
         if received is None:
             assert self._stored is not None
             self._begun.note(has_begun=True)  # a replica that waits to begin together must come back instead
             state: Restored | None = self._stored
             step, self._length = self._stored.step, self._stored.log_length
         else:
-            (step, *_), log, image, self._unordered, self._counted = received
+            (step, *_), log, image, self._unordered, self._counted, left_out = received
             if self._stored is not None:  # from now on the others have the newest state
                 self._stored = None
                 assert self._engine.keeper is not None
@@ -304,7 +255,7 @@ class Follower(Replay):
         self._engine.resume_step = step
         if state is not None:
             assert self._engine.keeper is not None
-            self._engine.keeper.take(state)
+            self._engine.keeper.take(state, {name: self._precopy.tensors[name] for name in left_out})
             self._has_state, self._replicas.memory = True, None
             self._replicas.step = step
 
@@ -340,26 +291,33 @@ class Follower(Replay):
                     self._order_buckets()
                     replicas.take_part()
                 return True
-            needs_step = engine.steps < (engine.started_at or 0) + _steps_to_repeat()
-            if needs_step:
-                time.sleep(PAUSE_S)
-            elif replicas.memory is None:
-                replicas.memory = self._allocate()
-            self._ask(functools.partial(replicas.catch_up, engine.steps, self._length, needs_step=needs_step))
+            logged = self._precopy.next_step() if self._precopy.is_running else None
+            if logged is not None:
+                self._learn(ForNewcomer(Mark(logged.step, 0, 0, 0, 0), as_tensor(logged.log), None, self._unordered))
+            else:
+                self._catch_up()
             self.pass_mark(engine.steps)  # the log did not have this step's values before
 
+    def _catch_up(self) -> None:
+        """Meet the others. They send more of their log, and perhaps begin a pre-copy; or they send their state."""
+        engine, replicas = self._engine, self._replicas
+        needs_step = engine.steps < (engine.started_at or 0) + _steps_to_repeat()
+        if needs_step:
+            time.sleep(PAUSE_S)
+        else:
+            replicas.memory = self._allocate() if replicas.memory is None else replicas.memory
+            self._precopy.before_meeting()
+        self._ask(functools.partial(replicas.catch_up, engine.steps, self._length, needs_step=needs_step))
+        self._precopy.after_meeting(has_state=self._has_state)
+        is_refused = replicas.precopy is PreCopy.READY and not self._precopy.is_running and not self._has_state
+        if is_refused and engine.resume_step - engine.steps <= NEAR_STEPS:
+            time.sleep(BUSY_S)
+
     def _allocate(self) -> torch.Tensor:
-        """Return memory for the state of another replica, which is about as large as the present one. Its pages exist
-        already: to create them takes longer than to receive the state, and the others wait for that."""
+        """Return memory for the state of another replica, which is about as large as the present one."""
         assert self._engine.keeper is not None
-        size = sum(Joined(part).size for part in self._engine.keeper.image(((), {})))
-        memory = mmap.mmap(-1, size + size // 8 + LOG_ROOM, flags=mmap.MAP_PRIVATE)
-        with contextlib.suppress(OSError):  # not every kernel has them
-            memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
-        tensor = torch.frombuffer(memory, dtype=torch.uint8)
-        if not populate(memoryview(memory)):
-            tensor.zero_()
-        return tensor
+        size = plan_layout(self._engine.keeper.snapshot()).total_bytes
+        return allocate(size + size // 8 + LOG_ROOM)
 
     def _order_buckets(self) -> None:
         """Let DDP order its buckets while this process is alone: that is a collective, which the others have made long

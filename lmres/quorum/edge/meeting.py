@@ -11,7 +11,7 @@ import torch.distributed as dist
 from lmres.quorum.edge.entry import Entry
 from lmres.quorum.edge.gloo import GlooGroup
 from lmres.quorum.edge.torch_store import RunStore
-from lmres.quorum.epoch import Epoch, Holds, Standing
+from lmres.quorum.epoch import Epoch, Holds, PreCopy, Standing
 
 MAX_GROUPS = 64
 """Process groups of the program."""
@@ -68,7 +68,8 @@ def exchange(control: GlooGroup, mine: Standing) -> tuple[Standing, ...]:
     """Return the standings of all members. Raises GroupBroken."""
     counts = [*mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
     row = torch.tensor(
-        [mine.holds, mine.can_give, mine.step, mine.log_bytes, mine.needs_step, *counts], dtype=torch.int64
+        [mine.holds, mine.can_give, mine.step, mine.log_bytes, mine.needs_step, mine.precopy, *counts],
+        dtype=torch.int64,
     )
     everyone = [torch.zeros_like(row) for _ in range(control.size)]
     control.wait([control.start("allgather", [everyone], [row])])
@@ -79,7 +80,8 @@ def exchange(control: GlooGroup, mine: Standing) -> tuple[Standing, ...]:
             step=step,
             log_bytes=log_bytes,
             needs_step=bool(needs_step),
+            precopy=PreCopy(precopy),
             finished=tuple(finished),
         )
-        for holds, can_give, step, log_bytes, needs_step, *finished in (t.tolist() for t in everyone)
+        for holds, can_give, step, log_bytes, needs_step, precopy, *finished in (t.tolist() for t in everyone)
     )

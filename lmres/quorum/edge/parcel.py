@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import hmac
 import io
+import itertools
 import logging
+import math
 import pickle
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 import torch
@@ -30,6 +33,7 @@ LARGE_BYTES = 1 << 26
 """Larger tensors are sent in parts, each with its own time limit."""
 PART_S = 30.0
 """How long one part may take."""
+PARTS_AHEAD = 4
 
 _Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
 """Where a tensor begins, its shape and its type."""
@@ -49,6 +53,29 @@ class Joined:
     def size(self) -> int:
         """In bytes."""
         return sum(tensor.nbytes for tensor in self.tensors)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Packed:
+    """An object that is ready to be sent. ``pieces``: the bytes of its tensors, in the memory that they have."""
+
+    body: bytes
+    places: Sequence[_Place]
+    pieces: Sequence[torch.Tensor]
+
+    @property
+    def size(self) -> int:
+        """That of the tensors, in bytes."""
+        return sum(piece.numel() for piece in self.pieces)
+
+    def copied(self, memory: torch.Tensor) -> Packed:
+        """Return the same with a copy of the tensors, in ``memory`` if they fit there. Then they may change."""
+        sizes = [piece.numel() for piece in self.pieces]
+        with quiet():
+            memory = _fitting(memory, self.size)
+            for part, piece in zip(memory.split(sizes), self.pieces, strict=True):
+                part.copy_(piece)
+        return replace(self, pieces=[memory] if sizes else [])
 
 
 class _Packer(pickle.Pickler):
@@ -113,60 +140,122 @@ def _digest(secret: Secret | None, head: bytes) -> bytes:
     return b"" if secret is None else secret.digest(b"parcel", head)
 
 
-def send(group: GlooGroup, receiver: int, parcel: object, secret: Secret | None = None) -> None:
-    """Send ``parcel`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
-    Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
+def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
+    if memory is not None and memory.numel() >= size:
+        return memory[:size]
+    return torch.empty(size, dtype=torch.uint8, device="cpu")
 
-    def wait(collective: str, tensor: torch.Tensor) -> None:
-        end_s = time.monotonic() + PART_S
-        try:
-            group.wait([group.start(collective, [tensor], receiver, 0)], end_s)
-        except GroupBroken as error:
-            if time.monotonic() < end_s:
-                raise
-            raise TooSlow(f"a part of the state has not arrived within {PART_S:g} s") from error
 
+def _wait(group: GlooGroup, work: Any, end_s: float) -> None:
+    began_s = time.monotonic()
+    try:
+        group.wait([work], end_s)
+    except GroupBroken as error:
+        if time.monotonic() < end_s:
+            raise
+        raise TooSlow(f"a part of the state has not arrived within {end_s - began_s:.1f} s") from error
+
+
+def pack(parcel: object) -> Packed:
+    """Pickle an object without its tensors."""
     file = io.BytesIO()
     packer = _Packer(file)
     with quiet():
         packer.dump(parcel)
-        blocks = list(_blocks(packer.pieces))
+    return Packed(file.getvalue(), packer.places, packer.pieces)
+
+
+def send(group: GlooGroup, receiver: int, parcel: object, secret: Secret | None = None) -> None:
+    """Send ``parcel`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
+    Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
+
+    def transfer(direction: str, tensor: torch.Tensor) -> None:
+        _wait(group, group.start(direction, [tensor], receiver, 0), time.monotonic() + PART_S)
+
+    packed = parcel if isinstance(parcel, Packed) else pack(parcel)
+    with quiet():
+        blocks = list(_blocks(packed.pieces))
         sizes = [sum(piece.numel() for piece in block) for block in blocks]
-        head = pickle.dumps((file.getvalue(), packer.places, sizes))
+        head = pickle.dumps((packed.body, packed.places, sizes))
         head = _digest(secret, head) + head
         first = torch.tensor([len(head)]), torch.frombuffer(bytearray(head), dtype=torch.uint8)
         for block in (*([each] for each in first), *blocks):
             joined = block[0] if len(block) == 1 else torch.cat([piece.cpu() for piece in block])
-            wait("send", joined.cpu())
-        wait("recv", torch.zeros(1))  # sent data may still be on its way
+            transfer("send", joined.cpu())
+        transfer("recv", torch.zeros(1))  # sent data may still be on its way
 
 
-def receive(group: GlooGroup, giver: int, secret: Secret | None = None, memory: torch.Tensor | None = None) -> Any:
-    """Return what the member with index ``giver`` sends. Its tensors are on the CPU, in ``memory`` if they fit there.
-    Raises GroupBroken, and NotTrusted if the sender does not know the secret: gloo accepts any connection, and
-    unpickling runs what was sent."""
+class IncomingParcel:
+    """What the member with index ``giver`` sends, while its tensors arrive. They are on the CPU, in ``memory`` if they
+    fit there. All calls raise GroupBroken, and TooSlow after ``within_s``.
 
-    def fill(tensor: torch.Tensor) -> torch.Tensor:
-        group.wait([group.start("recv", [tensor], giver, 0)])
+    Raises NotTrusted if the sender does not know the secret: gloo accepts any connection, and unpickling runs what was
+    sent."""
+
+    def __init__(
+        self,
+        group: GlooGroup,
+        giver: int,
+        secret: Secret | None = None,
+        memory: torch.Tensor | None = None,
+        within_s: float = math.inf,
+    ) -> None:
+        self._group, self._giver, self._end_s = group, giver, time.monotonic() + within_s
+        size = self._transfer("recv", torch.zeros(1, dtype=torch.int64))
+        head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8)))
+        digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
+        if not hmac.compare_digest(digest, _digest(secret, head)):
+            raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
+        self._body, self._places, sizes = pickle.loads(head)
+        self.size: int = sum(sizes)
+        self._memory = _fitting(memory, self.size)
+        self._parts: deque[torch.Tensor] = deque(self._memory.split(sizes))
+        self._works: deque[Any] = deque()
+        self._is_complete = False
+
+    def content(self, *, copied_below: int = 0) -> Any:
+        """Return the object. Its tensors have their values only after ``wait``. Those of fewer bytes than
+        ``copied_below`` are copied now."""
+        tensors = (_tensor(self._memory, *place) for place in self._places)
+        return _Unpacker(io.BytesIO(self._body), [t.clone() if t.nbytes < copied_below else t for t in tensors]).load()
+
+    def wait(self, tensors: Iterable[torch.Tensor] | None = None) -> None:
+        """Wait for these tensors of ``content``, by default for all. The next ones arrive meanwhile."""
+        end = math.inf if tensors is None else max((each.data_ptr() + each.nbytes for each in tensors), default=0)
+        ahead = 1 if tensors is None else PARTS_AHEAD
+        while self._parts:
+            for part in itertools.islice(self._parts, len(self._works), max(ahead, len(self._works))):
+                self._works.append(self._group.start("recv", [part], self._giver, 0))
+            if self._parts[0].data_ptr() >= end:
+                return
+            _wait(self._group, self._works.popleft(), self._end_s)
+            self._parts.popleft()
+        if not self._is_complete:
+            self._is_complete = True
+            self._transfer("send", torch.zeros(1))
+
+    def _transfer(self, direction: str, tensor: torch.Tensor) -> torch.Tensor:
+        _wait(self._group, self._group.start(direction, [tensor], self._giver, 0), self._end_s)
         return tensor
 
-    size = fill(torch.zeros(1, dtype=torch.int64))
-    head = as_bytes(fill(torch.empty(int(size), dtype=torch.uint8)))
-    digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
-    if not hmac.compare_digest(digest, _digest(secret, head)):
-        raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
-    body, places, sizes = pickle.loads(head)
-    if memory is None or memory.numel() < sum(sizes):
-        memory = torch.empty(sum(sizes), dtype=torch.uint8)
+
+def receive(
+    group: GlooGroup,
+    giver: int,
+    secret: Secret | None = None,
+    memory: torch.Tensor | None = None,
+    *,
+    within_s: float = math.inf,
+) -> Any:
+    """Return what another member sends, once it is complete. See ``IncomingParcel``."""
+    incoming = IncomingParcel(group, giver, secret, memory, within_s)
     began_s = time.monotonic()
-    for part in memory[: sum(sizes)].split(sizes):
-        fill(part)
-    log.info("received %d bytes from another replica in %.2f s", sum(sizes), time.monotonic() - began_s)
-    group.wait([group.start("send", [torch.zeros(1)], giver, 0)])
-    return _Unpacker(io.BytesIO(body), [_tensor(memory, *place) for place in places]).load()
+    incoming.wait()
+    if incoming.size:
+        log.info("received %d bytes from another replica in %.2f s", incoming.size, time.monotonic() - began_s)
+    return incoming.content(copied_below=SMALL_BYTES)  # programs keep small ones, but not all the memory
 
 
 def _tensor(memory: torch.Tensor, start: int, shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
     count = torch.Size(shape).numel()
-    tensor = memory[start : start + count * dtype.itemsize].view(dtype).view(shape)
-    return tensor.clone() if tensor.nbytes < SMALL_BYTES else tensor  # programs keep small ones, but not all the memory
+    return memory[start : start + count * dtype.itemsize].view(dtype).view(shape)

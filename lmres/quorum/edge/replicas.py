@@ -15,6 +15,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, NoReturn
 
 import torch
@@ -28,7 +29,7 @@ from lmres.quorum.edge.meeting import MAX_GROUPS, Meeting, MeetingResult, exchan
 from lmres.quorum.edge.presence import Presence
 from lmres.quorum.edge.torch_store import RunStore
 from lmres.quorum.edge.units import Contributors, Units, overwrite
-from lmres.quorum.epoch import Holds, Replica, Standing, StateLost, agree, is_divided
+from lmres.quorum.epoch import Agreement, Holds, PreCopy, Replica, Standing, StateLost, agree, is_divided
 from lmres.secret import Secret
 
 log = logging.getLogger("lmres")
@@ -62,7 +63,7 @@ class Replicas(Connections):
         secret: Secret | None = None,
     ) -> None:
         super().__init__(me, epochs, open_store, rank=rank, local=local)
-        self._secret = secret
+        self.secret = secret
         self.size = size
         self.units: list[Units] = []
         self.contributors = Contributors()
@@ -72,6 +73,18 @@ class Replicas(Connections):
         """See ``Standing``. If it is not negative, this process takes part only after ``take_part``."""
         self.needs_step = False
         """See ``Standing``."""
+        self.precopy = PreCopy.NONE
+        """What this process asks for as a newcomer (see ``Standing``)."""
+        self.held: dict[str, str] = {}
+        """The digests of the tensors that a pre-copy has brought, by name."""
+        self.expected_after: int | None = None
+        """Set while the members of any newer epoch than this one wait for this newcomer (see ``announce``)."""
+        self.on_link: Callable[[GlooGroup], None] | None = None
+        """Begins to send a pre-copy over this link. None: this program sends none."""
+        self.on_meeting: Callable[[int], None] = lambda epoch: None
+        """Called with the number of an epoch before this process waits for its members."""
+        self.digests: Callable[[], dict[str, str]] = dict
+        """Returns the digests of this member's tensors, to compare them with ``held`` of a newcomer."""
         self.on_begin_again: Callable[[], None] = lambda: None
         """Called before all replicas begin again."""
         self.memory: torch.Tensor | None = None
@@ -132,13 +145,31 @@ class Replicas(Connections):
         """Ask the others for what has happened since the last time. The program has repeated ``step`` steps."""
         with self.presence:
             self.step, self.log_bytes, self.needs_step = step, log_bytes, needs_step
-            after = self._met.epoch.number
-            if self.local is not None:  # some ranks may have stayed away from an epoch that others have not seen
-                newest = torch.tensor(after)
-                self.local.wait([self.local.start("allreduce", [newest], _MAXIMUM)])
-                after = int(newest)
-            self._epochs.renew(after)
-            return self.meet(after)
+            after = self.expected_after if self.expected_after is not None else self.announce()
+            received = self.meet(after)
+            self.expected_after = None
+            return received
+
+    def announce(self) -> int:
+        """Ask for a new epoch, and return the number of the last one. The members will wait for this newcomer there, so
+        it must call ``catch_up`` soon. All ranks of this replica must call this."""
+        with self._changed:
+            after = self.expected_after = self._met.epoch.number
+        # Some ranks may have stayed away from an epoch that others have not seen.
+        (after,) = self._highest(after)
+        self.expected_after = after
+        self._epochs.renew(after)
+        return after
+
+    def for_all_ranks(self, *facts: bool) -> list[bool]:
+        """Return which facts are true on all ranks of this new replica. All must call this."""
+        return [not any_lacks for any_lacks in self._highest(*(not fact for fact in facts))]
+
+    def _highest(self, *numbers: int) -> list[int]:
+        highest = torch.tensor(numbers, dtype=torch.int64)
+        if self.local is not None:
+            self.local.wait([self.local.start("allreduce", [highest], _MAXIMUM)])
+        return list(highest.tolist())
 
     def has_lost_state(self) -> None:
         """Note that this process can not continue from its stored state any more."""
@@ -159,6 +190,7 @@ class Replicas(Connections):
         if self._leaving.is_set():
             return
         self._until_s = time.monotonic() + LAST_S
+        self._cut_link()
         with self.presence, contextlib.suppress(TimeoutError):
             while True:
                 try:
@@ -209,6 +241,7 @@ class Replicas(Connections):
             while self._are_too_few(step):
                 log.info("waiting for other replicas; training needs %d", self.least)
                 self.can_give = True
+                self._cut_link()  # a pre-copy needs steps
                 self.meet()
             self.contributors.slots = self.slots
 
@@ -246,6 +279,8 @@ class Replicas(Connections):
     def _stay_away(self) -> None:
         """Let the others enter the newest epoch without this newcomer."""
         with self._changed:
+            if self.expected_after is not None:
+                return
             self._watched.append(self._met)
             self._met = self._newest
         self._met.takes_part = False
@@ -334,6 +369,9 @@ class Replicas(Connections):
     def _exchange(self, now: Meeting) -> MeetingResult:
         """Do what the members agree on."""
         control = now.control
+        self.on_meeting(now.epoch.number)
+        if self._holds is not Holds.TRAINED and self.link is not None:  # of a meeting that another rank has missed
+            self.end_link(self.link)
         standings = self._standings(control, self._holds)
         if now.epoch.is_last and all(standing.holds < Holds.STORED for standing in standings):
             self._end_with_others()
@@ -349,7 +387,7 @@ class Replicas(Connections):
                 for receiver in order.receivers:
                     self._send(now, receiver, list, units.result)
             elif control.rank in order.receivers:
-                results = parcel.receive(control, order.giver, self._secret)
+                results = parcel.receive(control, order.giver, self.secret)
                 for written, result in zip(units.writes, results, strict=True):
                     overwrite(written, result)
                 units.end()
@@ -358,19 +396,34 @@ class Replicas(Connections):
         now.takes_part = control.rank in agreed.present
         if control.rank == agreed.giver:
             for newcomer in (*agreed.receivers, *agreed.far):
-                self._send(now, newcomer, self.state, standings[newcomer], newcomer in agreed.far)
+                self._send(now, newcomer, self._state_for, now, agreed, newcomer, standings[newcomer])
         if control.rank in (*agreed.receivers, *agreed.far):
             assert agreed.giver is not None
-            received = parcel.receive(control, agreed.giver, self._secret, self.memory)
+            if control.rank == agreed.linked:
+                self._open_link(now, (agreed.giver, control.rank))
+            if control.rank in agreed.compared:
+                parcel.send(control, agreed.giver, self.held, self.secret)
+            received = parcel.receive(control, agreed.giver, self.secret, self.memory)
             place = standings[agreed.giver] if control.rank in agreed.receivers else None
             return MeetingResult(has_joined=True, received=received, place=place)
         place = standings[control.rank] if self._holds is Holds.STORED and now.takes_part else None
         return MeetingResult(has_joined=now.takes_part, place=place)
 
+    def _state_for(self, now: Meeting, agreed: Agreement, newcomer: int, standing: Standing) -> object:
+        """Return what this giver sends to a newcomer."""
+        if newcomer == agreed.linked:
+            assert self.on_link is not None
+            self.on_link(self._open_link(now, (now.control.rank, newcomer)))
+        if newcomer in agreed.compared:
+            mine = self.digests()
+            theirs = parcel.receive(now.control, newcomer, self.secret, within_s=parcel.PART_S)
+            standing = replace(standing, has=frozenset(name for name, _ in mine.items() & theirs.items()))
+        return self.state(standing, newcomer in agreed.far)
+
     def _send(self, now: Meeting, receiver: int, collect: Callable[..., object], *arguments: Any) -> None:
         """Send what ``collect`` returns to another member. If that fails, the others continue without that member."""
         try:
-            parcel.send(now.control, receiver, collect(*arguments), self._secret)
+            parcel.send(now.control, receiver, collect(*arguments), self.secret)
         except Exception as error:  # for example, the program has something that can not be pickled
             if isinstance(error, GroupBroken) and not isinstance(error, parcel.TooSlow):
                 raise  # a member has died
@@ -387,6 +440,11 @@ class Replicas(Connections):
         self._leaving.set()
         raise SystemExit(0)
 
+    def _offer(self) -> PreCopy:
+        if self.on_link is None or len(self.slots) < self.least:  # the members wait anyway
+            return PreCopy.NONE
+        return PreCopy.READY if self.link is None else PreCopy.RUNNING
+
     def _standings(self, control: GlooGroup, holds: Holds) -> tuple[Standing, ...]:
         mine = Standing(
             holds=holds,
@@ -394,6 +452,7 @@ class Replicas(Connections):
             step=self.step,
             log_bytes=self.log_bytes,
             needs_step=self.needs_step,
+            precopy=self._offer() if holds is Holds.TRAINED else self.precopy,
             finished=tuple(units.finished for units in self.units),
         )
         return exchange(control, mine)

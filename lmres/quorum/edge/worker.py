@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import logging
 import os
+import sys
 import uuid
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -22,7 +25,8 @@ from lmres.quorum.edge import gloo, interpose
 from lmres.quorum.edge.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.edge.equality import Equality
 from lmres.quorum.edge.first_results import FirstResults
-from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
+from lmres.quorum.edge.follower import Begun, Follower, LogMemory
+from lmres.quorum.edge.giver import give
 from lmres.quorum.edge.local_steps import STATE, Algorithm, LocalSteps
 from lmres.quorum.edge.loop_start import LoopStart
 from lmres.quorum.edge.nccl import NcclUse
@@ -76,7 +80,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     """Take part in the training with the rank that torchrun has given. ``text``: the encoded ``ReplicaSettings``.
     ``state``: the encoded ``ResumeSettings``, None if no states are kept."""
     settings = msgspec.json.decode(text, type=ReplicaSettings)
-    _set_up_log(settings.log_level)
+    log_handler = set_up_log(settings.log_level)
     rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     ranks = local_ranks * settings.nodes
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
@@ -115,7 +119,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         counter.reached(step)
 
     session.attachment = attachment = build(resume, vault, stored, reporter, on_step)
-    engine = attachment.engine
+    engine, log_handler.say = attachment.engine, attachment.effects.say
     if stored is None:  # else it does so already
         loads.watch(engine)
     engine.on_failure = lambda error: end_worker(session, "lmres.errors.ResumeError", str(error))
@@ -142,13 +146,25 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     atexit.register(leave, replicas, membership)
 
 
-def _set_up_log(level: str) -> None:
+class _SayingHandler(logging.Handler):
+    """Writes with ``say``, because the standard error is muted while the program repeats its loop."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.say: Callable[[str], None] = functools.partial(print, file=sys.stderr)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.say(self.format(record))
+
+
+def set_up_log(level: str) -> _SayingHandler:
     """Leave the root logger to the program: its ``basicConfig`` does nothing if there is a handler already."""
-    log, handler = logging.getLogger("lmres"), logging.StreamHandler()
+    log, handler = logging.getLogger("lmres"), _SayingHandler()
     handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
     log.addHandler(handler)
     log.setLevel(level.upper())
     log.propagate = False
+    return handler
 
 
 def _open_vault(

@@ -31,14 +31,15 @@ from lmres.drill.cluster import free_port
 from lmres.quorum.edge import interpose, nccl, parcel
 from lmres.quorum.edge.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.edge.first_results import FirstResults
-from lmres.quorum.edge.follower import Begun, Follower, LogMemory, give
+from lmres.quorum.edge.follower import Begun, Follower, LogMemory
+from lmres.quorum.edge.giver import give
 from lmres.quorum.edge.loop_start import LoopStart
 from lmres.quorum.edge.program_group import ProgramGroup
 from lmres.quorum.edge.torch_store import RunStore
-from lmres.quorum.edge.worker import WITHOUT_VAULT
+from lmres.quorum.edge.worker import WITHOUT_VAULT, set_up_log
 from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
 from lmres.rendezvous.edge.stores.tcp import TcpStore
-from tests.contract.quorum import managed, sampled
+from tests.contract.quorum import managed, sampled, trouble
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.e2e.forked_workers import end_with_parent
 
@@ -54,7 +55,9 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     membership, replicas = join_replicas(place, store, "/lmres/test/", "127.0.0.1", size=slots, timeout_s=30.0)
     memory = LogMemory()
     report = SimpleNamespace(off=print, restored=print, captured=print, armed=print, pause_at=lambda: 0)
-    engine = build(WITHOUT_VAULT, memory, None, report, lambda step: None).engine
+    attachment = build(WITHOUT_VAULT, memory, None, report, lambda step: None)
+    engine, set_up_log("info").say = attachment.engine, attachment.effects.say
+    trouble.install(out, slot)
     engine.on_failure = fail
     shared = RunStore(store.clone(), "/lmres/test/program/")
     replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
@@ -138,7 +141,7 @@ def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> in
     for slot in range(slots):
         pid = start(method, port, out, slot, slots, steps)
         live[os.pidfd_open(pid)] = slot, pid
-    statuses = []
+    statuses, deaths = [], len(kills) + trouble.deaths()
     while live:
         for fd in select.select(list(live), [], [], 0.005)[0]:
             slot, pid = live.pop(fd)
@@ -154,7 +157,7 @@ def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> in
             if status == -signal.SIGKILL and not os.environ.get("STAY_AWAY"):
                 pid = start(method, port, out, slot, slots, steps, is_new=True)
                 live[os.pidfd_open(pid)] = slot, pid
-        are_dead = not due and statuses.count(-signal.SIGKILL) >= len(kills)
+        are_dead = not due and statuses.count(-signal.SIGKILL) >= deaths
         if are_dead and all(steps_of(out, slot, pid) >= steps for slot, pid in live.values()):
             (out / "stop").touch()
         for slot, pid in live.values():
@@ -165,7 +168,7 @@ def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> in
         server.kill()  # it ignores SIGTERM
         server.wait()
     print(f"exit codes: {sorted(statuses)}; kills that did not happen: {due}")
-    return int(bool(due) or sorted(statuses) != [-signal.SIGKILL] * len(kills) + [0] * (len(statuses) - len(kills)))
+    return int(bool(due) or sorted(statuses) != [-signal.SIGKILL] * deaths + [0] * (len(statuses) - deaths))
 
 
 if __name__ == "__main__":

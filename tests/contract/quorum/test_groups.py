@@ -30,7 +30,7 @@ from lmres.ports import Put, Range, Txn
 from lmres.quorum.edge import connections, gloo, parcel
 from lmres.quorum.edge.entry import Entry
 from lmres.quorum.edge.first_results import FirstResults
-from lmres.quorum.edge.follower import give
+from lmres.quorum.edge.giver import give
 from lmres.quorum.edge.gloo import GlooGroup, GroupBroken
 from lmres.quorum.edge.membership import KEPT_EPOCHS, Membership
 from lmres.quorum.edge.pulse import Pulse

@@ -21,7 +21,8 @@ from lmres.adapters.resume.journal import Mark, ResumeJournal
 from lmres.drill.cluster import wait_until
 from lmres.quorum.edge import connections, parcel
 from lmres.quorum.edge.entry import Entry
-from lmres.quorum.edge.follower import Follower, ForNewcomer, LogMemory
+from lmres.quorum.edge.follower import Follower, LogMemory
+from lmres.quorum.edge.giver import ForNewcomer
 from lmres.quorum.edge.gloo import GlooGroup, stop_connecting
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.program_group import ProgramGroup

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.living import Living
-from lmres.quorum.edge.follower import give
+from lmres.quorum.edge.giver import give
 from lmres.quorum.edge.gloo import GlooGroup
 from lmres.quorum.edge.local_steps import LocalSteps
 from tests.contract.quorum.members import Lane, replicas_in

@@ -12,6 +12,7 @@ from lmres.quorum.epoch import (
     Epoch,
     HandOver,
     Holds,
+    PreCopy,
     Replica,
     Standing,
     StateLost,
@@ -185,6 +186,29 @@ def test_a_newcomer_that_repeats_its_loop_gets_nothing_now() -> None:
     away = Standing(holds=Holds.AWAY, can_give=True, step=3, finished=(0,), log_bytes=9)
     agreed = agree([standing(5, can_give=True), away, standing(0, holds=Holds.NOTHING)])
     assert (agreed.present, agreed.giver, agreed.receivers, agreed.far) == ((0, 2), 0, (2,), ())
+
+
+TRAINS = Standing(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
+ASKS = Standing(holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), log_bytes=9, precopy=PreCopy.READY)
+
+
+def test_one_near_newcomer_gets_a_precopy_from_a_member_that_sends_none() -> None:
+    busy = replace(TRAINS, precopy=PreCopy.RUNNING)
+    agreed = agree([busy, TRAINS, replace(ASKS, step=1), ASKS, ASKS])
+    assert agreed == Agreement(hand_overs=(), present=(0, 1), giver=1, far=(2, 3, 4), linked=3)
+    assert agree([busy, ASKS]) == Agreement(hand_overs=(), present=(0,), giver=0, far=(1,))
+
+
+def test_members_that_wait_anyway_send_their_state_at_once() -> None:
+    agreed = agree([replace(TRAINS, precopy=PreCopy.NONE), ASKS])
+    assert agreed == Agreement(hand_overs=(), present=(0, 1), giver=0, receivers=(1,))
+
+
+def test_tensors_are_compared_only_if_the_newcomer_has_no_step_to_repeat() -> None:
+    filled = replace(ASKS, precopy=PreCopy.RUNNING)
+    agreed = agree([TRAINS, filled, replace(filled, step=499), replace(ASKS, precopy=PreCopy.NONE)])
+    assert (agreed.receivers, agreed.compared) == ((1, 2, 3), (1,))
+    assert not agree([replace(TRAINS, holds=Holds.STORED, precopy=PreCopy.NONE), filled]).compared
 
 
 def test_a_member_without_the_newest_result_does_not_give_its_state() -> None:

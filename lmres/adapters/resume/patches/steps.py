@@ -130,7 +130,7 @@ def _step(engine: ResumeEngine, original: Any) -> Any:
             return original(self, *args, **kwargs)
         closure = kwargs.get("closure", args[0] if args and callable(args[0]) else None)
         run = _skipped_step if engine.skipping else _real_step
-        result = run(engine, original, self, _Closure(engine, closure), args, kwargs)
+        result = run(engine, original, self, _Closure(engine, self, closure), args, kwargs)
         engine.attempted(self)
         return result
 
@@ -141,8 +141,8 @@ class _Closure:
     """Wraps the program's closure, which computes the loss and whose forward may be a boundary. Some optimizers call it
     several times, depending on the loss. Each call is logged, so that fast-forward makes the same number of calls."""
 
-    def __init__(self, engine: ResumeEngine, closure: Any) -> None:
-        self._engine = engine
+    def __init__(self, engine: ResumeEngine, optimizer: Any, closure: Any) -> None:
+        self._engine, self._optimizer = engine, optimizer
         self.given = closure
         self.begun: list[Any] = []
         """The result of a call that was already made for this step."""
@@ -156,7 +156,7 @@ class _Closure:
             try:
                 self._last = self._engine.as_program(self.given)
             finally:
-                self._engine.before_step()
+                self._engine.before_step(self._optimizer)
         return self._last
 
     def end(self) -> Any:
@@ -174,7 +174,7 @@ class _Closure:
 
 def _real_step(engine: ResumeEngine, original: Any, optimizer: Any, closure: _Closure, args: Any, kwargs: Any) -> Any:
     if closure.given is None:
-        engine.before_step()
+        engine.before_step(optimizer)
         with engine.ours:
             return original(optimizer, *args, **kwargs)
     if "closure" in kwargs:
