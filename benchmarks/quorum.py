@@ -10,8 +10,10 @@ lost worker is back. 512 gives a model with 1 million parameters, 3584 one with 
 - ``return``: the same for the moment at which the new worker takes part
 - ``away``: how long the replica was missing, in seconds
 - ``kept``: the share of the steps that the others would have made without the kills, in percent
+- ``batches``: the share of the batches of these steps that were trained; those of a missing replica are not
 
-``benchmarks.quorum_api`` measures programs with the API of quorum mode, beside torchft.
+``benchmarks.healing`` measures the return of a large state. ``benchmarks.quorum_api`` measures programs with the API of
+quorum mode, beside torchft.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ import signal
 import statistics
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.measure import show
 from benchmarks.products import HERE
@@ -33,6 +38,17 @@ from lmres.drill.cluster import Cluster, wait_until
 
 AROUND_S = 1.0
 SETTLE_S = 1.0
+TAIL_BYTES = 128
+
+
+class Kill(NamedTuple):
+    """A worker was killed. Times are Unix seconds; the others belong to the span that counts for this kill."""
+
+    rank: int
+    pid: int
+    began: float
+    killed: float
+    ended: float
 
 
 def notes(folder: Path, rank: int) -> list[tuple[int, float]]:
@@ -48,9 +64,9 @@ def longest(times: list[float], moment: float) -> float:
     return max((after - before) * 1000 for before, after in pairs if after > moment and before < moment + AROUND_S)
 
 
-def measure(replicas: int, kills: int, width: int, every_s: float) -> dict[str, float]:
-    deaths, returns, aways = [], [], []
-    steps, undisturbed = [], []
+@contextmanager
+def training(replicas: int, width: int, kills: int) -> Iterator[Path]:
+    """Run the program until the block ends, and yield the folder of its notes."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary, "notes")
         folder.mkdir()
@@ -61,27 +77,46 @@ def measure(replicas: int, kills: int, width: int, every_s: float) -> dict[str, 
         with agents:
             for i in range(replicas):
                 agents.start(f"n{i}")
-            wait_until("the first steps", lambda: all(len(notes(folder, rank)) > 20 for rank in range(replicas)))
-            for _ in range(kills):
-                began = time.time()
-                time.sleep(SETTLE_S + random.random())
-                rank = random.randrange(replicas)
-                pid, killed = notes(folder, rank)[-1][0], time.time()
-                os.kill(pid, signal.SIGKILL)
-                wait_until("the new worker", lambda rank=rank, pid=pid: notes(folder, rank)[-1][0] != pid)
-                time.sleep(max(SETTLE_S, every_s - (time.time() - began)))
-                back = next(moment for new, moment in notes(folder, rank) if new != pid and moment > killed)
-                times = [moment for _, moment in notes(folder, (rank + 1) % replicas)]
-                deaths.append(longest(times, killed))
-                returns.append(longest(times, back - 0.5))
-                aways.append(back - killed)
-                mine = [(after, after - before) for before, after in itertools.pairwise(times) if after > began]
-                steps += [length for _, length in mine]
-                changes = (killed, back - 0.5)
-                undisturbed += [s for end, s in mine if not any(0 < end - change < AROUND_S for change in changes)]
+            yield folder
             (folder / "stop").touch()
             codes = [node.wait_exit() for node in agents.nodes.values()]
             assert not any(codes), f"exit codes {codes}"
+
+
+def last_pid(folder: Path, rank: int) -> int:
+    """Return the process that has made the newest step. To read all notes would slow the training."""
+    with (folder / str(rank)).open("rb") as file:
+        file.seek(-TAIL_BYTES, os.SEEK_END)
+        return int(file.read().split(b"\n")[-2].split()[0])
+
+
+def kill_one(folder: Path, rank: int, every_s: float) -> Kill:
+    began = time.time()
+    time.sleep(SETTLE_S + random.random())
+    pid, killed = last_pid(folder, rank), time.time()
+    os.kill(pid, signal.SIGKILL)
+    wait_until("the new worker", lambda: last_pid(folder, rank) != pid)
+    time.sleep(max(SETTLE_S, every_s - (time.time() - began)))
+    return Kill(rank=rank, pid=pid, began=began, killed=killed, ended=time.time())
+
+
+def measure(replicas: int, kills: int, width: int, every_s: float) -> dict[str, float]:
+    with training(replicas, width, kills) as folder:
+        wait_until("the first steps", lambda: all(len(notes(folder, rank)) > 20 for rank in range(replicas)))
+        made = [kill_one(folder, random.randrange(replicas), every_s) for _ in range(kills)]
+        noted = [notes(folder, rank) for rank in range(replicas)]
+    deaths, returns, aways = [], [], []
+    steps, undisturbed = [], []
+    for rank, pid, began, killed, ended in made:
+        back = next(moment for new, moment in noted[rank] if new != pid and moment > killed)
+        times = [moment for _, moment in noted[(rank + 1) % replicas] if moment <= ended]
+        deaths.append(longest(times, killed))
+        returns.append(longest(times, back - 0.5))
+        aways.append(back - killed)
+        mine = [(after, after - before) for before, after in itertools.pairwise(times) if after > began]
+        steps += [length for _, length in mine]
+        undisturbed += [s for end, s in mine if not any(0 < end - at < AROUND_S for at in (killed, back - 0.5))]
+    batches = sum(made[0].began < moment <= made[-1].ended for each in noted for _, moment in each)
     return {
         "replicas": replicas,
         "width": width,
@@ -93,6 +128,7 @@ def measure(replicas: int, kills: int, width: int, every_s: float) -> dict[str, 
         "longest ": round(max(returns)),
         "away s": round(statistics.median(aways), 1),
         "kept %": round(100 * statistics.mean(undisturbed) / statistics.mean(steps), 1),
+        "batches %": round(100 * batches / (replicas * len(steps)), 1),
     }
 
 
