@@ -255,18 +255,14 @@ class Holds(IntEnum):
 class PreCopy(IntEnum):
     """Whether a state is sent beside the training (``edge/precopy.py``).
 
-    ======= ================================== =============================================
-    value   a member that trains               a newcomer
-    ======= ================================== =============================================
-    NONE    can not send one                   wants the whole state at once
-    READY   can send one                       asks for one
-    RUNNING sends one now, and can not another has received one, and wants only what differs
-    ======= ================================== =============================================
-    """
+    NONE: a member that trains sends no pre-copy, and a newcomer wants the whole state at once. READY: the first can
+    send one, and the second asks for one. SENDING: a member is busy with one. RECEIVED: a newcomer has got one, and
+    wants only the tensors that differ."""
 
     NONE = 0
     READY = 1
-    RUNNING = 2
+    SENDING = 2
+    RECEIVED = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -276,7 +272,7 @@ class Standing:
     ``finished``: the number of finished units, for each process group of the program. ``can_give``: its state is that
     of a boundary between two steps, so that a newcomer can start from it. ``log_bytes``: how much of the others' log it
     has, if its program must repeat its loop up to their step; else -1. ``needs_step``: it must repeat one more step
-    before it takes part. ``has``: the names of the tensors that need not be sent to it; only the giver finds them out.
+    before it takes part. ``digests``: those of its tensors after a pre-copy, by name; only the giver gets them.
     """
 
     holds: Holds
@@ -286,7 +282,7 @@ class Standing:
     log_bytes: int = -1
     needs_step: bool = False
     precopy: PreCopy = PreCopy.NONE
-    has: frozenset[str] = frozenset()
+    digests: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -303,10 +299,10 @@ class Agreement:
     """What the members of an epoch do before they continue. Members are given by their index.
 
     ``present``: those that take part from now on. ``giver`` hands its state to the ``receivers``, and its log to
-    those that are ``far`` behind. If there is no giver, newcomers must wait for the next epoch. ``owes_step``:
-    a newcomer must repeat a step that the others have not made yet, so they make it even if they are too few.
-    ``linked``: the one of ``far`` to which the giver begins a pre-copy. ``compared``: the receivers that may have a
-    part of the state already.
+    those that are ``far`` from entering: they are many steps behind, or ask for a pre-copy. It begins one for the
+    member ``linked``. The receivers in ``with_digests`` may have a part of the state already. If there is no giver,
+    newcomers must wait for the next epoch. ``owes_step``: a newcomer must repeat a step that the others have not made
+    yet, so they make it even if they are too few.
     """
 
     hand_overs: tuple[HandOver, ...]
@@ -316,7 +312,7 @@ class Agreement:
     far: tuple[int, ...] = ()
     owes_step: bool = False
     linked: int | None = None
-    compared: tuple[int, ...] = ()
+    with_digests: tuple[int, ...] = ()
 
 
 def is_divided(standings: Sequence[Standing]) -> bool:
@@ -354,7 +350,9 @@ def agree(standings: Sequence[Standing]) -> Agreement:
     agreed = Agreement(hand_overs=orders, present=tuple(able))
     if not givers:
         return agreed
-    giver = min(givers, key=lambda i: standings[i].precopy is PreCopy.RUNNING)
+    # The sender of a pre-copy has its digests already, but can not begin another one.
+    ends_precopy = any(standings[i].precopy is PreCopy.RECEIVED for i in receivers)
+    giver = min(givers, key=lambda i: (standings[i].precopy is PreCopy.SENDING) != ends_precopy)
     return _with_newcomers(agreed, standings[giver], giver, {i: standings[i] for i in receivers})
 
 
@@ -372,10 +370,10 @@ def _with_newcomers(agreed: Agreement, offer: Standing, giver: int, new: Mapping
         owes_step=any(new[i].holds is Holds.NOTHING and new[i].step >= offer.step for i in far),
         linked=asking[0] if asking and offer.precopy is PreCopy.READY else None,
         # A program that has more steps to repeat may change its tensors after the comparison.
-        compared=tuple(
+        with_digests=tuple(
             i
             for i in near
-            if new[i].precopy is PreCopy.RUNNING and new[i].step == offer.step and offer.holds is Holds.TRAINED
+            if new[i].precopy is PreCopy.RECEIVED and new[i].step == offer.step and offer.holds is Holds.TRAINED
         ),
     )
 

@@ -64,7 +64,7 @@ class Arrival:
         self._is_others = False
         self._older: dict[str, torch.Tensor] = {}
         self._older_step = 0
-        self._right_memory: frozenset[int] = frozenset()
+        self._equal_storages: frozenset[int] = frozenset()
         self._captured_first: Mapping[str, Any] = {}
         self._captured_values: Mapping[str, Any] = {}
 
@@ -91,17 +91,17 @@ class Arrival:
         self._older = {path: self._loaded.tensors[items[path]].clone() for path in self._captured["tensors"]}
         self._older_step = self._restored.step
 
-    def take(self, restored: Any, present: Mapping[str, torch.Tensor]) -> None:
+    def take(self, restored: Any, equal: Mapping[str, torch.Tensor]) -> None:
         """Use the state of another replica. Its random numbers and batches are not those of this process.
 
-        ``present``: the tensors that it lacks, because this program has the same values already."""
+        ``equal``: the tensors that it lacks, because this program has the same values already."""
         self._restored, self._is_others = restored, True
-        self._right_memory = frozenset(tensor.untyped_storage().data_ptr() for tensor in present.values())
-        self._read(restored, present)
+        self._equal_storages = frozenset(tensor.untyped_storage().data_ptr() for tensor in equal.values())
+        self._read(restored, equal)
 
-    def _read(self, restored: Any, present: Mapping[str, torch.Tensor]) -> None:
+    def _read(self, restored: Any, equal: Mapping[str, torch.Tensor]) -> None:
         loaded = restore.read(restored.own, restored.shared)
-        self._loaded = replace(loaded, tensors={**present, **loaded.tensors})
+        self._loaded = replace(loaded, tensors={**equal, **loaded.tensors})
         self._captured: Mapping[str, Any] = from_json(self._loaded.meta["extra"])
         self._read_values(from_json(self._read_note(FIRST_NOTES)))
         self._first_samples: Mapping[str, str] = from_json(self._read_note(FIRST_SAMPLES))
@@ -200,7 +200,7 @@ class Arrival:
                 continue
             if id(tensor) in moments or self._contents.is_constant(tensor) or self._contents.is_constant(tensor._base):
                 continue
-            if local(tensor.detach(), path).untyped_storage().data_ptr() in self._right_memory:  # as ``weight.data``
+            if local(tensor.detach(), path).untyped_storage().data_ptr() in self._equal_storages:  # as ``weight.data``
                 continue
             is_kept = path in older and path not in held.bundled and tensor._base is None  # a view may have moved
             place = local(tensor.detach(), path) if is_kept else None

@@ -111,7 +111,7 @@ class ResumeEngine:
         """Called at each boundary of the live program, before it is logged, with the step and the arguments. Replicas
         may average their parameters there, so it is called without protection too."""
         self.on_change: Callable[[Any], None] | None = None
-        """Called before the parameters of the live program change, with the optimizer if it steps at once."""
+        """Called before the parameters of the live program change, with the optimizer that steps next or None."""
         self.is_followed = False  # other processes may repeat this one's steps alone, with its log
         self.fetches = False  # fetch real batches during fast-forward, because its end is near
         self.on_aside: Callable[[], None] | None = None

@@ -83,7 +83,7 @@ class StateKeeper:
         self._engine = engine
         self._settings = settings
         self._vault = vault
-        self._restored, self._is_partial = restored, False
+        self._restored, self._lacks_tensors = restored, False
         self._loaders = loaders
         self._report = report
         self._standing = WorkerPause(report)
@@ -164,9 +164,9 @@ class StateKeeper:
         at = journal.mark(step, fingerprint if isinstance(fingerprint, int) else 0, iterators)
         if not isinstance(fingerprint, int):
             self._late.append((journal, at, fingerprint))
-        self._log_late(MAX_LATE)
+        self.log_late(MAX_LATE)
 
-    def _log_late(self, most: int) -> None:
+    def log_late(self, most: int) -> None:
         """Log the fingerprints that have arrived from a device. Wait until at most ``most`` are missing."""
         while self._late and (len(self._late) > most or self._late[0][2].is_there):
             journal, at, fingerprint = self._late.popleft()
@@ -416,7 +416,7 @@ class StateKeeper:
                 self._vault.spoilt(pending.step, layout=pending.equals)
                 self._report.nonfinite(pending.step)
             return
-        self._log_late(0)
+        self.log_late(0)
         blocking_ms = pending.blocked_s * 1000 + copied.blocking_ms
         self._vault.seal(
             pending.grant,
@@ -468,10 +468,10 @@ class StateKeeper:
         """See ``Arrival.keep_variables``."""
         self._arrival.keep_variables()
 
-    def take(self, restored: Any, present: Mapping[str, torch.Tensor]) -> None:
+    def take(self, restored: Any, equal: Mapping[str, torch.Tensor]) -> None:
         """Restore the state of another replica at the end of fast-forward. See ``Arrival.take``."""
-        self._restored, self._is_partial = restored, bool(present)
-        self._arrival.take(restored, present)
+        self._restored, self._lacks_tensors = restored, bool(equal)
+        self._arrival.take(restored, equal)
 
     def put_loaders_back(self) -> None:
         """Set the data loaders to the captured place, after a start from the program's own checkpoint. This may fetch
@@ -487,6 +487,6 @@ class StateKeeper:
         start = replay.start if replay is not None else 0
         self._engine.journal = ResumeJournal(self._vault.log, restored.log_length, start)
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
-            if not self._is_partial:  # early, so that the next step can be captured
+            if not self._lacks_tensors:  # early, so that the next step can be captured
                 self._reserve(len(restored.shared), len(restored.own))
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)

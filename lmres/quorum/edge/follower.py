@@ -30,11 +30,12 @@ from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, mark
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.edge.mapped import Restored
 from lmres.quorum.edge.connections import NOT_FIT
-from lmres.quorum.edge.giver import ForNewcomer, as_tensor, stored_state
+from lmres.quorum.edge.giver import ForNewcomer, stored_state
 from lmres.quorum.edge.gradients import ddp_modules
 from lmres.quorum.edge.loop_start import LoopStart
 from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.precopy import PreCopyReceiver, allocate
+from lmres.quorum.edge.parcel import allocate
+from lmres.quorum.edge.precopy import PreCopyReceiver
 from lmres.quorum.edge.replicas import Replicas
 from lmres.quorum.edge.torch_store import RunStore
 from lmres.quorum.epoch import NEAR_STEPS, Holds, PreCopy, StateLost
@@ -230,14 +231,15 @@ class Follower(Replay):
     def _learn(self, received: ForNewcomer | None) -> None:
         """Take what another replica has sent: its step, its log from the end of the known part on, and its state if
         this one is near. None: the stored state is the newest."""
-        known, left_out = self._length, frozenset[str]()
+        equal = frozenset[str]()
         if received is None:
             assert self._stored is not None
             self._begun.note(has_begun=True)  # a replica that waits to begin together must come back instead
             state: Restored | None = self._stored
-            step, self._length = self._stored.step, self._stored.log_length
+            step = self._stored.step
+            self._extend_log(self._stored.log_length)
         else:
-            (step, *_), log, image, self._unordered, self._counted, left_out = received
+            (step, *_), log, image, self._unordered, self._counted, equal = received
             if self._stored is not None:  # from now on the others have the newest state
                 self._stored = None
                 assert self._engine.keeper is not None
@@ -245,22 +247,24 @@ class Follower(Replay):
                 self._vault.begin_log()
                 if image is None:  # else it takes part already
                     self._replicas.has_lost_state()
-            more = as_bytes(log)
-            self._vault.log[self._length : self._length + len(more)] = more
-            self._length += len(more)
+            self._append(as_bytes(log))
             state = _as_restored(step, image, self._length) if image is not None else None
-        self._add_marks(known)
         if received is not None and state is None:  # the program may have loaded a checkpoint of this very step
             self.marks.append(received.mark._replace(start=self._length, end=self._length))
         self._engine.resume_step = step
         if state is not None:
             assert self._engine.keeper is not None
-            self._engine.keeper.take(state, {name: self._precopy.tensors[name] for name in left_out})
+            self._engine.keeper.take(state, {name: self._precopy.tensors[name] for name in equal})
             self._has_state, self._replicas.memory = True, None
             self._replicas.step = step
 
-    def _add_marks(self, start: int) -> None:
+    def _append(self, more: bytes) -> None:
+        self._vault.log[self._length : self._length + len(more)] = more
+        self._extend_log(self._length + len(more))
+
+    def _extend_log(self, length: int) -> None:
         """Read only the new part of the log, because the others may wait for this."""
+        start, self._length = self._length, length
         if self.marks and self.marks[-1].start == start:  # it was not in the log
             self.marks.pop()
         marks = read_marks(self._memory, start, self._length)
@@ -293,7 +297,8 @@ class Follower(Replay):
                 return True
             logged = self._precopy.next_step() if self._precopy.is_running else None
             if logged is not None:
-                self._learn(ForNewcomer(Mark(logged.step, 0, 0, 0, 0), as_tensor(logged.log), None, self._unordered))
+                self._append(logged.log)
+                engine.resume_step = logged.step
             else:
                 self._catch_up()
             self.pass_mark(engine.steps)  # the log did not have this step's values before

@@ -13,7 +13,7 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark, Replay
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.edge.mapped import Restored
-from lmres.quorum.edge.digests import compared, digests, without_items
+from lmres.quorum.edge.digests import digests, large_tensors, without_items
 from lmres.quorum.edge.gloo import GlooGroup
 from lmres.quorum.edge.gradients import ddp_modules
 from lmres.quorum.edge.parcel import Joined
@@ -25,21 +25,20 @@ from lmres.quorum.epoch import Standing
 class ForNewcomer(NamedTuple):
     """``mark``: the giver's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
     is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
-    counters, in the first answer. ``left_out``: the tensors that the image lacks, because the newcomer has them."""
+    counters, in the first answer. ``equal``: the tensors that the image lacks, because the newcomer has them."""
 
     mark: Mark
     log: torch.Tensor
     image: tuple[Any, ...] | None
     unordered: list[int]
     counted: Counted | None = None
-    left_out: frozenset[str] = frozenset()
+    equal: frozenset[str] = frozenset()
 
 
 def give(engine: ResumeEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
     giver = Giver(engine, replicas, before)
-    replicas.state, replicas.digests = giver.state, giver.digests
-    replicas.on_link, replicas.on_meeting = giver.begin_precopy, giver.at_meeting
+    replicas.state, replicas.on_link, replicas.on_meeting = giver.state, giver.begin_precopy, giver.at_meeting
     engine.on_boundary, engine.on_change, engine.is_followed = giver.at_boundary, giver.before_change, True
 
 
@@ -50,7 +49,7 @@ class Giver:
         self._engine, self._replicas, self._before = engine, replicas, before
         self._arguments: tuple[Any, Any] = ((), {})
         self._sender: PreCopySender | None = None
-        self._compared: tuple[ProgramSnapshot, dict[str, str]] | None = None
+        self._digested: tuple[ProgramSnapshot, dict[str, str]] | None = None
         """The state in the present meeting, with its digests."""
 
     def at_boundary(self, step: int, arguments: tuple[Any, Any]) -> None:
@@ -63,10 +62,10 @@ class Giver:
                 self._sender = None
         if self._engine.keeper is not None:  # else this process can not give its state to newcomers
             self._replicas.at_boundary(step)
-        self._compared = None
+        self._digested = None
 
     def before_change(self, optimizer: Any) -> None:
-        self._replicas.can_give, self._replicas.first_results, self._compared = False, None, None
+        self._replicas.can_give, self._replicas.first_results, self._digested = False, None, None
         if self._sender is not None and optimizer is not None:
             self._sender.before_step(optimizer)
 
@@ -74,7 +73,7 @@ class Giver:
         self._sender = PreCopySender(self._engine, self._replicas, link)
 
     def at_meeting(self, epoch: int) -> None:
-        self._compared = None
+        self._digested = None
         sender = self._sender
         if sender is not None:
             with sender.guarded():
@@ -83,14 +82,15 @@ class Giver:
                     self.digests()
 
     def digests(self) -> dict[str, str]:
-        if self._compared is None:
+        """Return those of the state in the present meeting."""
+        if self._digested is None:
             snapshot = self._snapshot()
-            self._compared = snapshot, digests(compared(snapshot))
-        return self._compared[1]
+            self._digested = snapshot, digests(large_tensors(snapshot))
+        return self._digested[1]
 
     def _snapshot(self) -> ProgramSnapshot:
         assert self._engine.keeper is not None
-        return self._compared[0] if self._compared is not None else self._engine.keeper.snapshot(self._arguments)
+        return self._digested[0] if self._digested is not None else self._engine.keeper.snapshot(self._arguments)
 
     def state(self, newcomer: Standing, far: bool) -> object:
         """Return the log that a newcomer lacks, and unless it is ``far`` behind the state too."""
@@ -99,27 +99,29 @@ class Giver:
         start = journal.start
         if newcomer.log_bytes > 0:  # it may have the first part from a replica that read values of other sizes
             start = journal.start_of(newcomer.step, start + newcomer.log_bytes)
-        image = None
+        keeper.log_late(0)
+        mine = self.digests() if newcomer.digests else {}
+        image, equal = None, frozenset(name for name, _ in mine.items() & newcomer.digests.items())
         if not far:
-            snapshot = without_items(self._snapshot(), newcomer.has)
+            snapshot = without_items(self._snapshot(), equal)
             image = tuple(map(Joined, in_pieces(snapshot, plan_layout(snapshot))))
         return ForNewcomer(
             mark=Mark(self._replicas.step, keeper.fingerprint(), self._engine.iterators, 0, 0),
-            log=as_tensor(journal.memory[start : journal.length]),
+            log=_as_tensor(journal.memory[start : journal.length]),
             image=image,
             unordered=[group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets],
             counted=keeper.counted() if newcomer.log_bytes == 0 else None,
-            left_out=newcomer.has,
+            equal=equal,
         )
 
 
 def stored_state(stored: Restored, log: memoryview, newcomer: Standing, far: bool) -> object:
     """Return what another replica needs to continue from a stored state."""
     start = Replay(log, stored.log_length).start
-    text, own, shared = map(as_tensor, (log[start : stored.log_length], stored.own, stored.shared))
+    text, own, shared = map(_as_tensor, (log[start : stored.log_length], stored.own, stored.shared))
     return ForNewcomer(Mark(stored.step, 0, 0, 0, 0), text, (own, shared), [])
 
 
-def as_tensor(memory: memoryview | bytes | bytearray) -> torch.Tensor:
+def _as_tensor(memory: memoryview | bytes | bytearray) -> torch.Tensor:
     """Return a copy of these bytes."""
     return torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0)

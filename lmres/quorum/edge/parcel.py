@@ -5,11 +5,14 @@ Its tensors are not pickled. Their bytes follow one another, large ones directly
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import hmac
 import io
 import itertools
 import logging
 import math
+import mmap
 import pickle
 import time
 from collections import deque
@@ -48,11 +51,6 @@ class Joined:
     """Tensors whose bytes arrive as one tensor."""
 
     tensors: Sequence[torch.Tensor]
-
-    @property
-    def size(self) -> int:
-        """In bytes."""
-        return sum(tensor.nbytes for tensor in self.tensors)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -140,6 +138,16 @@ def _digest(secret: Secret | None, head: bytes) -> bytes:
     return b"" if secret is None else secret.digest(b"parcel", head)
 
 
+def allocate(size: int) -> torch.Tensor:
+    """Return so many bytes. Their pages exist already, because to create them takes longer than to fill them."""
+    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+    with contextlib.suppress(OSError):  # not every kernel has them
+        memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
+    tensor = torch.frombuffer(memory, dtype=torch.uint8)
+    ctypes.memset(tensor.data_ptr(), 0, size)  # ``populate`` would make other threads wait when they allocate memory
+    return tensor
+
+
 def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
     if memory is not None and memory.numel() >= size:
         return memory[:size]
@@ -187,7 +195,7 @@ def send(group: GlooGroup, receiver: int, parcel: object, secret: Secret | None 
 
 class IncomingParcel:
     """What the member with index ``giver`` sends, while its tensors arrive. They are on the CPU, in ``memory`` if they
-    fit there. All calls raise GroupBroken, and TooSlow after ``within_s``.
+    fit there. All calls raise GroupBroken, and TooSlow after ``within_s`` or if a part does not come.
 
     Raises NotTrusted if the sender does not know the secret: gloo accepts any connection, and unpickling runs what was
     sent."""
@@ -201,7 +209,8 @@ class IncomingParcel:
         within_s: float = math.inf,
     ) -> None:
         self._group, self._giver, self._end_s = group, giver, time.monotonic() + within_s
-        size = self._transfer("recv", torch.zeros(1, dtype=torch.int64))
+        size = torch.zeros(1, dtype=torch.int64)
+        _wait(group, group.start("recv", [size], giver, 0), self._end_s)
         head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8)))
         digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
         if not hmac.compare_digest(digest, _digest(secret, head)):
@@ -228,15 +237,19 @@ class IncomingParcel:
                 self._works.append(self._group.start("recv", [part], self._giver, 0))
             if self._parts[0].data_ptr() >= end:
                 return
-            _wait(self._group, self._works.popleft(), self._end_s)
+            self._wait(self._works.popleft())
             self._parts.popleft()
         if not self._is_complete:
             self._is_complete = True
             self._transfer("send", torch.zeros(1))
 
     def _transfer(self, direction: str, tensor: torch.Tensor) -> torch.Tensor:
-        _wait(self._group, self._group.start(direction, [tensor], self._giver, 0), self._end_s)
+        self._wait(self._group.start(direction, [tensor], self._giver, 0))
         return tensor
+
+    def _wait(self, work: Any) -> None:
+        """Wait longer than the sender does, so that the sender finds out whom it can not reach."""
+        _wait(self._group, work, min(self._end_s, time.monotonic() + 2 * PART_S))
 
 
 def receive(

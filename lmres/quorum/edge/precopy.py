@@ -15,9 +15,8 @@ while those are sent.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import logging
-import mmap
+import os
 import queue
 import threading
 import time
@@ -26,12 +25,14 @@ from typing import Any, NamedTuple
 
 import torch
 
+from lmres.adapters.capture.tensors import memory_of
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.gemini.edge.memory import host_room
+from lmres.gemini.edge.populate import forget
 from lmres.quorum.edge import parcel
 from lmres.quorum.edge.connections import POLL_S
-from lmres.quorum.edge.digests import compared, digests
+from lmres.quorum.edge.digests import digests, large_tensors
 from lmres.quorum.edge.gloo import GlooGroup, GroupBroken
 from lmres.quorum.edge.replicas import Replicas
 from lmres.quorum.edge.updates import (
@@ -46,12 +47,14 @@ from lmres.quorum.epoch import PreCopy
 
 log = logging.getLogger("lmres")
 
-LEAST_BYTES = 1 << 25
+LEAST_STATE_BYTES = 1 << 25
 """A smaller state is sent at once: that takes only some hundredths of a second."""
 PATIENCE_S, PATIENCE_BYTES_PER_S = 0.5, 1e9
 """Training waits for a slow newcomer as long as a fast network needs for the whole state, at least ``PATIENCE_S``."""
 MAX_WAITING = 1000
 """Messages that the newcomer has not taken."""
+MAX_STEPS = 50
+"""After so many steps the newcomer enters with what it has: an optimizer may have stopped stepping."""
 
 
 class Logged(NamedTuple):
@@ -70,14 +73,15 @@ class Meets(NamedTuple):
     epoch: int
 
 
-def allocate(size: int) -> torch.Tensor:
-    """Return so many bytes. Their pages exist already, because to create them takes longer than to fill them."""
-    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # not every kernel has them
-        memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
-    tensor = torch.frombuffer(memory, dtype=torch.uint8)
-    ctypes.memset(tensor.data_ptr(), 0, size)  # ``madvise`` would make other threads wait when they allocate memory
-    return tensor
+def _has_room(size: int) -> bool:
+    """Return whether all workers of this host can take so many more bytes, and half of the free memory is left."""
+    return 2 * size * int(os.environ.get("LOCAL_WORLD_SIZE", "1")) <= host_room(0, 1.0).available
+
+
+def _release(memory: torch.Tensor | None) -> None:
+    """Give the pages back to the system. gloo may keep the tensor of an interrupted transfer for ever."""
+    if memory is not None:
+        forget(memory_of(memory))
 
 
 class PreCopySender:
@@ -88,11 +92,12 @@ class PreCopySender:
         self._engine, self._replicas, self._link = engine, replicas, link
         self._step, self._logged = replicas.step, engine.journal.length if engine.journal is not None else 0
         self._source = UpdateSource()
-        self._waiting: queue.Queue[object] = queue.Queue(MAX_WAITING)
+        self._waiting: queue.Queue[object] = queue.Queue()
         self._memory: torch.Tensor | None = None
         self._is_free = threading.Event()
         """Set while the memory can take an update. At first also the newcomer must have caught up."""
-        self._has_begun = False
+        self._updated_steps = 0
+        """The number of steps whose updates are sent, with the present one."""
         self.is_over = self.is_complete = False
         size, self._patience_s = 0, PATIENCE_S
         with self.guarded():
@@ -103,44 +108,49 @@ class PreCopySender:
     def _run(self, size: int) -> None:
         """Send until the link is closed."""
         try:
-            if size > host_room(0, 1.0).available // 2:
+            if not _has_room(size):
                 raise MemoryError(f"this host has too little free memory for {size} bytes")
-            self._memory = allocate(size)
+            self._memory = parcel.allocate(size)
             while not self._link.is_broken:
                 with contextlib.suppress(queue.Empty):
                     self._send(self._waiting.get(timeout=POLL_S))
         except Exception as error:
             self._end(error)
         finally:
-            self.is_over, self._memory = True, None
+            self.is_over, memory, self._memory = True, self._memory, None
+            _release(memory)
             self._is_free.set()
             self._replicas.end_link(self._link)
 
     def _send(self, message: object) -> None:
         parcel.send(self._link, 1 - self._link.rank, message, self._replicas.secret)
-        if isinstance(message, parcel.Packed) or (not self._has_begun and self._waiting.empty()):
+        if isinstance(message, parcel.Packed) or (not self._updated_steps and self._waiting.empty()):
             self._is_free.set()
 
     def at_boundary(self, step: int) -> None:
         """Send what the program has read since the last step."""
-        journal = self._engine.journal
+        journal, keeper = self._engine.journal, self._engine.keeper
         if self.is_over or step == self._step:
             return
         with self.guarded():
-            if journal is None:
-                raise RuntimeError("protection has ended")
+            if journal is None or keeper is None:
+                raise RuntimeError("the protection of this worker has ended")
+            if self._waiting.qsize() > MAX_WAITING:
+                raise TimeoutError(f"the new replica is more than {MAX_WAITING} steps behind")
+            keeper.log_late(0)
             start = journal.start_of(self._step, self._logged)
             self._step, self._logged = step, journal.length
             parameters = (each for one in self._engine.optimizers for g in one.param_groups for each in g["params"])
             has_gradients = any(each.grad is not None for each in parameters)
-            self.is_complete = self._has_begun and self._source.is_complete
+            self.is_complete = self._updated_steps > (0 if self._source.is_complete else MAX_STEPS)
             read = bytes(journal.memory[start : self._logged])
             self._waiting.put_nowait(Logged(step, read, self.is_complete, has_gradients))
-            self._has_begun = self._has_begun or self._is_free.is_set()
+            if self._updated_steps or self._is_free.is_set():
+                self._updated_steps += 1
 
     def before_step(self, optimizer: Any) -> None:
         """Send the step that this optimizer makes next."""
-        if self.is_over or not self._has_begun or not is_repeatable(optimizer):
+        if self.is_over or not self._updated_steps or not is_repeatable(optimizer):
             return
         with self.guarded(), self._engine.ours:
             began_s = time.monotonic()
@@ -170,7 +180,7 @@ class PreCopySender:
         if not self.is_over:
             self.is_over = True
             level = logging.DEBUG if isinstance(error, GroupBroken) else logging.WARNING  # the newcomer reports that
-            log.log(level, "the state can not be sent to a new replica beside the training: %r", error)
+            log.log(level, "the state can not be sent beside the training, so a new replica gets it at once: %r", error)
         self._link.cut()
 
 
@@ -196,13 +206,17 @@ class PreCopyReceiver:
         replicas, optimizers = self._replicas, self._engine.optimizers
         if not self._has_decided:
             self._has_decided = True
-            (are_small,) = replicas.for_all_ranks(replicas.trains_alone or repeatable_bytes(optimizers) < LEAST_BYTES)
-            if not are_small:
-                replicas.precopy, self._memory = PreCopy.READY, allocate(largest_update(optimizers))
-        elif replicas.precopy is PreCopy.RUNNING:
+            size = largest_update(optimizers)
+            is_small = replicas.trains_alone or repeatable_bytes(optimizers) < LEAST_STATE_BYTES
+            are_small, have_room = replicas.for_all_ranks(is_small, _has_room(size))
+            if not are_small and have_room:
+                replicas.precopy, self._memory = PreCopy.READY, parcel.allocate(size)
+            elif not are_small:
+                log.warning("too little memory is free to receive the state beside the training, so the others wait")
+        elif replicas.precopy is PreCopy.RECEIVED:
             assert self._engine.keeper is not None
-            self.tensors = compared(self._engine.keeper.snapshot())
-            replicas.held = digests(self.tensors)
+            self.tensors = large_tensors(self._engine.keeper.snapshot())
+            replicas.digests = digests(self.tensors)
 
     def after_meeting(self, *, has_state: bool) -> None:
         """Follow the link that the meeting has made, if all ranks have one."""
@@ -220,21 +234,18 @@ class PreCopyReceiver:
         ended instead: then this process must meet the others."""
         assert self._target is not None
         found = self._receive(self._target)
-        if self._replicas.expected_after is None:  # afterwards a rank must not wait for another: the members wait
-            is_complete = found is not None and found.is_complete
-            all_go_on, are_complete = self._replicas.for_all_ranks(found is not None, is_complete)
-            if not all_go_on:
-                self._end(PreCopy.NONE)
-                return None
-            if are_complete:
-                self._replicas.announce()
-        if found is not None:
-            self._has_gradients, self._steps = found.has_gradients, self._steps + 1
-            return found
-        if self._has_gradients:
-            self._target.show_gradients()
-        self._end(PreCopy.RUNNING)
-        return None
+        is_expected = self._replicas.expected_after is not None
+        # The ranks repeat the same steps, because these may have collectives. A rank that must meet does not wait here.
+        all_go_on, are_complete = self._replicas.for_all_ranks(found is not None, bool(found and found.is_complete))
+        if found is None or not all_go_on:
+            if self._has_gradients and is_expected:
+                self._target.show_gradients()
+            self._end(PreCopy.RECEIVED if is_expected else PreCopy.NONE)
+            return None
+        if are_complete and not is_expected:
+            self._replicas.announce()
+        self._has_gradients, self._steps = found.has_gradients, self._steps + 1
+        return found
 
     def _receive(self, target: UpdateTarget) -> Logged | None:
         link = self._link
@@ -253,13 +264,14 @@ class PreCopyReceiver:
                     return None
         except Exception as error:
             pass_on(error)
-            why = "the replica that sent it has stopped doing so" if isinstance(error, GroupBroken) else repr(error)
+            why = "the link to its sender was closed" if isinstance(error, GroupBroken) else repr(error)
             log.warning("the state can not be received beside the training, so the others wait for it: %s", why)
             self._has_gradients = False  # a part of an update may still arrive in their memory
+            _release(self._memory)
             return None
 
     def _end(self, wish: PreCopy) -> None:
         if self._link is not None:
             self._replicas.end_link(self._link)
         self._link = self._target = self._memory = None
-        self._replicas.precopy, self._replicas.held, self.tensors = wish, {}, {}
+        self._replicas.precopy, self._replicas.digests, self.tensors = wish, {}, {}

@@ -14,7 +14,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NoReturn
 
@@ -75,16 +75,14 @@ class Replicas(Connections):
         """See ``Standing``."""
         self.precopy = PreCopy.NONE
         """What this process asks for as a newcomer (see ``Standing``)."""
-        self.held: dict[str, str] = {}
-        """The digests of the tensors that a pre-copy has brought, by name."""
+        self.digests: dict[str, str] = {}
+        """See ``Standing``."""
         self.expected_after: int | None = None
         """Set while the members of any newer epoch than this one wait for this newcomer (see ``announce``)."""
         self.on_link: Callable[[GlooGroup], None] | None = None
         """Begins to send a pre-copy over this link. None: this program sends none."""
         self.on_meeting: Callable[[int], None] = lambda epoch: None
         """Called with the number of an epoch before this process waits for its members."""
-        self.digests: Callable[[], dict[str, str]] = dict
-        """Returns the digests of this member's tensors, to compare them with ``held`` of a newcomer."""
         self.on_begin_again: Callable[[], None] = lambda: None
         """Called before all replicas begin again."""
         self.memory: torch.Tensor | None = None
@@ -156,20 +154,23 @@ class Replicas(Connections):
         with self._changed:
             after = self.expected_after = self._met.epoch.number
         # Some ranks may have stayed away from an epoch that others have not seen.
-        (after,) = self._highest(after)
-        self.expected_after = after
+        newest = torch.tensor(after)
+        if self.local is not None:
+            self.local.wait([self.local.start("allreduce", [newest], _MAXIMUM)])
+        after = self.expected_after = int(newest)
         self._epochs.renew(after)
         return after
 
     def for_all_ranks(self, *facts: bool) -> list[bool]:
-        """Return which facts are true on all ranks of this new replica. All must call this."""
-        return [not any_lacks for any_lacks in self._highest(*(not fact for fact in facts))]
-
-    def _highest(self, *numbers: int) -> list[int]:
-        highest = torch.tensor(numbers, dtype=torch.int64)
+        """Return which facts are true on all ranks of this new replica. All must call this. A rank where none is true
+        knows the answer, and does not wait for the others."""
+        are_false = torch.tensor([not fact for fact in facts], dtype=torch.int64)
+        works = [self.local.start("allreduce", [are_false], _MAXIMUM)] if self.local is not None else []
+        if not any(facts):
+            return list(facts)
         if self.local is not None:
-            self.local.wait([self.local.start("allreduce", [highest], _MAXIMUM)])
-        return list(highest.tolist())
+            self.local.wait(works)
+        return [not is_false for is_false in are_false.tolist()]
 
     def has_lost_state(self) -> None:
         """Note that this process can not continue from its stored state any more."""
@@ -385,7 +386,8 @@ class Replicas(Connections):
             units = self.units[order.group]
             if order.giver == control.rank:
                 for receiver in order.receivers:
-                    self._send(now, receiver, list, units.result)
+                    with self._serving(now, receiver):
+                        parcel.send(control, receiver, list(units.result), self.secret)
             elif control.rank in order.receivers:
                 results = parcel.receive(control, order.giver, self.secret)
                 for written, result in zip(units.writes, results, strict=True):
@@ -395,35 +397,37 @@ class Replicas(Connections):
         now.present, self._owes_step = agreed.present, agreed.owes_step
         now.takes_part = control.rank in agreed.present
         if control.rank == agreed.giver:
-            for newcomer in (*agreed.receivers, *agreed.far):
-                self._send(now, newcomer, self._state_for, now, agreed, newcomer, standings[newcomer])
+            self._give(now, agreed, standings)
         if control.rank in (*agreed.receivers, *agreed.far):
             assert agreed.giver is not None
             if control.rank == agreed.linked:
                 self._open_link(now, (agreed.giver, control.rank))
-            if control.rank in agreed.compared:
-                parcel.send(control, agreed.giver, self.held, self.secret)
+            if control.rank in agreed.with_digests:
+                parcel.send(control, agreed.giver, self.digests, self.secret)
             received = parcel.receive(control, agreed.giver, self.secret, self.memory)
             place = standings[agreed.giver] if control.rank in agreed.receivers else None
             return MeetingResult(has_joined=True, received=received, place=place)
         place = standings[control.rank] if self._holds is Holds.STORED and now.takes_part else None
         return MeetingResult(has_joined=now.takes_part, place=place)
 
-    def _state_for(self, now: Meeting, agreed: Agreement, newcomer: int, standing: Standing) -> object:
-        """Return what this giver sends to a newcomer."""
-        if newcomer == agreed.linked:
+    def _give(self, now: Meeting, agreed: Agreement, standings: Sequence[Standing]) -> None:
+        """Send the newcomers what they need. The states come last: they take long, and all else has a time limit."""
+        control, found = now.control, list(standings)
+        if agreed.linked is not None:
             assert self.on_link is not None
-            self.on_link(self._open_link(now, (now.control.rank, newcomer)))
-        if newcomer in agreed.compared:
-            mine = self.digests()
-            theirs = parcel.receive(now.control, newcomer, self.secret, within_s=parcel.PART_S)
-            standing = replace(standing, has=frozenset(name for name, _ in mine.items() & theirs.items()))
-        return self.state(standing, newcomer in agreed.far)
+            self.on_link(self._open_link(now, (control.rank, agreed.linked)))
+        for i in agreed.with_digests:
+            with self._serving(now, i):
+                found[i] = replace(found[i], digests=parcel.receive(control, i, self.secret, within_s=parcel.PART_S))
+        for i in (*agreed.receivers, *agreed.far):
+            with self._serving(now, i):
+                parcel.send(control, i, self.state(found[i], i in agreed.far), self.secret)
 
-    def _send(self, now: Meeting, receiver: int, collect: Callable[..., object], *arguments: Any) -> None:
-        """Send what ``collect`` returns to another member. If that fails, the others continue without that member."""
+    @contextlib.contextmanager
+    def _serving(self, now: Meeting, receiver: int) -> Iterator[None]:
+        """Continue without this member if the block, which sends it something, fails."""
         try:
-            parcel.send(now.control, receiver, collect(*arguments), self.secret)
+            yield
         except Exception as error:  # for example, the program has something that can not be pickled
             if isinstance(error, GroupBroken) and not isinstance(error, parcel.TooSlow):
                 raise  # a member has died
@@ -443,7 +447,7 @@ class Replicas(Connections):
     def _offer(self) -> PreCopy:
         if self.on_link is None or len(self.slots) < self.least:  # the members wait anyway
             return PreCopy.NONE
-        return PreCopy.READY if self.link is None else PreCopy.RUNNING
+        return PreCopy.READY if self.link is None else PreCopy.SENDING
 
     def _standings(self, control: GlooGroup, holds: Holds) -> tuple[Standing, ...]:
         mine = Standing(

@@ -25,6 +25,7 @@ EXTRA_SHARE = 0.25
 PART_BYTES = 1 << 25
 """The newcomer steps as soon as it has so many bytes of gradients."""
 _SLACK_BYTES = 1 << 20
+_OF_WHOLE_MATRICES = (torch.optim.Adafactor, torch.optim.Muon)
 _OF_SCALER = ("grad_scale", "found_inf")
 """Attributes that a gradient scaler sets for a fused optimizer."""
 
@@ -45,7 +46,9 @@ class Update(NamedTuple):
 
 
 def is_repeatable(optimizer: Any) -> bool:
-    """Return whether this optimizer is known to change each parameter by itself, without any collective."""
+    """Return whether this optimizer is known to change each local shard by itself."""
+    if isinstance(optimizer, _OF_WHOLE_MATRICES) and any(hasattr(p, "to_local") for p in _trained(optimizer).values()):
+        return False
     is_of_torch = inspect.unwrap(type(optimizer).step).__module__.startswith("torch.optim.")
     return is_of_torch and not isinstance(optimizer, (torch.optim.LBFGS, torch.optim.SparseAdam))
 
@@ -95,12 +98,12 @@ class UpdateSource:
 
     def __init__(self) -> None:
         self._sent: dict[int, set[_Place]] = defaultdict(set)
-        self._lacks: dict[int, bool] = {}
+        self._has_unsent: dict[int, bool] = {}
 
     @property
     def is_complete(self) -> bool:
         """Whether the updates so far had all parameters of their optimizers."""
-        return not any(self._lacks.values())
+        return not any(self._has_unsent.values())
 
     def update(self, number: int, optimizer: Any) -> Update:
         """Return the step that this optimizer makes next. The tensors are the program's own memory."""
@@ -115,7 +118,7 @@ class UpdateSource:
                 if size <= room or not added:
                     added[place], room = values, room - size
         sent.update(added)
-        self._lacks[number] = not sent.issuperset(parameters)
+        self._has_unsent[number] = not sent.issuperset(parameters)
         return Update(
             optimizer=number,
             gradients={place: each for place, each in gradients.items() if place in sent},
@@ -135,7 +138,7 @@ class UpdateTarget:
         self._states: dict[tuple[int, _Place], dict[str, Any]] = {}
         self._last: list[tuple[torch.Tensor, torch.Tensor]] = []
 
-    def apply(self, update: Update, wait: Callable[[list[torch.Tensor]], None] = lambda tensors: None) -> None:
+    def apply(self, update: Update, wait: Callable[[list[torch.Tensor]], None]) -> None:
         """Make one step, in parts while the update arrives. ``wait`` returns once these tensors of it are there.
 
         Raises KeyError or torch's errors if this program's optimizers are not those of the other replica."""
@@ -145,9 +148,9 @@ class UpdateTarget:
         wait(_tensors((update.settings, update.of_scaler, update.added)))
         with torch.no_grad():
             for place, (values, state) in update.added.items():
-                shard = local_part(parameters[place]).copy_(values)
-                here = _local(optimizer.state.get(parameters[place], {}))
-                self._states[update.optimizer, place] = _filled(here, state, shard)
+                parameter = parameters[place]
+                local_part(parameter).copy_(values)
+                self._states[update.optimizer, place] = _put_state(optimizer.state[parameter], state, parameter)
             for part in _parts(update.gradients):
                 wait(list(part.values()))
                 self._step(optimizer, update, {place: (parameters[place], each) for place, each in part.items()})
@@ -186,16 +189,21 @@ def _parts(gradients: Mapping[_Place, torch.Tensor]) -> Iterator[dict[_Place, to
         yield part
 
 
-def _filled(here: Mapping[str, Any], received: Mapping[str, Any], shard: torch.Tensor) -> dict[str, Any]:
-    """Return the received optimizer state of a parameter, in the memory of the present one as far as it fits."""
-    state = dict(received)
+def _put_state(state: dict[str, Any], received: Mapping[str, Any], parameter: torch.Tensor) -> dict[str, Any]:
+    """Write the received optimizer state of a parameter into its ``state``, and return the local shards. Tensors may
+    be missing there, for example if a gradient scaler has skipped the only real step."""
     for key, value in received.items():
-        if isinstance(value, torch.Tensor):
-            place: Any = here.get(key)
-            fits = isinstance(place, torch.Tensor) and (place.shape, place.dtype) == (value.shape, value.dtype)
-            device = shard.device if value.dim() else value.device
-            state[key] = place.copy_(value) if fits else value.to(device, copy=True)
-    return state
+        if not isinstance(value, torch.Tensor):
+            state[key] = value
+            continue
+        place = _local(state.get(key))
+        if not isinstance(place, torch.Tensor) or (place.shape, place.dtype) != (value.shape, value.dtype):
+            if value.dim() and value.shape == local_part(parameter).shape:
+                state[key] = torch.empty_like(parameter, dtype=value.dtype)
+            else:
+                state[key] = torch.empty_like(value, device=parameter.device if value.dim() else value.device)
+        local_part(state[key]).copy_(value)
+    return {key: _local(state[key]) for key in received}
 
 
 def _like(parameter: Any, shard: torch.Tensor) -> torch.Tensor:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import threading
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,9 +15,10 @@ from torch import nn
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.resume.living import Living
-from lmres.quorum.edge import digests, parcel, updates
+from lmres.quorum.edge import digests, parcel, precopy, updates
 from lmres.quorum.edge.gloo import GlooGroup
 from lmres.quorum.edge.updates import UpdateSource, UpdateTarget, is_repeatable, largest_update
+from tests.contract.quorum.members import Members
 from tests.contract.quorum.test_groups import on_all
 from tests.contract.quorum.test_replicas import different, train
 from tests.e2e.replicas import received_at_entry
@@ -82,6 +86,36 @@ def test_training_does_not_wait_long_for_a_slow_newcomer(tmp_path: Path, monkeyp
     assert "is slower than the training" in (tmp_path / "0.log").read_text()
 
 
+def test_a_newcomer_enters_if_an_optimizer_stops_within_the_precopy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TROUBLE", "0 updates:UpdateSource.update 2 stops")
+    assert received_at_entry(comes_back(tmp_path, 2, "1@5")) > 4
+
+
+def test_all_workers_of_a_host_share_its_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(precopy, "host_room", lambda held, fraction: SimpleNamespace(available=1600))
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    assert precopy._has_room(100) and not precopy._has_room(101)
+
+
+def test_a_rank_that_must_meet_does_not_wait_for_the_vote_of_the_others() -> None:
+    """The other rank may get its next message only after that meeting."""
+    has_voted = threading.Event()
+
+    def work(slot: int, rank: int) -> list[bool]:
+        _, here = both.create(slot, rank)
+        assert rank == 0 or slot == 1 or has_voted.wait(20)
+        votes = here.for_all_ranks(rank == 1 or slot == 1, False)
+        if slot == 0:
+            has_voted.set()
+        return votes + here.for_all_ranks(True)
+
+    with Members(ranks=2) as both:
+        votes = both.run(work)
+    assert votes == {(slot, rank): [slot == 1, False, True] for slot in (0, 1) for rank in (0, 1)}
+
+
 # -- updates -----------------------------------------------------------------------------------------------------------
 
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
@@ -111,11 +145,13 @@ def backward(model: Any, optimizer: Any, step: int) -> None:
         optimizer.grad_scale, optimizer.found_inf = torch.tensor(4.0), torch.tensor(float(step == 5))
 
 
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_updates_make_the_steps_of_torchs_optimizers(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("name", "has_stepped"), [*((name, True) for name in OPTIMIZERS), ("Adam", False)])
+def test_updates_make_the_steps_of_torchs_optimizers(
+    name: str, has_stepped: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(updates, "PART_BYTES", 2000)
     (model, optimizer), (other, repeating) = program(name, 0), program(name, 1)
-    for each in ((model, optimizer), (other, repeating)):
+    for each in ((model, optimizer), (other, repeating))[: 1 + has_stepped]:
         backward(*each, step=8)
         each[1].step()
     assert is_repeatable(optimizer)
@@ -126,7 +162,7 @@ def test_updates_make_the_steps_of_torchs_optimizers(name: str, monkeypatch: pyt
         backward(model, optimizer, step)
         update = source.update(number, optimizer)
         assert parcel.pack(update).size <= largest_update([optimizer])
-        target.apply(pytree.tree_map_only(torch.Tensor, lambda each: each.contiguous().clone(), update))
+        target.apply(pytree.tree_map_only(torch.Tensor, lambda each: each.contiguous().clone(), update), lambda _: None)
         optimizer.step()
         completes.append(source.is_complete)
     assert not completes[0] and completes[-3], "the state is sent in parts, and the last steps needed only gradients"
@@ -167,6 +203,19 @@ def test_the_first_tensors_of_a_parcel_can_be_used_while_the_others_arrive(monke
     assert on_all(2, work)[1] == [True] * len(sent)
 
 
+def test_a_receiver_does_not_wait_for_ever_for_the_rest_of_a_parcel(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parcel, "PART_S", 0.1)
+
+    def work(group: GlooGroup) -> None:
+        if group.rank == 0:
+            group.wait([group.start("send", [torch.tensor([100])], 1, 0)])
+        else:
+            with pytest.raises(parcel.TooSlow):
+                parcel.receive(group, 0)
+
+    on_all(2, work)
+
+
 def test_a_giver_does_not_wait_for_ever_for_the_digests_of_a_newcomer() -> None:
     def work(group: GlooGroup) -> None:
         if group.rank == 0:
@@ -197,5 +246,6 @@ def test_any_change_of_a_tensor_changes_its_digest(dtype: torch.dtype, monkeypat
     others = [*changed(tensor), tensor.view(10, 15), tensor.view(torch.int16)]
     first, same, *rest = digests.digests(dict(enumerate([tensor, tensor.clone(), *others]))).values()
     assert first == same and first not in rest
-    assert torch.equal(digests.folded(tensor), digests.folded(tensor.view(10, 15).t().contiguous().t()))
-    assert not any(torch.equal(digests.folded(tensor), digests.folded(each)) for each in changed(tensor)), "as on a GPU"
+    as_on_gpu = functools.partial(digests.folded, random=digests.factors())
+    assert torch.equal(as_on_gpu(tensor), as_on_gpu(tensor.view(10, 15).t().contiguous().t()))
+    assert not any(torch.equal(as_on_gpu(tensor), as_on_gpu(each)) for each in changed(tensor))

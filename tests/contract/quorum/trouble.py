@@ -1,7 +1,7 @@
 """Harms one replica at an exact moment. ``TROUBLE`` is ``SLOT MODULE:CLASS.METHOD CALL ACTION``.
 
 At that call of the method, the process in this slot ``dies``, ``fails`` with an error, ``sleeps`` for two seconds,
-or ``kills`` the process of slot 2. This happens once in a run.
+``kills`` the process of slot 2, or ``stops`` sending optimizer steps. This happens once in a run.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import json
 import os
 import pkgutil
 import signal
+import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,8 @@ def install(out: Path, slot: int) -> None:
                 os.kill(os.getpid(), signal.SIGKILL)
             if action == "kills":
                 os.kill(json.loads((out / "2.jsonl").read_text().splitlines()[0])["pid"], signal.SIGKILL)
+            if action == "stops":
+                sys.modules["lmres.quorum.edge.precopy"].is_repeatable = lambda optimizer: False  # type: ignore[attr-defined]
             if action == "fails":
                 raise MemoryError("planted")
             if action == "sleeps":

@@ -50,7 +50,7 @@ device = os.environ.get("DEVICE", "cpu")
 dist.init_process_group("gloo")
 rank, world = dist.get_rank(), dist.get_world_size()
 precopy = sys.modules["lmres.quorum.edge.precopy"]  # tests must not depend on speed, and need no 32 MB
-precopy.PATIENCE_S, precopy.LEAST_BYTES = float(os.environ.get("PATIENCE_S", "60")), 1 << 20
+precopy.PATIENCE_S, precopy.LEAST_STATE_BYTES = float(os.environ.get("PATIENCE_S", "60")), 1 << 20
 torch.manual_seed(0)
 layers = nn.Sequential(*(part for size in (1024, 256) * 2 for part in (nn.Linear(size, 1280 - size), nn.Tanh())))
 if kind == "hsdp":

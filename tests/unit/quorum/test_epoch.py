@@ -193,7 +193,7 @@ ASKS = Standing(holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), log
 
 
 def test_one_near_newcomer_gets_a_precopy_from_a_member_that_sends_none() -> None:
-    busy = replace(TRAINS, precopy=PreCopy.RUNNING)
+    busy = replace(TRAINS, precopy=PreCopy.SENDING)
     agreed = agree([busy, TRAINS, replace(ASKS, step=1), ASKS, ASKS])
     assert agreed == Agreement(hand_overs=(), present=(0, 1), giver=1, far=(2, 3, 4), linked=3)
     assert agree([busy, ASKS]) == Agreement(hand_overs=(), present=(0,), giver=0, far=(1,))
@@ -205,10 +205,11 @@ def test_members_that_wait_anyway_send_their_state_at_once() -> None:
 
 
 def test_tensors_are_compared_only_if_the_newcomer_has_no_step_to_repeat() -> None:
-    filled = replace(ASKS, precopy=PreCopy.RUNNING)
+    filled = replace(ASKS, precopy=PreCopy.RECEIVED)
     agreed = agree([TRAINS, filled, replace(filled, step=499), replace(ASKS, precopy=PreCopy.NONE)])
-    assert (agreed.receivers, agreed.compared) == ((1, 2, 3), (1,))
-    assert not agree([replace(TRAINS, holds=Holds.STORED, precopy=PreCopy.NONE), filled]).compared
+    assert (agreed.receivers, agreed.with_digests) == ((1, 2, 3), (1,))
+    assert not agree([replace(TRAINS, holds=Holds.STORED, precopy=PreCopy.NONE), filled]).with_digests
+    assert agree([TRAINS, replace(TRAINS, precopy=PreCopy.SENDING), filled]).giver == 1, "it has its digests already"
 
 
 def test_a_member_without_the_newest_result_does_not_give_its_state() -> None:
