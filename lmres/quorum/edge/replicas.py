@@ -233,7 +233,10 @@ class Replicas(Connections):
         state."""
         with self._changed:
             self.step, met, newest = step, self._met, self._newest
-        is_due = newest is not met and newest.entry is not None and newest.entry.is_after(step)
+        entry = newest.entry if newest is not met else None
+        is_due = entry is not None and entry.is_after(step)
+        if entry is not None and entry.was_missed(step):  # else a newcomer would wait there for ever
+            self.start_thread(lambda: self._epochs.renew(newest.epoch.number), "lmres-renew")
         with self.presence:
             self.can_give, self._owes_step = is_due and self._met is met, False
             if self.can_give:
@@ -319,7 +322,7 @@ class Replicas(Connections):
         assert result is not None
         self._met.close_entry()
         if result.place is not None:
-            self._place = result.place
+            self._place, self.step = result.place, result.place.step
             if self.log_bytes < 0:
                 self.take_part()
         elif self._met.takes_part:

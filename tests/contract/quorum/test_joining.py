@@ -192,6 +192,17 @@ def test_a_member_that_can_not_give_its_state_goes_on(has_ended: threading.Event
     check_newcomer_is_removed(has_ended, state=fail)
 
 
+def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
+    """A rank that has just got the state proposes a step, and the others agree to any while they are in a meeting."""
+    with Members() as both:
+        (members, here), (others, newcomer) = both.create(0), both.create(1)
+        here.enter(members.join().number, Holds.ALIKE, least=1)
+        join(others, newcomer)
+        wait_until("an agreed step", lambda: here._newest.entry and here._newest.entry._promised == 1)
+        steps = itertools.count(10)
+        wait_until("the newcomer takes part", lambda: here.at_boundary(next(steps)) or here.slots == (0, 1), 30)
+
+
 def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
     """They come while a step takes long, and each has its own connections to the store."""
     with Members() as alone:
