@@ -7,17 +7,13 @@ before all have answered waits there.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import threading
 from collections.abc import Callable
-from datetime import timedelta
-
-import torch.distributed as dist
 
 from lmres.quorum.edge.torch_store import RunStore
 
-_LOOK_AGAIN = timedelta(milliseconds=50)
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
 
 
 class Entry:
@@ -69,10 +65,13 @@ class Entry:
 
     def _proposed(self, key: str, ahead: int) -> int:
         """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
+        pause_s = _FIRST_PAUSE_S  # the others may stand still until this rank has answered
         while (step := self._step()) is None:
-            with contextlib.suppress(dist.DistStoreError):  # the others may stand still until this rank has answered
-                self._store.wait([key], _LOOK_AGAIN)
+            if self._store.check([key]):
                 return int(self._store.get(key))
+            with self._changed:
+                self._changed.wait(pause_s)
+            pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
         return int(self._store.compare_set(key, "", str(-(-(step + ahead) // self._every) * self._every)))
 
     def is_after(self, step: int) -> bool:
