@@ -42,6 +42,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         assert links and all("127.0.0.2" in (each.laddr.ip, each.raddr.ip) for each in links), links
         run.end()
         assert "bytes from another replica in" in run.holder(victim).log
+        assert "replica 1 takes part again" in run.holder(first).log
         assert {note["pid"] for note in run.notes(0)} == {first}, "slot 0 was never stopped"
         assert "program: rank 0 begins" in run.holder(first).log, "the program sets up its own logging"
         assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")

@@ -161,7 +161,7 @@ def _buckets(tensors: Iterable[torch.Tensor], limit_bytes: int) -> list[list[tor
 def _mean_of(manager: Manager, tensors: list[torch.Tensor]) -> Callable[[], None]:
     """Start to average tensors. The returned function waits for the result and writes it into them."""
     flat = torch.cat([tensor.reshape(-1) for tensor in tensors]) if len(tensors) > 1 else tensors[0]
-    work = manager.allreduce(flat)
+    work = manager.allreduce(flat, should_quantize=False)
 
     def finish() -> None:
         work.wait()
@@ -190,7 +190,7 @@ class DiLoCo(_AfterStep):
         sync_every: int,
         backup_device: torch.device | None = None,
         pin_memory: bool = True,
-        use_bucketization: bool = True,
+        use_bucketization: bool = False,
         bucket_cap_mb: int | None = None,
         should_quantize: bool = False,
         fragment_sync_delay: int = 0,

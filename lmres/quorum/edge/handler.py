@@ -253,7 +253,7 @@ class QuorumHandler(LmresHandler):
                 raise LmresError("the other agents have removed this one while it waited: it did not answer them")
             place = epoch.slots[index]
             if place < size and drained is None:
-                log.info("this agent has place %d of %d", place, size)
+                log.info("this agent has slot %d of %d", place, size)
                 return place
             if place < size:
                 epoch = self._agents.set_aside(size) or epoch

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import logging
 import os
 import re
 import zlib
@@ -33,6 +34,7 @@ from lmres.quorum.epoch import Holds
 if TYPE_CHECKING:
     from lmres.quorum.edge.dealer import Dealer
 
+log = logging.getLogger("lmres")
 
 _NO_DIGEST = -1 << 40
 """Of a rank that has averaged nothing. Less than any other one, with any sign."""
@@ -57,6 +59,9 @@ class Manager:
 
     Raises ConfigError if LMRES_QUORUM_ENDPOINT is not set, or if a parameter asks for what quorum mode does not have.
     """
+
+    first: object = None
+    """The optimizer that begins each step."""
 
     def __init__(
         self,
@@ -112,8 +117,6 @@ class Manager:
         self.reductions = Reductions(self.replicas, self._units)
         self._has_joined = False
         self._error: Exception | None = None
-        self.first: object = None
-        """The optimizer that begins each step."""
         self.dealer: Dealer | None = None
         """Deals the samples, if the program's sampler knows this manager."""
         atexit.register(self.shutdown)
@@ -179,6 +182,8 @@ class Manager:
             self.load_state_dict(counters)
             for key, (load, _) in self._functions.items():
                 load(parts[key])
+        elif len(self.replicas.slots) == 1:  # the others may have finished the training while this one was away
+            log.warning("no other replica trains, so this one begins with its own state, at step %d", self._step)
 
     def wait_quorum(self) -> None:
         """Check that a step has begun: ``start_quorum`` has waited for the replicas."""

@@ -259,13 +259,16 @@ def receive(
     memory: torch.Tensor | None = None,
     *,
     within_s: float = math.inf,
+    what: str = "",
 ) -> Any:
-    """Return what another member sends, once it is complete. See ``IncomingParcel``."""
+    """Return what another member sends, once it is complete. ``what`` names it in the log. See ``IncomingParcel``."""
     incoming = IncomingParcel(group, giver, secret, memory, within_s)
     began_s = time.monotonic()
     incoming.wait()
-    if incoming.size:
-        log.info("received %d bytes from another replica in %.2f s", incoming.size, time.monotonic() - began_s)
+    if what:
+        log.info(
+            "received %d bytes from another replica in %.2f s: %s", incoming.size, time.monotonic() - began_s, what
+        )
     return incoming.content(copied_below=SMALL_BYTES)  # programs keep small ones, but not all the memory
 
 

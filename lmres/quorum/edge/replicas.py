@@ -326,7 +326,10 @@ class Replicas(Connections):
             if self.log_bytes < 0:
                 self.take_part()
         elif self._met.takes_part:
-            self._now = self._met
+            before, self._now = self.slots, self._met
+            for slot in self.slots if self._holds is Holds.TRAINED else ():
+                if slot not in before:
+                    log.info("replica %d takes part again after step %d", slot, self.step)
         if self._met.takes_part:
             self._holds, self._epochs.is_new = Holds.TRAINED, False
         self._is_meeting = False
@@ -368,7 +371,7 @@ class Replicas(Connections):
                 self._epochs.renew(after)
             if time.monotonic() > said_s:
                 said_s = time.monotonic() + SAY_EVERY_S
-                log.info("waiting for other replicas; training needs %d", self.least)
+                log.warning("waiting for other replicas; training needs %d", self.least)
 
     def _exchange(self, now: Meeting) -> MeetingResult:
         """Do what the members agree on."""
@@ -407,7 +410,9 @@ class Replicas(Connections):
                 self._open_link(now, (agreed.giver, control.rank))
             if control.rank in agreed.with_digests:
                 parcel.send(control, agreed.giver, self.digests, self.secret)
-            received = parcel.receive(control, agreed.giver, self.secret, self.memory)
+            what = "the rest of the state" if control.rank in agreed.with_digests else "the state"
+            what = "" if control.rank in agreed.far else what
+            received = parcel.receive(control, agreed.giver, self.secret, self.memory, what=what)
             place = standings[agreed.giver] if control.rank in agreed.receivers else None
             return MeetingResult(has_joined=True, received=received, place=place)
         place = standings[control.rank] if self._holds is Holds.STORED and now.takes_part else None
