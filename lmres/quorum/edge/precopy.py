@@ -265,7 +265,7 @@ class PreCopyReceiver:
         except Exception as error:
             pass_on(error)
             why = "the link to its sender was closed" if isinstance(error, GroupBroken) else repr(error)
-            log.warning("the state can not be received beside the training, so the others wait for it: %s", why)
+            log.warning("the state can not be received beside the training, so all of it is asked for: %s", why)
             self._has_gradients = False  # a part of an update may still arrive in their memory
             _release(self._memory)
             return None
