@@ -34,7 +34,7 @@ from typing import NamedTuple
 
 from benchmarks.measure import show
 from benchmarks.products import HERE
-from lmres.drill.cluster import Cluster, wait_until
+from lmres.drill.cluster import Cluster, exit_on_signals, wait_until
 
 AROUND_S = 1.0
 SETTLE_S = 1.0
@@ -67,6 +67,7 @@ def longest(times: list[float], moment: float) -> float:
 @contextmanager
 def training(replicas: int, width: int, kills: int) -> Iterator[Path]:
     """Run the program until the block ends, and yield the folder of its notes."""
+    exit_on_signals()
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary, "notes")
         folder.mkdir()
