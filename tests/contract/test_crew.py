@@ -93,6 +93,26 @@ def test_workers_that_torch_starts_after_the_stop_are_stopped_too(harness: Harne
     assert crew.faults == ()
 
 
+def test_a_worker_that_starts_while_others_are_stopped_is_stopped_too(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crew, is_ending, has_started = harness.crew, threading.Event(), threading.Event()
+
+    def hold_up_the_stop(worker: object) -> None:
+        if threading.current_thread().name == "lmres-stop":
+            is_ending.set()
+            has_started.wait(20)
+
+    monkeypatch.setattr(crew, "_keep_output", hold_up_the_stop)
+    crew.begin(1, 2, {})
+    harness.launch(SLEEPER, 0)
+    crew.stop(generation=1)
+    assert is_ending.wait(20)
+    late = harness.launch(SLEEPER, 1)
+    has_started.set()
+    eventually(lambda: late.exit_status() is not None and not crew.alive)
+
+
 def test_a_stop_before_any_start_counts(harness: Harness) -> None:
     crew = harness.crew
     crew.begin(1, 1, {})

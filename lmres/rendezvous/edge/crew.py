@@ -230,6 +230,7 @@ class Crew:
         self._stop(workers, at_once)
 
     def _stop(self, workers: tuple[WorkerProcess, ...], at_once: bool) -> None:
+        generation = self.generation
         try:
             _wait_until(lambda: at_once or not any(_is_printing(w) for w in workers), TRACEBACK_S)
             for worker in workers:
@@ -258,6 +259,8 @@ class Crew:
         self._cleaned |= {w.pid for w in workers}
         self.stopped_ms = now_ms()
         self._stopper = None
+        if self._stopping:  # torch may have started another worker meanwhile
+            self.stop(generation=generation, at_once=at_once)
         self._context.poke()
 
     @staticmethod
