@@ -52,8 +52,7 @@ def folded(tensor: torch.Tensor, random: torch.Tensor) -> torch.Tensor:
     """Return one int64 for each ``BLOCK`` of a tensor, computed on its device. ``random``: ``factors()`` there.
 
     It is the sum of the elements' bits, each multiplied by a random number, modulo 2**64. Two different blocks have the
-    same sum with a probability of at most 2**-33 (Dietzfelbinger, "Universal hashing and k-wise independent random
-    variables via integer arithmetic without primes", 1996)."""
+    same sum with a probability of at most 2**-33: a difference of two 32-bit words ends in at most 31 zero bits."""
     words = bits(tensor).reshape(-1)
     if words.element_size() == 8:  # the product would lose their high bits
         words = words.contiguous().view(torch.int32)
