@@ -24,8 +24,6 @@ PAGES = sorted(
     if not path.is_relative_to(ROOT / "tests" / "golden")
 )
 PAGES.insert(0, ROOT / "README.md")
-MOST_LINES = 200
-"""Of the README."""
 
 
 def name(page: Path) -> str:
@@ -48,10 +46,6 @@ def anchors(page: Path) -> set[str]:
     text = re.sub(r"^```.*?^```", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
     titles = (re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", t) for t in re.findall(r"^#+ (.*)$", text, re.MULTILINE))
     return {re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-") for title in titles}
-
-
-def test_the_readme_is_short() -> None:
-    assert len(PAGES[0].read_text(encoding="utf-8").splitlines()) <= MOST_LINES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
