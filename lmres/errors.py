@@ -100,4 +100,12 @@ class StateError(VaultError):
 
 
 class ResumeError(LmresError):
-    """The program can not be brought back to its exact step. It is stopped rather than continued wrongly."""
+    """This worker can not bring the program back to its step. The state is intact: start the workers again."""
+
+
+class StateMismatch(ResumeError):
+    """The parameters in the state have other names or shapes than the program's. Another attempt cannot succeed."""
+
+
+class NotExact(ResumeError):
+    """The state is restored, but the run would differ from a clean one, and the policy forbids that. End the run."""
