@@ -462,7 +462,7 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
         if state is not None:
             again = made > 0 or rules.observed.generation_ms >= SHORT_MS
             case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
-    plan = recovery_plan(rules.view, head, case, active, slots)
+    plan = replace(recovery_plan(rules.view, head, case, active, slots), steps_made=made)
     return Commit(plan=named(resumed(plan, state)), settle=settle_time(rules.view, case, slots), pause=pause)
 
 

@@ -113,6 +113,7 @@ class Fallback:
     - ``reason``: why no captured state is restored. The program then starts by itself, from its own newest checkpoint
       if it loads one. Empty: no state was given up.
     - ``begins_again``: nothing is restored although the run had made ``steps_made`` steps (0 if not known).
+    - ``direct``: the workers restore the state at the first training forward and do not repeat the loop.
     - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
     - ``failures``: how often restoring has failed in a row.
     """
@@ -120,6 +121,7 @@ class Fallback:
     reason: str = ""
     begins_again: bool = False
     steps_made: int = 0
+    direct: bool = False
     hands_off: bool = False
     failures: int = 0
 
@@ -136,6 +138,9 @@ class Plan:
     - ``origin``: marks the states that are captured from now on. It rises with each generation. It is higher if states
       of an earlier run with this id were found, so that the two can never be confused.
     - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
+    - ``steps_made``: the steps that the run had completed before this plan, 0 if not known.
+    - ``set_aside``: a state (step, origin) that every vault writes to files, because the run goes on without it.
+    - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank.
     """
@@ -164,6 +169,9 @@ class Plan:
     exit_code: int | None = None
     doubts: tuple[Doubt, ...] = ()
     fallback: Fallback = Fallback()
+    steps_made: int = 0
+    set_aside: tuple[int, int] | None = None
+    rehearsal: bool = False
     writers: dict[str, str] = field(default_factory=dict)
     sharing: tuple[int, ...] = ()
 

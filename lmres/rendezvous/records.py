@@ -379,12 +379,19 @@ class Done:
 @stored("reg/recovered/{generation}/{node_id}", is_lasting=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
-    """The duration of each phase of a recovery on one node, in seconds; None where not known."""
+    """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
+
+    ``level``: the lowest that a worker here has reported (``exact``, ``state``, ``own_checkpoint``, ``start``), empty
+    if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known.
+    """
 
     generation: int
     node_id: str
     cause: str
     phases: dict[str, float | None]
+    level: str = ""
+    reason: str = ""
+    steps_lost: int | None = None
 
 
 @stored("reg/imports/{node_id}")
