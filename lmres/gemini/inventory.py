@@ -132,6 +132,13 @@ class Holdings:
     a key was safe, restored or found in files here at some time, so a restart at step 0 would lose progress. The agent
     keeps ``ever`` if its vault is replaced. A snapshot that was only sealed does not count, because until the first key
     is safe, a failure leads back to step 0.
+
+    Two fields say that ``copies`` may lack snapshots that exist in files:
+
+    - ``unlisted``: why the directory has not been read yet (it is slow, does not answer, or gives an error). The vault
+      keeps trying, and the agent reports again when that changes. Empty once it is read, and without a directory.
+    - ``unreadable``: names a file of this run that this version cannot read, and why (a manifest of an unknown version,
+      no permission). Waiting does not help. Files that are incomplete or damaged are only a ``problem``.
     """
 
     node_id: str
@@ -142,6 +149,8 @@ class Holdings:
     copies: tuple[Copy, ...] = ()
     problem: str = ""
     ever: bool = False
+    unlisted: str = ""
+    unreadable: str = ""
 
     def __post_init__(self) -> None:
         if not self.node_id or not self.incarnation:

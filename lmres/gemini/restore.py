@@ -104,6 +104,8 @@ class Stock:
     """All reported copies, indexed for ``choose``. Building it must stay cheap for thousands of nodes.
 
     ``memory``: for each part (digest and length), the nodes that hold it and the ranks whose snapshots contain it.
+    ``unlisted``, ``unreadable``: those of ``Holdings``, by node. While one of them is not empty, files may hold a state
+    that is not in ``copies``.
     """
 
     copies: dict[Key, list[Copy]] = field(default_factory=dict)
@@ -111,6 +113,8 @@ class Stock:
     durable: set[tuple[str, int]] = field(default_factory=set)
     problems: list[str] = field(default_factory=list)
     ever: list[str] = field(default_factory=list)
+    unlisted: dict[str, str] = field(default_factory=dict)
+    unreadable: dict[str, str] = field(default_factory=dict)
 
     @staticmethod
     def of(holdings: Iterable[Holdings]) -> Stock:
@@ -120,6 +124,10 @@ class Stock:
                 stock.ever.append(h.node_id)
             if h.problem:
                 stock.problems.append(f"{h.node_id}: {h.problem}")
+            if h.unlisted:
+                stock.unlisted[h.node_id] = h.unlisted
+            if h.unreadable:
+                stock.unreadable[h.node_id] = h.unreadable
             for copy in h.copies:
                 stock.copies.setdefault(copy.key, []).append(copy)
                 for part in copy.held():

@@ -194,6 +194,8 @@ class Safekeeping:
             hands_off=plan.fallback.hands_off,
             adapter=self._context.policy.adapter,
             checks_versions=self._context.policy.workers.resume == "auto",
+            exact_only=self._context.policy.workers.resume == "exact",
+            distrusts_log=plan.failure_class == "silent_corruption",
         )
 
     def close(self, *, hurry: bool = False) -> None:
