@@ -11,6 +11,7 @@ import sys
 
 from lmres.adapters.bootstrap import crash, protect, steps
 from lmres.adapters.bootstrap.import_watch import when_imported
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.bootstrap.session import REPLICA_VARIABLE, WATCH_VARIABLE, WorkerSession, connect, report_unwatched
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
@@ -70,8 +71,7 @@ def _report_failure(error: Exception, *, is_replica: bool = False) -> None:
     """Print why attaching failed, and end the process if it was to continue from a later step, or with others."""
     step = os.environ.get("LMRES_RESUME_STEP", "0")
     if step == "0" and not is_replica:
-        sys.stderr.write(f"lmres: the program runs without protection, because attaching failed: {error!r}\n")
+        say(f"lmres: the program runs without protection, because attaching failed: {error!r}")
         return
-    sys.stderr.write(f"lmres: the program cannot continue from step {step}, because attaching failed: {error!r}\n")
-    sys.stderr.flush()
+    say(f"lmres: the program cannot continue from step {step}, because attaching failed: {error!r}")
     os._exit(1)

@@ -32,6 +32,7 @@ import time
 
 from lmres.adapters.bootstrap.modules import Places
 from lmres.adapters.bootstrap.preimport import CannotStartWarm, Warmed, refuse_customization
+from lmres.adapters.bootstrap.saying import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -228,7 +229,7 @@ def _start_cold(error: BaseException, env: dict[str, str], descriptors: list[int
             os.dup2(real, number)
         except OSError:
             pass  # already connected
-    os.write(2, f"lmres: a warm worker starts cold: {error!r}\n".encode())
+    say(f"lmres: a warm worker starts cold: {error!r}")
     for number in (channel, page):
         os.set_inheritable(number, True)
     for name in ("SIGPIPE", "SIGXFSZ"):

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import sys
 
+from lmres.adapters.bootstrap.saying import say
+
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -102,7 +104,7 @@ class ImportWatch:
             self._observed += 1
         except TypeError:
             if is_only:
-                sys.stderr.write(f"lmres: {self._otherwise}: {self._name} has an unusual loader, {plain!r}\n")
+                say(f"lmres: {self._otherwise}: {self._name} has an unusual loader, {plain!r}")
 
     def _imported(self, module: ModuleType) -> None:
         if self._is_over:
@@ -111,4 +113,4 @@ class ImportWatch:
         try:
             self._then(module)
         except Exception as error:
-            sys.stderr.write(f"lmres: {self._otherwise}: {error!r}\n")
+            say(f"lmres: {self._otherwise}: {error!r}")

@@ -16,6 +16,8 @@ import re
 import site
 import sys
 
+from lmres.adapters.bootstrap.saying import say
+
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -124,4 +126,4 @@ def report(session: WorkerSession) -> None:
         if packed is not None:
             session.send(b'{"kind": "modules", "names": "%s"}' % packed)
     except Exception as error:
-        sys.stderr.write(f"lmres: the imported modules are not reported: {error!r}\n")
+        say(f"lmres: the imported modules are not reported: {error!r}")

@@ -1,0 +1,43 @@
+"""Write a line of lmres inside a worker, which must not stop because nobody reads its output.
+
+The descriptor is shared with the program and with other processes, so it must not be made non-blocking. A pipe is
+therefore opened a second time. Anything else is asked whether it has room.
+
+The worker imports this before anything of the user, so it must not import slow modules.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import stat
+from os import open as _open  # bound now: during fast-forward, files are not really opened
+
+_SLOW_READER_MS = 50
+
+
+def say(line: str, descriptor: int = 2) -> None:
+    """Write the line and a line break. It is dropped if the descriptor is closed or stays full. Never raises."""
+    rest = line.encode(errors="backslashreplace") + b"\n"
+    own = _opened_again(descriptor)
+    target = descriptor if own is None else own
+    room = select.poll()
+    try:
+        room.register(target, select.POLLOUT)
+        while rest and room.poll(_SLOW_READER_MS):
+            rest = rest[os.write(target, rest[: select.PIPE_BUF]) :]
+    except OSError:
+        pass  # there is no other place to say it
+    finally:
+        if own is not None:
+            os.close(own)
+
+
+def _opened_again(descriptor: int) -> int | None:
+    """Return a non-blocking descriptor for the same pipe. None if it is no pipe, or that of another user."""
+    try:
+        if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+            return _open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError:
+        pass
+    return None
