@@ -8,10 +8,10 @@ worker.
 from __future__ import annotations
 
 import os
-import sys
 import time
 
 from lmres.adapters.bootstrap import crash
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.bootstrap.session import WorkerSession
 from lmres.adapters.bootstrap.steps import StepCounter
 
@@ -107,9 +107,9 @@ class Reporter:
         )
 
     def elsewhere(self, step: int, captured: int) -> None:
-        sys.stderr.write(
+        say(
             f"lmres: the program continues from its own checkpoint (step {step}), which is newer than the state in"
-            f" memory (step {captured})\n"
+            f" memory (step {captured})"
         )
 
     def began(self, step: int, *, loaded: bool, reason: str) -> None:
@@ -130,7 +130,7 @@ class Reporter:
         reason = {"reason": remark} if remark else {}
         self._send({"kind": "protection", "armed": True, "adapter": adapter, "parts": parts, **reason})
         if remark and os.environ.get("RANK") == "0":
-            sys.stderr.write(f"lmres: {remark}\n")
+            say(f"lmres: {remark}")
 
     def pause_at(self) -> int:
         return self._session.pause_at
@@ -160,8 +160,7 @@ class Reporter:
 
 def end_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn:
     """End this process like a crashed worker: report the error, wait for the plan, exit with code 1."""
-    sys.stderr.write(f"lmres: {message}\n")
-    sys.stderr.flush()
+    say(f"lmres: {message}")
     session.crashing = True
     session.send(crash.report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
     crash.hold(session)

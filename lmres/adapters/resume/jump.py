@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from lmres.adapters import rng
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import with_code
 from lmres.adapters.interrupts import pass_on
@@ -180,7 +181,7 @@ class LoopJump(ABC):
         """Write a line when the output is no longer suppressed."""
 
         def write() -> None:
-            sys.stderr.write(f"lmres: {text}\n")
+            say(f"lmres: {text}")
 
         self.engine.on_arrival.append(write)
 

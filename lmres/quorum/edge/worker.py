@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import atexit
-import functools
 import logging
 import os
-import sys
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,6 +13,7 @@ from typing import Any
 import msgspec
 
 from lmres.adapters.bootstrap.protect import Reporter, end_worker, open_vault
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.bootstrap.session import WorkerSession
 from lmres.adapters.bootstrap.steps import StepCounter
 from lmres.adapters.resume.attach import build
@@ -151,7 +150,7 @@ class _SayingHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self.say: Callable[[str], None] = functools.partial(print, file=sys.stderr)
+        self.say: Callable[[str], None] = say
 
     def emit(self, record: logging.LogRecord) -> None:
         self.say(self.format(record))

@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from typing import Any
 
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.frames import is_program
 from lmres.adapters.resume.patches.files import Files
@@ -138,8 +139,7 @@ class Effects:
     def say(self, text: str) -> None:
         """Write a line to the real standard error."""
         kept = next((k for number, k in self._streams if number == 2), 2)
-        with contextlib.suppress(OSError):
-            os.write(kept, text.encode() + b"\n")
+        say(text, kept)
 
 
 def _open_for_appending() -> list[int]:
