@@ -15,6 +15,7 @@ heartbeat:
 
 workers:
   stop_grace_s: 5.0   # time from SIGTERM to SIGKILL when a worker and its child processes are stopped
+  save_grace_s: 60.0  # how long a worker that is writing a checkpoint of the program may go on before it is stopped
   warm: true          # fork restarted workers from a process that has already imported what the program needs
 
 # The training state in memory. By default it is captured as often as 1 % of the step time allows.

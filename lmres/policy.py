@@ -83,6 +83,9 @@ class Workers(Section):
     stop_grace_s: Seconds = setting(
         5.0, "Time from SIGTERM to SIGKILL when a worker and its child processes are stopped."
     )
+    save_grace_s: Seconds = setting(
+        60.0, "How long a worker that is writing a checkpoint of the program may go on before it is stopped."
+    )
     warm: bool = setting(
         True, "Fork restarted workers from a process that has already imported what the program needs."
     )

@@ -52,7 +52,7 @@ def make_settings(
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,
         join_timeout_ms=round(options.join_timeout_s * 1000),
-        form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.stop_grace_s) * 1000),
+        form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + used.workers.stop_grace_s) * 1000),
     )
 
 
