@@ -329,7 +329,7 @@ def _where(sources: Mapping[str, str], difference: Difference) -> str:
         for file, source in sources.items():
             line = clocks.last_change(source, name)
             if line:
-                return f"{frames.shown(file)}, line {line}"
+                return f"{file}, line {line}"
     return ""
 
 

@@ -4,16 +4,13 @@ The certificate compares the program's Python values with those from before the 
 differs, and that means nothing. The source shows where such values go: a name is volatile if it is assigned from an
 expression with such a call, or with another volatile name. Names are taken per file, without scope. That gives too many
 rather than too few, which is safe because the values that matter are replayed anyway.
-
-A program may also read tensors depending on the time (a progress line every ten seconds). ``clocked_lines`` finds these
-lines. There, reads may differ from those before the restart.
 """
 
 from __future__ import annotations
 
 import ast
 import functools
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 VOLATILE_CALLS = frozenset(
     [
@@ -70,43 +67,6 @@ _CALL = "()"
 def volatile_names(source: str) -> frozenset[str]:
     """Return the variables and attributes of one file that may come from a clock, none if it cannot be parsed."""
     return frozenset(name for name in _volatile(source) if not name.endswith(_CALL))
-
-
-def clocked_lines(source: str) -> frozenset[int]:
-    """Return the lines of one file that run depending on the time. These are the lines under a condition on a volatile
-    name or call, the lines after such a condition if it returns or continues, and the functions that they call."""
-    tree = parse(source)
-    if tree is None:
-        return frozenset()
-    names = set(_volatile(source))
-    lines: set[int] = set()
-    called: set[str] = set()
-
-    def mark(nodes: Iterable[ast.AST]) -> None:
-        for node in nodes:
-            first, last = getattr(node, "lineno", 0), getattr(node, "end_lineno", 0)
-            lines.update(range(first, last + 1))
-            called.update(callee(call) for call in ast.walk(node) if isinstance(call, ast.Call))
-
-    for node in ast.walk(tree):
-        for body in (getattr(node, field, None) for field in ("body", "orelse", "finalbody")):
-            if not isinstance(body, list):
-                continue
-            for at, statement in enumerate(body):
-                if isinstance(statement, (ast.If, ast.While)) and _is_volatile(statement.test, names):
-                    mark([*statement.body, *statement.orelse])
-                    if any(isinstance(last, (ast.Return, ast.Continue)) for last in statement.body[-1:]):
-                        mark(body[at + 1 :])
-        if isinstance(node, ast.IfExp) and _is_volatile(node.test, names):
-            mark([node])
-    for _ in range(MAX_ROUNDS):
-        before = len(called)
-        for node in ast.walk(tree):
-            if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and node.name in called:
-                mark(node.body)
-        if len(called) == before:
-            break
-    return frozenset(lines)
 
 
 def callee(call: ast.Call) -> str:

@@ -36,8 +36,7 @@ from lmres.adapters.frameworks import managed
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, Boundaries
 from lmres.adapters.resume.certificate import WAYS_OUT
-from lmres.adapters.resume.frames import program_line
-from lmres.adapters.resume.journal import Desync, JournalError, Mark, Replay, ResumeJournal, Unread, has_room
+from lmres.adapters.resume.journal import JournalError, Mark, Replay, ResumeJournal, Unread, has_room
 from lmres.adapters.resume.living import Living, Roots
 from lmres.adapters.resume.ours import Ours
 from lmres.errors import ResumeError
@@ -103,6 +102,9 @@ class ResumeEngine:
         """For each restart, when the restored state was captured and when the next process began (Unix seconds)."""
         self.on_return: list[Callable[[], None]] = []  # called when fast-forward begins
         self.on_arrival: list[Callable[[], None]] = []  # called when fast-forward ends
+        self.on_restored: list[Callable[[], None]] = []  # called after that, if the state is in place
+        self.other_names: dict[str, str] = {}
+        """Texts that the program's variables had before the restart, each with the present one. Set at the restore."""
         self.on_skipping: list[Callable[[bool], None]] = []  # called with True when skipping begins, False at its end
         self._returning = False
         self.on_skipped: Callable[[int], None] | None = None
@@ -122,7 +124,6 @@ class ResumeEngine:
         self._rounds = Rounds()
         self._stepped_by = 0  # the number of the optimizer that stepped since the last boundary, 0 if none did
         self._real_since = 0
-        self._desync: str | None = None
         self._refused: str | None = None
         self._error: ResumeError | None = None
 
@@ -208,11 +209,8 @@ class ResumeEngine:
         if self.replay is not None and self.phase != "live":
             try:
                 return self.replay.scalar(site)
-            except Unread:
+            except Unread:  # the certificate shows whether that matters
                 pass
-            except Desync as difference:
-                if self._desync is None:
-                    self._desync = f"after step {self.steps} ({program_line()}): {difference}"
         self.inside += 1  # like ``ours``, but faster: programs may read hundreds of values in a step
         try:
             value = original(*arguments)
@@ -361,7 +359,8 @@ class ResumeEngine:
             elif is_fit and self.keeper is not None:
                 self.keeper.at_boundary(self.steps, arguments)
             return
-        self._follow_marks()
+        if self.replay is not None:
+            self.replay.pass_mark(self.steps)
         if self._is_back():
             started_at = self.started_at or 0
             self._arrive(arguments, self.replay.find(started_at) if self.replay is not None and started_at else None)
@@ -375,16 +374,7 @@ class ResumeEngine:
 
     def _is_back(self) -> bool:
         """Return whether the log is used up: it ends at the boundary where the state was captured."""
-        return self.replay is None or self.replay.is_over
-
-    def _follow_marks(self) -> None:
-        if self._desync is None and self.replay is not None:
-            try:
-                self.replay.pass_mark(self.steps)
-            except Desync as difference:
-                self._desync = f"after step {self.steps} ({program_line()}): {difference}"
-        if self._desync is not None:
-            raise self._fail(f"the program does not repeat what it did before the restart: {self._desync}. {WAYS_OUT}")
+        return (self.replay is None or self.replay.is_over) and self.steps >= self.resume_step
 
     def _skip_if_due(self) -> None:
         """Begin to skip steps once enough real ones are made.
@@ -421,6 +411,9 @@ class ResumeEngine:
             raise self._fail_with(error) from error.__cause__
         except Exception as error:
             raise self._fail(f"the state of step {self.steps} could not be restored: {error!r}") from error
+        with self.ours:
+            for call in self.on_restored:
+                call()
         is_marked = self.replay is None or not self.replay.marks or self.replay.marks[-1].step >= self.steps
         self.phase = "live"
         self.replay = None

@@ -72,20 +72,6 @@ def leave_out(package: types.ModuleType) -> None:
     package_tensors.PACKAGES.extend(os.path.join(folder, "") for folder in package.__path__)  # noqa: PTH118
 
 
-def program_line() -> str:
-    """Return the file and line that the program's own code is executing."""
-    frame: Any = sys._getframe(1)
-    while frame is not None and not is_program(frame.f_code.co_filename):
-        frame = frame.f_back
-    return f"{shown(frame.f_code.co_filename)}, line {frame.f_lineno}" if frame is not None else "the program"
-
-
-def shown(file: str) -> str:
-    """Return the name of a source file for messages: relative if it lies below the current folder."""
-    path = os.path.relpath(file)
-    return path if not path.startswith("..") else file
-
-
 @dataclass(slots=True)
 class FrameContents:
     """What was found, by path. ``files``: sources whose code or classes were met. ``attributes``: owner and name of

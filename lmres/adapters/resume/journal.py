@@ -9,20 +9,26 @@ prefix of the log.
 tag       body                                            meaning
 ========= =============================================== =====================================================
 ``S``     step u64, fingerprint u64, iterators u32        a training forward begins after this step
-``v``     site u16, length u32, MessagePack               a value was read: a number, a list, or an array's bytes
+``w``     site u16, length u32, MessagePack               a value was read: a number, a list, or an array's bytes
 ``Z``                                                     earlier entries are void: the program began elsewhere
 ``r``     site u16 (0), length u32, bytes                 states of the random generators before a batch was fetched
 ``e``     call u16, length u32, bytes                     a call raised an error that the program has caught
+``p``     site u16 (0), length u32, MessagePack           the fingerprint right after the step that follows a capture
 ========= =============================================== =====================================================
 
-A site is the line number of the read, modulo 2**16. That is enough to notice that the program takes another path.
+A site identifies the line that reads (``bytecode.site_of``). A read gets the next value of its site in its step, so the
+program may have gained or lost other reads. Format 1 had line numbers as sites, and the tags ``v`` (as ``w``), or
+earlier ``f``, ``i``, ``b`` (site, one number) and ``j`` (JSON). Its values are given in their order, whatever the site.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import struct
 from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -31,6 +37,10 @@ import msgspec
 _STEP = struct.Struct("<cQQI")
 _HEAD = struct.Struct("<cHI")
 _COMPLEX = struct.Struct("<dd")
+_OLD_NUMBERS = {b"f": struct.Struct("<cHd"), b"i": struct.Struct("<cHq"), b"b": struct.Struct("<cH?")}
+_SIZES = {b"S": _STEP.size, b"Z": 1, **{tag: entry.size for tag, entry in _OLD_NUMBERS.items()}}
+_OLD_READS = frozenset({b"v", b"j", *_OLD_NUMBERS})
+_IN_ORDER = (b"v", 0)
 
 MAX_VALUE_BYTES = 1 << 20
 _SEARCHED_BYTES = 1 << 20
@@ -59,12 +69,8 @@ class JournalError(Exception):
     """The log is full, damaged, or not a log, so it cannot be replayed."""
 
 
-class Desync(Exception):
-    """The program reads something else than before the restart."""
-
-
 class Unread(Exception):
-    """This value is not in the log, and need not be, because the line runs depending on the time."""
+    """This value is not in the log: the line is new, or did not run in this step before the restart."""
 
 
 class Mark(NamedTuple):
@@ -79,8 +85,6 @@ class Mark(NamedTuple):
 
 
 _START = attrgetter("start")
-_NOT_READ = (b"", b"S", b"r", b"e")
-"""Tags of entries that are no reads. The first one stands for the end of the log."""
 
 
 class ResumeJournal:
@@ -102,7 +106,7 @@ class ResumeJournal:
         if self._unwritten:
             numbers, self._unwritten = self._unwritten, []
             for value, site in numbers:
-                self._put(b"v", site, _encode(value))
+                self._put(b"w", site, _encode(value))
         return self._end
 
     def mark(self, step: int, fingerprint: int, iterators: int) -> int:
@@ -152,7 +156,7 @@ class ResumeJournal:
             raise JournalError(
                 f"the program read {len(text)} bytes from a tensor at once, but at most {MAX_VALUE_BYTES} can be logged"
             )
-        self._put(b"v", site & 0xFFFF, text)
+        self._put(b"w", site & 0xFFFF, text)
 
     def generators(self, packed: bytes) -> None:
         """Write the generator states from which the next batch is fetched."""
@@ -162,6 +166,10 @@ class ResumeJournal:
         """Write the error that a call has raised."""
         self._put(b"e", call & 0xFFFF, packed)
 
+    def result(self, fingerprint: int) -> None:
+        """Write the fingerprint of the parameters right after a step."""
+        self._put(b"p", 0, _encode(fingerprint))
+
     def _put(self, tag: bytes, site: int, text: bytes) -> None:
         at = self._room_for(_HEAD.size + len(text))
         _HEAD.pack_into(self.memory, at, tag, site, len(text))
@@ -170,24 +178,26 @@ class ResumeJournal:
     def _room_for(self, size: int) -> int:
         """Return the offset of a new entry, behind everything that was read before."""
         at = self.length
-        if at + size > len(self.memory):
+        if at + size >= len(self.memory):
             raise JournalError(f"the log of tensor reads is full: {at} of {len(self.memory)} bytes are used")
         self._end = at + size
-        self._most_unwritten = min(MAX_UNWRITTEN, (len(self.memory) - self._end) // _NUMBER_BYTES)
+        self.memory[self._end] = 0  # what an earlier process wrote behind this entry is no longer valid
+        self._most_unwritten = min(MAX_UNWRITTEN, (len(self.memory) - self._end - 1) // _NUMBER_BYTES)
         return at
 
 
 class Replay:
-    """Reads the first ``length`` bytes of a log, one value after another."""
+    """Reads the first ``length`` bytes of a log, step by step."""
 
     def __init__(self, memory: memoryview | bytes | bytearray, length: int) -> None:
         """Read the marks. Raises JournalError if the log is damaged."""
         self._memory = memory
         self._length = length
-        self._at = 0
         self.marks = read_marks(memory, 0, length)
-        self.loose: frozenset[int] = frozenset()
-        """Sites that run depending on the time, so their reads may differ after a restart."""
+        self._at = 0
+        self._next = 0  # the place in ``marks`` of the first one that is not passed
+        self._unused: dict[tuple[bytes, int], deque[tuple[int, int]]] = {}
+        """Start and end of the entries before that mark, by tag and site."""
 
     def open(self) -> None:
         """Get the log. Called once, at the program's first training forward."""
@@ -200,15 +210,19 @@ class Replay:
     @property
     def position(self) -> int:
         """Return the offset that the log had at this point before the restart."""
-        self._skip_loose()
         return self._at
 
     @property
     def is_over(self) -> bool:
-        return self._at >= self._length
+        return self._next == len(self.marks)
+
+    @property
+    def is_in_order(self) -> bool:
+        """Whether this step was logged in format 1. Then a read that format 1 did not log must not ask for a value."""
+        return _IN_ORDER in self._unused
 
     def choose_start(self, found: Mark | None) -> Mark | None:
-        """Return the mark where the program begins, given the one with its parameters. None: later than the log."""
+        """Return the mark where the program begins, given the one with its parameters. None: that is not known."""
         return found
 
     def find(self, step: int) -> Mark | None:
@@ -217,118 +231,114 @@ class Replay:
 
     def go_to(self, mark: Mark) -> None:
         """Continue with the first value after the mark."""
-        self._at = mark.end
-
-    def scalar(self, site: int) -> Any:
-        """Return the next value, which must have been read at this site. Raises Desync if another value was read, or
-        none. Raises Unread instead if that is allowed at this site."""
-        site &= 0xFFFF
-        self._skip_loose(site)
-        tag = self._tag()
-        if tag in _NOT_READ:
-            if site in self.loose:
-                raise Unread
-            when = "up to this point" if tag == b"" else "in this step"
-            raise Desync(f"line {site} reads a value from a tensor that was not read {when} before the restart")
-        _, logged_site, size = _HEAD.unpack_from(self._memory, self._at)
-        if logged_site != site:
-            if site in self.loose:
-                raise Unread
-            raise Desync(f"line {site} reads a value from a tensor where line {logged_site} did before the restart")
-        start = self._at + _HEAD.size
-        self._at = start + size
-        return _decode(self._memory[start : start + size])
-
-    def _tag(self) -> bytes:
-        return bytes(self._memory[self._at : self._at + 1]) if self._at < self._length else b""
-
-    def _skip_loose(self, site: int | None = None) -> None:
-        """Skip values of time-dependent lines that are not read now."""
-        while self.loose and self._tag() not in _NOT_READ:
-            _, logged_site, size = _HEAD.unpack_from(self._memory, self._at)
-            if logged_site == site or logged_site not in self.loose:
-                return
-            self._at += _HEAD.size + size
-
-    def generators(self) -> bytes | None:
-        """Return the generator states that were logged here, None if there are none."""
-        self._skip_loose()
-        return self._bytes() if self._tag() == b"r" else None
-
-    def error(self, call: int) -> bytes | None:
-        """Return the error that was logged here for this call, None if it raised none."""
-        before = self._at
-        self._skip_loose()
-        if self._tag() == b"e" and _HEAD.unpack_from(self._memory, self._at)[1] == call & 0xFFFF:
-            return self._bytes()
-        self._at = before  # the skipped values may be read after this call
-        return None
-
-    def _bytes(self) -> bytes:
-        """Return the bytes of this entry, and go to the next one."""
-        _, _, size = _HEAD.unpack_from(self._memory, self._at)
-        start = self._at + _HEAD.size
-        self._at = start + size
-        return bytes(self._memory[start : start + size])
+        self._at, self._unused = mark.end, {}
+        self._next = bisect_left(self.marks, mark.end, key=_START)
+        end = self.marks[self._next].start if self._next < len(self.marks) else self._length
+        for tag, site, start, stop in _entries(self._memory, mark.end, end):
+            self._unused.setdefault(_IN_ORDER if tag in _OLD_READS else (tag, site), deque()).append((start, stop))
 
     def pass_mark(self, step: int) -> None:
-        """Move past the mark of the forward after ``step``. Raises Desync if the log has another entry here."""
-        self._skip_loose()
-        following = bisect_left(self.marks, self._at, key=_START)
-        if following == len(self.marks) or self.marks[following].start != self._at:
-            left = len(self.marks) - following
-            raise Desync(f"fewer values are read before a forward than before the restart ({left} forwards are left)")
-        mark = self.marks[following]
-        if mark.step != step:
-            raise Desync(f"a forward begins after step {step}, but before the restart after step {mark.step}")
-        self._at = mark.end
+        """Move past the next mark of ``step``, and past all older ones. The steps count, not the forwards."""
+        marks, at = self.marks, self._next
+        while at < len(marks) and marks[at].step < step:
+            at += 1
+        if at < len(marks) and marks[at].step == step:
+            at += 1
+        if at > self._next:
+            self.go_to(marks[at - 1])
+
+    def scalar(self, site: int) -> Any:
+        """Return the next value that was read at this site in this step. Raises Unread if there is none."""
+        entry = self._take(_IN_ORDER if self.is_in_order else (b"w", site))
+        if entry is None:
+            raise Unread
+        return _value(entry)
+
+    def generators(self) -> bytes | None:
+        """Return the next generator states of this step, None if there are none."""
+        entry = self._take((b"r", 0))
+        return entry and entry[_HEAD.size :]
+
+    def error(self, call: int) -> bytes | None:
+        """Return the error that was logged in this step for this call, None if it raised none."""
+        entry = self._take((b"e", call & 0xFFFF))
+        return entry and entry[_HEAD.size :]
+
+    def _take(self, key: tuple[bytes, int]) -> bytes | None:
+        entries = self._unused.get(key)
+        if not entries:
+            return None
+        start, end = entries.popleft()
+        self._at = max(self._at, end)
+        return bytes(self._memory[start:end])
 
 
 def read_marks(memory: Any, at: int, length: int) -> list[Mark]:
     """Return the valid marks from this offset on. Raises JournalError if the log is damaged."""
     marks = []
-    while at < length:
-        tag = bytes(memory[at : at + 1])
-        if tag == b"S" and at + _STEP.size <= length:
-            _, step, fingerprint, iterators = _STEP.unpack_from(memory, at)
-            marks.append(Mark(step, fingerprint, iterators, at, at + _STEP.size))
+    for tag, _, start, end in _entries(memory, at, length):
+        if tag == b"S":
+            marks.append(_mark(memory, start, end))
         elif tag == b"Z":
             marks.clear()
-        at += _size(memory, at, tag, length)
-    if at != length:
-        raise JournalError(f"the log of tensor reads is damaged: its last entry ends at byte {at}, the log at {length}")
     return marks
 
 
 def find_value(memory: Any, at: int, end: int, site: int) -> tuple[int, Any] | None:
     """Return the next value in a part of the log that was read at this site, after the offset behind it. None: there is
     no such value."""
-    while at < end:
-        tag, size = bytes(memory[at : at + 1]), _size(memory, at, bytes(memory[at : at + 1]), end)
-        if tag == b"v" and _HEAD.unpack_from(memory, at)[1] == site:
-            return at + size, _decode(memory[at + _HEAD.size : at + size])
-        at += size
+    for tag, logged_site, start, stop in _entries(memory, at, end):
+        if (tag == b"w" and logged_site == site) or tag in _OLD_READS:
+            return stop, _value(bytes(memory[start:stop]))
     return None
 
 
-def marks_left(memory: Any) -> list[Mark]:
-    """Return the marks of a log of unknown length, up to the first invalid entry."""
-    marks, at = [], 0
+def marks_left(memory: Any, at: int = 0) -> list[Mark]:
+    """Return the marks of a log of unknown length, from this offset up to the first invalid entry."""
+    marks: list[Mark] = []
     with contextlib.suppress(JournalError):
-        while (tag := bytes(memory[at : at + 1])) != b"":
-            if tag == b"S" and at + _STEP.size <= len(memory):
-                _, step, fingerprint, iterators = _STEP.unpack_from(memory, at)
-                marks.append(Mark(step, fingerprint, iterators, at, at + _STEP.size))
-            at += _size(memory, at, tag, len(memory))
+        for tag, _, start, end in _entries(memory, at, len(memory)):
+            marks += [_mark(memory, start, end)] if tag == b"S" else []
     return marks
 
 
-def _size(memory: Any, at: int, tag: bytes, length: int) -> int:
-    if tag in (b"v", b"r", b"e") and at + _HEAD.size <= length:
-        return _HEAD.size + int(_HEAD.unpack_from(memory, at)[2])
-    if tag not in (b"S", b"Z"):
-        raise JournalError(f"the log of tensor reads is damaged: found {tag!r} at byte {at} of {length}")
-    return _STEP.size if tag == b"S" else 1
+def result_after(memory: Any, at: int) -> int:
+    """Return the fingerprint after the step that begins at this offset of a log of unknown length, 0 if it has none."""
+    with contextlib.suppress(JournalError, msgspec.MsgspecError):  # the process died while it wrote the entry
+        for tag, _, start, end in _entries(memory, at, len(memory)):
+            if tag in (b"p", b"S"):
+                return int(_value(bytes(memory[start:end]))) if tag == b"p" else 0
+    return 0
+
+
+def _entries(memory: Any, at: int, end: int) -> Iterator[tuple[bytes, int, int, int]]:
+    """Yield tag, site, start and end of each entry. Raises JournalError at the first invalid one."""
+    while at < end:
+        tag, site = bytes(memory[at : at + 1]), 0
+        size = _SIZES.get(tag)
+        if size is None and tag in b"wrepvj" and at + _HEAD.size <= end:
+            _, site, size = _HEAD.unpack_from(memory, at)
+            size += _HEAD.size
+        if size is None or at + size > end:
+            raise JournalError(f"the log of tensor reads is damaged: found {tag!r} at byte {at} of {end}")
+        yield tag, site, at, at + size
+        at += size
+
+
+def _mark(memory: Any, start: int, end: int) -> Mark:
+    _, step, fingerprint, iterators = _STEP.unpack_from(memory, start)
+    return Mark(step, fingerprint, iterators, start, end)
+
+
+def _value(entry: bytes) -> Any:
+    tag = entry[:1]
+    if tag in _OLD_NUMBERS:
+        return _OLD_NUMBERS[tag].unpack(entry)[2]
+    return json.loads(entry[_HEAD.size :], object_hook=_old_number) if tag == b"j" else _decode(entry[_HEAD.size :])
+
+
+def _old_number(spelled: dict[str, Any]) -> float | complex:
+    return float.fromhex(spelled["float"]) if "float" in spelled else complex(*map(float.fromhex, spelled["complex"]))
 
 
 def _pack_complex(value: Any) -> msgspec.msgpack.Ext:

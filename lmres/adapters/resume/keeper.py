@@ -23,8 +23,8 @@ from lmres.adapters.frameworks import PLAIN, framework_of, remarks, version_prob
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
-from lmres.adapters.resume import clocks, first_rank
-from lmres.adapters.resume.arrival import Arrival, source_of
+from lmres.adapters.resume import first_rank
+from lmres.adapters.resume.arrival import Arrival
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark, Replay, ResumeJournal, marks_left
@@ -130,12 +130,7 @@ class StateKeeper:
 
     def begun(self, mark: Mark | None) -> None:
         """Handle the start of the program's loop. ``mark`` is its place in the log, if one was found."""
-        held = self._contents.walk()
-        replay = self._engine.replay
-        if replay is not None:
-            lines = [clocks.clocked_lines(source_of(file)) for file in sorted(held.files)]
-            replay.loose = frozenset(line & 0xFFFF for numbers in lines for line in numbers)
-        self._contents.begin(held)
+        self._contents.begin(self._contents.walk())
 
     def is_at_beginning(self) -> bool:
         """Return whether the program's loop begins where it began before the restart."""

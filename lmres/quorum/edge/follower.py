@@ -350,6 +350,10 @@ class Follower(Replay):
     def position(self) -> int:
         return self._at
 
+    @property
+    def is_in_order(self) -> bool:
+        return False
+
     def find(self, step: int) -> Mark | None:
         return None
 
@@ -365,7 +369,6 @@ class Follower(Replay):
 
     def scalar(self, site: int) -> Any:
         """Return what the other replica read in this line. Raises Unread if nothing is known for it."""
-        site &= 0xFFFF
         entry = find_value(self._memory, self._at, self._end, site)
         if entry is None:
             return self._read_alone(site)

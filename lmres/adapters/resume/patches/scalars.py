@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
+from lmres.adapters.resume.bytecode import site_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.wrap import layer, reads, shield
 
@@ -30,7 +31,7 @@ def install(engine: ResumeEngine) -> None:
         reads(engine, torch, name)
     reads(engine, torch.amp.GradScaler, "get_scale")
     shield(engine, torch.Tensor, "__repr__")
-    _small_tensors(engine, "tolist", MAX_LIST)
+    _lists(engine)
     _arrays(engine)
 
 
@@ -47,17 +48,18 @@ def owns_memory(tensor: Any) -> bool:
     return bool(tensor.untyped_storage().nbytes() == tensor.numel() * tensor.element_size())
 
 
-def _small_tensors(engine: ResumeEngine, name: str, most: int) -> None:
-    """Log a method only for tensors of at most ``most`` elements, since larger ones are data."""
-    original = getattr(torch.Tensor, name)
-    logged_owner = type("_Logged", (), {name: original})
-    reads(engine, logged_owner, name)
-    logged: Any = logged_owner.__dict__[name]
+def _lists(engine: ResumeEngine) -> None:
+    """Log ``tolist()`` only for tensors of at most ``MAX_LIST`` elements, since larger ones are data."""
+    original = torch.Tensor.tolist
 
-    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return logged(self, *args, **kwargs) if self.numel() <= most else original(self, *args, **kwargs)
+    def tolist(self: Any) -> Any:
+        if is_compiling() or not engine.logging or not engine.outside() or self.numel() > MAX_LIST:
+            return original(self)
+        if type(self).__name__ == "FakeTensor":  # a compiler reads it, not the program
+            return original(self)
+        return engine.read(original, (self,), site_of(sys._getframe(1)))
 
-    setattr(torch.Tensor, name, layer(original, call))
+    torch.Tensor.tolist = layer(original, tolist)
 
 
 def _arrays(engine: ResumeEngine) -> None:
@@ -73,7 +75,7 @@ def _arrays(engine: ResumeEngine) -> None:
         if array.dtype.kind not in "biuf" or (array.size > MAX_ARRAY and not engine.has_room(array.nbytes)):
             return array
         elements = array.tolist if array.size <= MAX_ARRAY else array.tobytes
-        logged = engine.read(elements, (), sys._getframe(1).f_lineno)
+        logged = engine.read(elements, (), site_of(sys._getframe(1)))
         if engine.skipping:
             array = array if owns_memory(self) else array.copy()
             with contextlib.suppress(TypeError, ValueError):  # another replica may have read an array of another shape

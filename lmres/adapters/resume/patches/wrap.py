@@ -11,6 +11,7 @@ from typing import Any
 
 from torch.compiler import is_compiling
 
+from lmres.adapters.resume.bytecode import site_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.untraced import untraced
 
@@ -90,7 +91,7 @@ def fills_list(engine: ResumeEngine, owner: Any, name: str) -> None:
                 text = pickle.dumps(results)
                 return text if engine.has_room(len(text)) else None
 
-            logged = engine.read(run, (), sys._getframe(1).f_lineno)
+            logged = engine.read(run, (), site_of(sys._getframe(1)))
             if not has_run and logged is None:  # it was too large for the log
                 shielded(*args, **kwargs)
             elif not has_run:
@@ -113,7 +114,7 @@ def reads(engine: ResumeEngine, owner: Any, name: str, *, on_replay: Callable[[A
                 return original(*args, **kwargs)
             if type(args[0]).__name__ == "FakeTensor":  # a compiler reads it, not the program
                 return original(*args, **kwargs)
-            value = engine.read(original, args, sys._getframe(1).f_lineno)
+            value = engine.read(original, args, site_of(sys._getframe(1)))
             if on_replay is not None and engine.skipping:
                 on_replay(args[0], value)
             return value
