@@ -12,7 +12,7 @@ import msgspec
 from lmres.cli.command import Command, CommandOutput, write_file
 from lmres.cli.replicas import find_replicas
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
-from lmres.cli.status import unreadable_lines
+from lmres.cli.status import lost_text, unreadable_lines
 from lmres.cli.text import columns, cut, seconds, table, wrap
 from lmres.dashboard.page import build_page
 from lmres.dashboard.trace import trace_of
@@ -49,19 +49,45 @@ def choose(incidents: Sequence[Incident], wanted: str | None) -> list[Incident]:
 
 def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
     """Format one line for each incident."""
-    rows = [["ID", "CLASS", "ACTION", "TOTAL", "FIRST CAUSE"]]
+    rows = [["ID", "CLASS", "ACTION", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
     for i in incidents:
         total = "-" if i.total_s is None else f"{i.total_s:.2f} s"
-        rows.append([i.name, i.failure_class, i.action, total, i.cause])
-    return table(rows, width=width, shrink=(4,))
+        rows.append([i.name, i.failure_class, i.action, total, *level_cells(i), i.cause])
+    return table(rows, width=width, shrink=(6,))
+
+
+def level_cells(incident: Incident) -> tuple[str, str]:
+    """Return the level and the lost steps, for a table."""
+    level = incident.level or ("failed" if incident.result == "failed" else "-")
+    return level, "-" if incident.steps_lost is None else str(incident.steps_lost)
+
+
+def _result_text(incident: Incident) -> str:
+    if incident.result == "failed":
+        return "no step before the next plan"
+    if incident.result is None or incident.total_s is None:
+        return "no step reported yet"
+    return f"{incident.result} in {incident.total_s:.2f} s"
+
+
+def _level_lines(incident: Incident, width: int) -> list[str]:
+    if incident.level is None and not incident.level_reason:
+        return []
+    lost = f", {lost_text(incident.steps_lost)}" if incident.steps_lost is not None else ""
+    reason = f": {incident.level_reason}" if incident.level_reason else ""
+    return wrap(f"level {incident.level or 'not known'}{lost}{reason}", width=width, indent="  ", hanging="    ")
 
 
 def render_timeline(incident: Incident, width: int) -> list[str]:
     """Format the evidence, the plan and the phases of one incident."""
-    total = f"recovered in {incident.total_s:.2f} s" if incident.total_s is not None else "duration not reported yet"
-    total = {"stop": "the run was stopped", PENDING: "no plan yet"}.get(incident.action, total)
+    total = {"stop": "the run was stopped", PENDING: "no plan yet"}.get(incident.action, _result_text(incident))
     head = f"incident {incident.name}: {incident.failure_class}, {incident.action}, {total}"
-    lines = [cut(head, width), "", f"  evidence, in order of arrival ({len(incident.evidence)})"]
+    lines = [
+        cut(head, width),
+        *_level_lines(incident, width),
+        "",
+        f"  evidence, in order of arrival ({len(incident.evidence)})",
+    ]
     for observation in incident.evidence:
         lines += _observation_lines(observation, width)
     if not incident.evidence:

@@ -14,6 +14,7 @@ from lmres.cli.text import columns, size_text, table, wrap
 from lmres.observer.edge.observer import Observer, RunAddress
 from lmres.observer.run import Unreadable
 from lmres.observer.status import NodeStatus, RunStatus
+from lmres.observer.way_back import WayBack
 
 MAX_LISTED = 10
 COST_NAMES = {"beside": "agent, vault and copying, while no processor was idle"}
@@ -55,7 +56,21 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         lines.append(f"world size  {value.world_size or '-'} ({shape}; {limit})")
     if value.step is not None:
         lines.append(f"step        {value.step}")
-    return lines
+    return lines + wrap(way_back_text(value.way_back), width=width, indent="way back    ", hanging=" " * 12)
+
+
+def way_back_text(tried: WayBack) -> str:
+    """Say how the last try went."""
+    if tried.generation is None:
+        return "none: the training state is not kept" if tried.level == "none" else tried.level
+    took = f", {tried.total_s:.2f} s" if tried.total_s is not None else ""
+    lost = f", {lost_text(tried.steps_lost)}" if tried.steps_lost is not None else ""
+    reason = f": {tried.reason}" if tried.reason else ""
+    return f"{tried.level} at the last try (generation {tried.generation}{took}{lost}){reason}"
+
+
+def lost_text(steps: int) -> str:
+    return f"{steps} step{'s' * (steps != 1)} lost"
 
 
 def _node_lines(value: RunStatus, width: int) -> list[str]:

@@ -18,14 +18,15 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from lmres.cli.command import Command, CommandOutput
+from lmres.cli.incidents import level_cells
 from lmres.cli.live import LiveRun
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.status import age_text, ranks_text, role_text
+from lmres.cli.status import age_text, ranks_text, role_text, way_back_text
 from lmres.cli.text import cut, table, wrap
 from lmres.errors import ConfigError
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
-from lmres.observer.status import NodeStatus
+from lmres.observer.status import NodeStatus, unprotected_lines
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -35,7 +36,7 @@ FIRST_S = 2.0
 """After this time the ages of heartbeats and the speed are known."""
 MAX_INCIDENTS = 5
 WIDE = 60
-"""A narrower terminal shows no notes and causes."""
+"""A narrower terminal shows no notes, levels and causes."""
 SILENT_S = 3.0
 """A heartbeat that is older stands out."""
 LEAVE_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
@@ -54,7 +55,11 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
     if view.problem:
         problem = cut(f"not read for {view.silent_s:.0f} s: {view.problem}", 3 * width)
         lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
-    lines += [("", ""), *((line, "") for line in _number_lines(view, width)), ("", "")]
+    lines += [("", ""), *((line, "") for line in _number_lines(view, width))]
+    lines += [(cut(f"way back {way_back_text(status.way_back)}", width), "")]
+    for text in unprotected_lines(status.nodes)[:1]:
+        lines += [(line, "bold yellow") for line in wrap(cut(text, 3 * width), width=width)]
+    lines.append(("", ""))
     newest = _incident_lines(incidents, width)
     return [*lines, *_node_lines(status.nodes, width, height - len(lines) - len(newest) - 2), ("", ""), *newest]
 
@@ -92,17 +97,21 @@ def _node_lines(nodes: Sequence[NodeStatus], width: int, room: int) -> list[tupl
 
 def needs_attention(node: NodeStatus) -> bool:
     is_silent = node.heartbeat_age_s is not None and node.heartbeat_age_s > SILENT_S
-    return node.role != "gone" and (bool(node.reason) or is_silent or node.role in ("quarantined", "drained"))
+    return node.role != "gone" and (
+        bool(node.reason or node.unprotected) or is_silent or node.role in ("quarantined", "drained")
+    )
 
 
 def _incident_lines(incidents: Sequence[Incident], width: int) -> list[tuple[str, str]]:
     if not incidents:
         return [("no incidents", "dim")]
-    rows = [["INCIDENT", "CLASS", "TOTAL", "FIRST CAUSE"]]
+    rows = [["INCIDENT", "CLASS", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
     for i in incidents[::-1][:MAX_INCIDENTS]:
         name = str(i.id) if i.replica is None else f"{i.id} of replica {i.replica}"
-        rows.append([name, i.failure_class, i.action if i.total_s is None else f"{i.total_s:.2f} s", i.cause])
-    head, *lines = _table(rows if width >= WIDE else [row[:-1] for row in rows], width)
+        rows.append(
+            [name, i.failure_class, i.action if i.total_s is None else f"{i.total_s:.2f} s", *level_cells(i), i.cause]
+        )
+    head, *lines = _table(rows if width >= WIDE else [row[:3] for row in rows], width)
     earlier = len(incidents) - len(lines)
     return [(head, "dim"), *((line, "") for line in lines), *([(f"and {earlier} earlier", "dim")] if earlier else [])]
 

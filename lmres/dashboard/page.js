@@ -20,6 +20,7 @@ const known = (value) => value !== null && value !== undefined && value !== "";
 const seconds = (value) => (known(value) ? `${value.toFixed(2)} s` : "–");
 const number = (value) => (known(value) ? value.toLocaleString("en") : "–");
 const percent = (share) => (known(share) ? `${(share * 100).toFixed(1)} %` : "–");
+const lost = (steps) => known(steps) && `${number(steps)} step${steps === 1 ? "" : "s"} lost`;
 
 function duration(total) {
   const parts = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
@@ -96,8 +97,9 @@ function incidentItem(incident) {
   const when = known(incident.time) ? new Date(incident.time * 1000).toLocaleString() : "";
   const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
   const result = RESULTS[incident.action] || incident.action;
-  const hasRecovered = incident.action !== "stop" && known(incident.total_s);
-  const took = hasRecovered ? `, recovered in ${seconds(incident.total_s)}` : "";
+  const took = incident.result === "failed" ? ", no step before the next plan"
+    : known(incident.result) ? `, ${incident.result} in ${seconds(incident.total_s)}` : "";
+  const level = [known(incident.level) && `level ${words(incident.level)}`, lost(incident.steps_lost)];
   const title = incident.failure_class === "none"
     ? h("strong", null, result)
     : [h("strong", null, words(incident.failure_class)), `: ${result}${took}`];
@@ -105,7 +107,7 @@ function incidentItem(incident) {
     h("summary", null,
       h("span.title", null, title),
       h("span.cause", null, incident.cause),
-      h("span.quiet", null, [`incident ${incident.id}${replica}`, after, when].filter(Boolean).join(" · "))),
+      h("span.quiet", null, [`incident ${incident.id}${replica}`, ...level, after, when].filter(Boolean).join(" · "))),
     h("div.body", null, phases(incident), evidence(incident), activity(incident), rank0(incident),
       plan(incident)));
 }
@@ -117,6 +119,7 @@ function phases(incident) {
   const longest = total(nodes[0]) || 1;
   const hidden = nodes.length - MAX_NODES;
   return h("section", null, h("h3", null, "Recovery"),
+    known(incident.level_reason) && h("p", null, `Not exact: ${incident.level_reason}`),
     nodes.slice(0, MAX_NODES).map((node) => {
       const seen = PHASES.filter((name) => known(node.phases[`${name}_s`]));
       const bar = h("div.bar", {"aria-hidden": "true"}, seen.map((name) => {
@@ -207,6 +210,9 @@ function runParts(view, incidents, trouble) {
   const speed = known(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";
   const behind = (step) => (known(step) && run.step > step ? `${number(run.step - step)} behind` : "");
   const problem = trouble || (view.problem && `Not read for ${duration(view.silent_s)}: ${view.problem}`);
+  const back = run.way_back;
+  const tried = [known(back.total_s) && `${seconds(back.total_s)} at the last try`, lost(back.steps_lost)];
+  const exposed = run.nodes.find((node) => node.unprotected);
   return [
     h("header", null,
       h("h1", null, view.run_id, " ",
@@ -214,6 +220,7 @@ function runParts(view, incidents, trouble) {
       h("p", null, run.reason),
       run.advice && h("p", null, run.advice),
       problem && h("p.warning", null, problem),
+      !view.ended && exposed && h("p.warning", null, `Not protected on ${exposed.node_id}: ${exposed.unprotected}`),
       view.ended && h("p.warning", null, "The run is over. This is the last view of it."),
       !view.ended && run.stop_requested && h("p.warning", null, `Stop requested: ${run.stop_requested}`)),
     facts([
@@ -221,9 +228,11 @@ function runParts(view, incidents, trouble) {
       ["Restorable step", number(view.restorable_step), h("small", null, behind(view.restorable_step))],
       ["Verified step", number(view.verified_step), h("small", null, behind(view.verified_step))],
       ["Cost of protection", percent(view.overhead), h("small", null, known(view.overhead) ? " of a step" : "")],
+      ["Way back", words(back.level), h("small", null, tried.filter(Boolean).join(", "))],
       ["Standbys", run.standbys],
       ["Ranks", number(run.world_size)],
     ]),
+    known(back.reason) && h("p.quiet", null, `The last try of the way back was not exact: ${back.reason}`),
     nodeTable(view),
     incidentList(incidents),
     remarks("Reported", run.findings.map((item) => `${words(item.failure_class)}: ${item.detail}`)),

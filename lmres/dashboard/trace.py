@@ -43,7 +43,13 @@ def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str,
         times = {"ts": round(start_s * 1e6), "dur": round(length_s * 1e6)}
         return {"ph": "X", "name": name, "cat": incident.failure_class, "pid": 1, "tid": row, **times, "args": args}
 
-    about = {"cause": incident.cause, "action": incident.action, "plan": incident.plan_id, "reason": incident.reason}
+    about: dict[str, Any] = {
+        "cause": incident.cause,
+        "action": incident.action,
+        "plan": incident.plan_id,
+        "reason": incident.reason,
+    }
+    about |= {"level": node.level, "steps_lost": node.steps_lost}
     yield span(f"incident {incident.id}: {incident.failure_class}", at_s, sum(spans.values()), **about)
     for name, length_s in spans.items():
         if length_s > 0:

@@ -25,6 +25,7 @@ from lmres.observer.incidents import (
     started_again,
     worker_activities,
 )
+from lmres.rendezvous.levels import NOT_REPORTED, depth
 from lmres.rendezvous.plan import Plan
 from lmres.scout.evidence import WEIGHT_ORDER
 from lmres.scout.sighting import WorkerSight
@@ -36,7 +37,7 @@ class AgentEvent:
 
     ``sights``: what the workers were doing when a fault was reported, each with its node. ``output``: the last lines
     that rank 0 printed. In ``mode: quorum``, ``replica`` is the one that the event is about, and ``run_token`` differs
-    between runs with the same id.
+    between runs with the same id. ``degraded``: the level in a ``resume_degraded``, without phases.
     """
 
     event: str
@@ -48,13 +49,16 @@ class AgentEvent:
     sights: tuple[tuple[str, WorkerSight], ...] = ()
     plan: Plan | None = None
     phases: NodePhases | None = None
+    degraded: NodePhases | None = None
     output: tuple[str, ...] = ()
     replica: int | None = None
     run_token: str = ""
 
     @property
     def is_relevant(self) -> bool:
-        return self.event == "run_finished" or bool(self.fault or self.plan or self.phases or self.output)
+        return self.event == "run_finished" or bool(
+            self.fault or self.plan or self.phases or self.degraded or self.output
+        )
 
 
 def parse_event(line: bytes) -> AgentEvent:
@@ -72,7 +76,10 @@ def parse_event(line: bytes) -> AgentEvent:
                 event["output"] = body["lines"]
             case "recovery_completed":
                 spans = {name: span for name, span in body.items() if name.endswith("_s")}
-                event["phases"] = {"node_id": body["node_id"], "phases": spans}
+                older = {"reason": NOT_REPORTED} if body.get("exact") is False else {}  # versions without levels
+                event["phases"] = {**older, **body, "phases": spans}
+            case "resume_degraded":
+                event["degraded"] = {**body, "level": body["to"], "phases": {}}
         return msgspec.convert(event, AgentEvent)
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise RecordError("incomplete, or not an event") from error
@@ -158,18 +165,18 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
         if plan.action != "start":
             faults = [e for e in events if e.fault is not None and e.generation == generation - 1]
             before = plans[generation - 1][0] if generation - 1 in plans else None
-            phases = {e.node_id: e.phases for e in events if e.phases is not None and e.generation == generation}
             found.append(
                 planned_incident(
                     plan,
                     before,
                     _evidence(faults, plan.reason),
                     worker_activities(_first_sights(faults)),
-                    tuple(phases[node_id] for node_id in sorted(phases)),
+                    _phases([e for e in events if e.generation == generation]),
                     plan_at_s=round(time - faults[0].time, 3) if faults else None,
                     run_s=round(time - began, 3) if began is not None else None,
                     time=time,
                     rank0_output=output.get(generation - 1, ()),
+                    has_failed=generation + 1 in plans,
                 )
             )
     newest = max(plans, default=0)
@@ -184,6 +191,16 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
         evidence = _evidence(faults, "")
         found.append(pending_incident(newest + 1, reason, evidence, activities, output.get(newest, ())))
     return found
+
+
+def _phases(events: Sequence[AgentEvent]) -> tuple[NodePhases, ...]:
+    """Return how the recovery went on each node. A level may have been lowered after the first step."""
+    found = {e.node_id: e.phases for e in events if e.phases is not None}
+    for e in events:
+        node = found.get(e.node_id)
+        if e.degraded is not None and node is not None and depth(e.degraded.level) > depth(node.level):
+            found[e.node_id] = replace(e.degraded, phases=node.phases)
+    return tuple(found[node_id] for node_id in sorted(found))
 
 
 def _first_sights(faults: Iterable[AgentEvent]) -> list[tuple[str, WorkerSight]]:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
-from lmres.observer.run import next_decision, recoveries
+from lmres.observer.run import has_made_no_step, next_decision, recoveries
 from lmres.rendezvous.decide import Commit, Finish, Wait
 from lmres.rendezvous.joining import run_is_over
+from lmres.rendezvous.levels import RESTORED, lowest
 from lmres.rendezvous.plan import Cause, Plan, Quarantined
 from lmres.rendezvous.records import Evidence, Gone, LastOutput
 from lmres.rendezvous.view import View
@@ -18,6 +20,8 @@ from lmres.scout.sighting import Sighting, WorkerSight
 
 PENDING = "pending"
 """The action of an incident without a plan."""
+
+Result = Literal["recovered", "restarted", "failed"]
 
 MAX_MS = 10**12
 """Larger times are cut: a damaged record may hold any number."""
@@ -85,10 +89,13 @@ class SlotChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodePhases:
-    """The phases of a recovery on one node, in seconds, named as in ``recovery_completed``."""
+    """A recovery on one node, as in ``recovery_completed``. ``phases`` are in seconds."""
 
     node_id: str
     phases: dict[str, float | None]
+    level: str = ""
+    reason: str = ""
+    steps_lost: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,6 +106,11 @@ class Incident:
     ``run_s`` is the time from the start of the run to the plan, and ``time`` the Unix time of the plan. Records do not
     have the latter, and events only have the former if the first plan is among them. ``replica`` is the slot in
     ``mode: quorum``, where each has incidents of its own. ``rank0_output`` has the last lines that rank 0 printed.
+
+    ``result`` is what the workers have reported after a step, None until then. ``recovered``: they have restored the
+    state. ``restarted``: they train without it. ``failed``: the next plan came before a step. ``level``: the lowest of
+    all nodes, with ``level_reason`` if it is not ``exact``. ``steps_lost``: since the last failure of a generation that
+    trained, so it includes the attempts that failed.
     """
 
     id: int
@@ -123,6 +135,10 @@ class Incident:
     time: float | None = None
     replica: int | None = None
     rank0_output: tuple[str, ...] = ()
+    result: Result | None = None
+    level: str | None = None
+    level_reason: str = ""
+    steps_lost: int | None = None
 
     @property
     def name(self) -> str:
@@ -145,8 +161,14 @@ def planned_incident(
     run_s: float | None = None,
     time: float | None = None,
     rank0_output: tuple[str, ...] = (),
+    *,
+    has_failed: bool = False,
 ) -> Incident:
-    """Return the incident that led to this plan. ``before``: the plan before it, None if not known."""
+    """Return the incident that led to this plan. ``before``: the plan before it, None if not known.
+
+    ``has_failed``: its generation has ended without a step.
+    """
+    worst = lowest(phases)
     holders = {n.slot: n.node_id for n in before.active} if before is not None else {}
     earlier = {q.node_id for q in before.quarantined} if before is not None else set()
     return Incident(
@@ -172,7 +194,16 @@ def planned_incident(
         run_s=run_s,
         time=time,
         rank0_output=rank0_output,
+        result=_result(worst) if worst is not None else "failed" if has_failed else None,
+        level=worst.level or None if worst is not None else None,
+        level_reason=worst.reason if worst is not None else "",
+        steps_lost=max((p.steps_lost for p in phases if p.steps_lost is not None), default=None),
     )
+
+
+def _result(node: NodePhases) -> Result:
+    """Agents of older versions report neither a level nor a reason, and call each restart a recovery."""
+    return "recovered" if node.level in RESTORED or not (node.level or node.reason) else "restarted"
 
 
 def pending_incident(
@@ -239,10 +270,17 @@ def incidents_of_run(view: View) -> list[Incident]:
         before = plans.get(plan.from_generation)
         until = view.revision_of(Plan, plan.generation)
         evidence = _evidence(view, before, plan.cause, until=until) if before is not None else ()
-        phases = tuple(NodePhases(node_id=r.node_id, phases=r.phases) for r in recoveries(view, plan.generation))
+        phases = tuple(
+            NodePhases(node_id=r.node_id, phases=r.phases, level=r.level, reason=r.reason, steps_lost=r.steps_lost)
+            for r in recoveries(view, plan.generation)
+        )
         run_s, workers = min(plan.run_ms, MAX_MS) / 1000, _workers(view, plan.from_generation)
-        output = _rank0_output(view, plan.from_generation)
-        found.append(planned_incident(plan, before, evidence, workers, phases, run_s=run_s, rank0_output=output))
+        output, failed = _rank0_output(view, plan.from_generation), has_made_no_step(view, plan.generation)
+        found.append(
+            planned_incident(
+                plan, before, evidence, workers, phases, run_s=run_s, rank0_output=output, has_failed=failed
+            )
+        )
     pending = _pending(view)
     return found if pending is None else [*found, pending]
 

@@ -14,8 +14,9 @@ from typing import Any, Literal, get_args
 
 from lmres.observer.goodput import StepLedger
 from lmres.rendezvous import phases
+from lmres.rendezvous.levels import LEVELS
 from lmres.rendezvous.plan import Action
-from lmres.rendezvous.records import Keeping
+from lmres.rendezvous.records import Keeping, Recovered, Unprotected
 from lmres.rendezvous.rounds import Inputs, Outcome, Standing
 from lmres.scout.evidence import FailureClass
 
@@ -79,7 +80,14 @@ METRICS = (
         help="Time that recoveries took on this node.",
         labels={"failure_class": CLASSES, "phase": PHASES},
     ),
+    Metric(name="lmres_steps_lost_total", help="Steps that the recoveries of this node have lost."),
+    Metric(
+        name="lmres_recovery_level",
+        help="1 for the level at which this node last came back, 0 for the others.",
+        labels={"level": LEVELS},
+    ),
     # the training state
+    Metric(name="lmres_unprotected", help="1 while this node trains without captures that can be restored."),
     Metric(
         name="lmres_kept_step",
         help="Newest step that every rank can restore from memory, that has been verified, or that is in files.",
@@ -136,6 +144,7 @@ class Figures:
                 failure_class = self._classes.get(event["generation"], "unknown")
                 for phase in PHASES:
                     self._count("lmres_recovery_seconds_total", failure_class, phase, by=event[f"{phase}_s"] or 0.0)
+                self._count("lmres_steps_lost_total", by=event.get("steps_lost") or 0)
             case "quorum_changed":
                 self._replicas = len(event["members"])
                 self._count("lmres_quorum_changes_total")
@@ -148,7 +157,7 @@ class Figures:
             self._count("lmres_active_seconds_total", by=(now_ms - self._answered_ms) / 1000)
         self._answered_ms, self._had_slot = now_ms, has_slot
         if plan is not None and plan.cause is not None:  # a standby has not seen the steps of the others
-            self._steps.reached = max(self._steps.reached, plan.cause.step or 0, plan.fallback.steps_made)
+            self._steps.reached = max(self._steps.reached, plan.cause.step or 0, plan.steps_made)
         trained = self._steps.look(inputs.workers_generation, lease.step, now_ms)
         self._count("lmres_steps_total", "new", by=trained.new_steps)
         self._count("lmres_steps_total", "repeated", by=trained.repeated_steps)
@@ -157,13 +166,17 @@ class Figures:
         if lease.keeping is not self._keeping:  # the vault was asked just now; only now its steps can be compared
             self._keeping = lease.keeping
             self._kept = _kept(lease.keeping, lease.step) if lease.keeping is not None else {}
+        levels = [fact.level for fact in inputs.facts if isinstance(fact, Recovered) and fact.level]
+        is_exposed = any(isinstance(fact, Unprotected) and fact.reason for fact in inputs.facts)
         self._gauges = {
+            "lmres_recovery_level": {(each,): float(each == levels[-1]) for each in LEVELS} if levels else {},
             "lmres_role": _chosen(outcome.standing),
             **_plain(
                 lmres_slot=slot,
                 lmres_generation=plan.generation if plan is not None else None,
                 lmres_restarts_left=inputs.restarts_left,
                 lmres_waiting_for_node=outcome.alert,
+                lmres_unprotected=is_exposed if has_slot else None,
                 lmres_step=lease.step if has_slot else None,
             ),
             **self._kept,

@@ -117,6 +117,15 @@ def recoveries(view: View, generation: int) -> tuple[Recovered, ...]:
     return tuple(report for _, report in sorted(view.by_node(Recovered, generation).items()))
 
 
+def has_made_no_step(view: View, generation: int) -> bool:
+    """Return whether the next plan came before the workers of this generation made a step.
+
+    That is not known for an old generation, whose records are deleted.
+    """
+    is_over = view.get(Plan, generation + 1) is not None
+    return is_over and bool(view.by_node(Ready, generation)) and not recoveries(view, generation)
+
+
 def node_role(view: View, member: Member) -> Role:
     """Return what this node is in the run."""
     head = view.head()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from lmres.observer.run import (
     RoleName,
@@ -17,13 +17,15 @@ from lmres.observer.run import (
     run_state,
     unreadable,
 )
+from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.policy import AUTO, Policy
 from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Keeping, Member, Ready, Refused
+from lmres.rendezvous.records import Keeping, Member, Ready, Refused, Unprotected
 from lmres.rendezvous.resume import Checkpointing
 from lmres.rendezvous.view import View
 
 MAX_LOCAL_WORLD_SIZE = 4096
+MAX_UNPROTECTED = 3
 _NO_STANDBY = {
     "wait": "the run waits for one to join",
     "shrink": "the others go on without it, from the program's own newest checkpoint",
@@ -47,7 +49,8 @@ class LeaseAge:
 class NodeStatus:
     """One node. ``state``: what its vault keeps. What is not known is None, 0 or empty.
 
-    ``taken_out``: it is drained or quarantined, and gets no slot until it is readmitted.
+    ``taken_out``: it is drained or quarantined, and gets no slot until it is readmitted. ``unprotected``: why its
+    workers train without captures that can be restored.
     """
 
     node_id: str
@@ -74,6 +77,7 @@ class NodeStatus:
     strikes: int = 0
     restarts_left: int | None = None
     state_dir: str = ""
+    unprotected: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +97,8 @@ class RunStatus:
 
     ``overhead_budget`` is the allowed cost of protection as a fraction of step time, None if the capture interval is
     fixed. ``advice`` says how to bring a node that the run waits for. ``refused`` lists agents that could not join.
-    ``not_covered`` lists the failures that the run is not protected from, with its settings and standbys.
+    ``not_covered`` lists the failures that the run is not protected from, with its settings, its standbys and
+    its captures.
     """
 
     state: State
@@ -114,6 +119,7 @@ class RunStatus:
     refused: tuple[Refused, ...]
     not_covered: tuple[str, ...]
     unreadable: tuple[Unreadable, ...]
+    way_back: WayBack = field(default_factory=WayBack)
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -128,6 +134,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     nodes.sort(key=lambda n: (n.slot is None or n.role == "gone", n.role, n.slot or 0, n.node_id))
     standbys = sum(n.role == "standby" for n in nodes)
     budget = policy.checkpoint if policy is not None and policy.checkpoint.interval_steps == AUTO else None
+    can_return = Checkpointing.of(policy).enabled or (policy is not None and policy.mode == "quorum")
     return RunStatus(
         state=state.name,
         reason=state.reason,
@@ -145,8 +152,9 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         nodes=tuple(nodes),
         findings=_findings(view, head),
         refused=view.refused(),
-        not_covered=tuple(_not_covered(policy, standbys)),
+        not_covered=(*unprotected_lines(nodes), *_not_covered(policy, standbys)),
         unreadable=unreadable(snapshot),
+        way_back=way_back(view) if can_return or config is None else WayBack(level="none"),
     )
 
 
@@ -172,6 +180,7 @@ def status_of_replicas(
     nodes += [_drained(node_id, *why) for node_id, why in sorted(drained.items()) if node_id not in there]
     there |= drained.keys()
     nodes = [node for node in nodes if node.role != "gone" or node.node_id not in there]
+    no_standby = () if standbys else ("there is no standby: if a node is lost, its slot stays empty",)
     return replace(
         shown,
         generation=max(status.generation for status in found.values()),
@@ -184,8 +193,9 @@ def status_of_replicas(
         nodes=tuple(nodes),
         findings=tuple(finding for slot in order for finding in found[slot].findings),
         refused=tuple(refused for slot in order for refused in found[slot].refused),
-        not_covered=() if standbys else ("there is no standby: if a node is lost, its slot stays empty",),
+        not_covered=(*unprotected_lines(nodes), *no_standby),
         unreadable=tuple(item for slot in order for item in found[slot].unreadable),
+        way_back=worst_way_back(found[slot].way_back for slot in order),
     )
 
 
@@ -209,6 +219,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
     if lease is not None and lease.incarnation != member.incarnation:
         lease = None
     ready = view.get(Ready, head.generation, member.node_id) if head is not None else None
+    exposed = view.get(Unprotected, view.generation, member.node_id) if role.name == "active" else None
     return NodeStatus(
         node_id=member.node_id,
         role=role.name,
@@ -234,6 +245,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         strikes=sum(s.node_id == member.node_id for s in head.strikes) if head is not None else 0,
         restarts_left=ready.restarts_left if ready is not None else None,
         state_dir=member.state_dir,
+        unprotected=exposed.reason if exposed is not None else "",
     )
 
 
@@ -263,6 +275,14 @@ def _findings(view: View, head: Plan | None) -> tuple[Finding, ...]:
         for e in evidence
         if e.reaction != "recover"
     )
+
+
+def unprotected_lines(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return why nodes train without protection. Often all have the same cause, so only the first few are named."""
+    found = [n for n in nodes if n.unprotected]
+    lines = [f"the training state is not protected on {n.node_id}: {n.unprotected}" for n in found[:MAX_UNPROTECTED]]
+    more = len(found) - len(lines)
+    return [*lines, f"the training state is not protected on {more} more of the nodes"] if more else lines
 
 
 def _not_covered(policy: Policy | None, standbys: int) -> list[str]:

@@ -23,17 +23,13 @@ PHASES = ("detect_s", "decide_s", "stop_s", "rendezvous_s", "start_s", "restore_
 
 @dataclass(slots=True)
 class Marks:
-    """Times of one recovery, in ms of this host's monotonic clock; None until they happen.
-
-    ``begins_again``: the program had made steps, and none of them is restored.
-    """
+    """Times of one recovery, in ms of this host's monotonic clock; None until they happen."""
 
     generation: int
     cause: str
     detect_ms: int | None
     noticed_ms: int
     planned_ms: int
-    begins_again: bool = False
     stopped_ms: int | None = None
     formed_ms: int | None = None
     started_ms: int | None = None

@@ -394,6 +394,16 @@ class Recovered:
     steps_lost: int | None = None
 
 
+@stored("reg/unprotected/{generation}/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unprotected:
+    """Why the workers of a node train without captures that can be restored. Empty: they are protected again."""
+
+    generation: int
+    node_id: str
+    reason: str
+
+
 @stored("reg/imports/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgramImports:

@@ -34,7 +34,7 @@ from lmres.quorum.edge.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.edge.follower import BEGUN
 from lmres.quorum.edge.membership import Membership
 from lmres.quorum.edge.pulse import Pulse
-from lmres.quorum.edge.worker import ReplicaSettings
+from lmres.quorum.edge.worker import FIRST_INTERVAL, ReplicaSettings
 from lmres.quorum.epoch import Epoch, Replica, loss_key, may_leave, standbys
 from lmres.rendezvous.codec import decode
 from lmres.rendezvous.edge import torch_agent
@@ -187,7 +187,13 @@ class QuorumHandler(LmresHandler):
         node.start_metrics(self._store.address)
         self._place = self._await_place(self._others, node)
         slot, world = self._slot, options.min_nodes if quorum.world == "fixed" else None
-        node.replica = ReplicaPart(run_id=options.run_id, number=slot, nodes=quorum.replica_nodes, world_nodes=world)
+        node.replica = ReplicaPart(
+            run_id=options.run_id,
+            number=slot,
+            nodes=quorum.replica_nodes,
+            world_nodes=world,
+            first_interval_steps=FIRST_INTERVAL,
+        )
         node.events.common = {**node.events.common, "replica": slot}
         node.options, node.policy = _run_of(slot, options, quorum), _policy_within(policy)
         if quorum.replica_nodes == 1:

@@ -20,12 +20,14 @@ class ReplicaPart:
     """In ``mode: quorum``, the place of a replica's run within the whole run. Users see the names of the whole run.
 
     ``nodes``: those of this replica. ``world_nodes``: those that the program sees, None if it sees only its replica.
+    ``first_interval_steps``: the steps between two captures until their cost is measured.
     """
 
     run_id: str
     number: int
     nodes: int
     world_nodes: int | None
+    first_interval_steps: int = 1
 
     def slot(self, own: int) -> int:
         """Return the slot in the whole run for one of this replica."""

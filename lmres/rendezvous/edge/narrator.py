@@ -1,7 +1,7 @@
-"""Write an agent's events and log lines, and measure the phases of each recovery.
+"""Write an agent's events and log lines.
 
 The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
-here.
+here. ``recoveries.py`` reports how each recovery went, and ``coverage.py`` when training goes on without protection.
 """
 
 from __future__ import annotations
@@ -11,20 +11,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from lmres.rendezvous.edge.context import AgentContext
+from lmres.rendezvous.edge.coverage import Coverage
 from lmres.rendezvous.edge.crew import Crew, now_ms
-from lmres.rendezvous.edge.degraded import Degraded, ReplicaDegraded
+from lmres.rendezvous.edge.recoveries import Recoveries
 from lmres.rendezvous.edge.workers.process import WorkerProcess
-from lmres.rendezvous.phases import Marks
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Recovered
+from lmres.rendezvous.records import Keeping
 from lmres.rendezvous.rounds import End, Note, Outcome
 from lmres.scout.consensus import ranks
 
 log = logging.getLogger("lmres")
-
-FIRST_STEP_MS = 120_000
-"""How long to wait for the first step. A program without an optimizer of torch never reports one, so its recovery is
-then reported without it."""
 
 
 class Narrator:
@@ -35,26 +30,35 @@ class Narrator:
         self._replica = context.replica
         self._first_rank = context.replica.first_rank(context.local_world_size) if context.replica else 0
         self._events = context.events
-        self.recovered: tuple[Recovered, ...] = ()
-        """Records of the finished recoveries for the store, oldest first."""
-        self._degraded = (ReplicaDegraded if self._is_replica else Degraded)(context.events.emit)
-        self._marks: Marks | None = None
-        self._marked_generation = 0
-        self._noticed: dict[tuple[int, str], int] = {}
-        self._first_steps: set[tuple[int, int]] = set()
+        self._recoveries = Recoveries(context)
+        self._coverage = Coverage(context)
+        self._followed = 0
         self._shown = ""
         self._standing = ""
         self._end_reported = False
         self._started_reported = 0
         self._warm_reported = 0
 
-    def report(self, outcome: Outcome, crew: Crew) -> None:
-        """Report what a round has changed."""
+    @property
+    def facts(self) -> tuple[object, ...]:
+        """Records for the store."""
+        unprotected = self._coverage.record
+        return self._recoveries.records if unprotected is None else (*self._recoveries.records, unprotected)
+
+    def report(self, outcome: Outcome, crew: Crew, keeping: Keeping | None) -> None:
+        """Report what a round has changed. ``keeping``: the last status of the vault."""
         for note in outcome.notes:
             self._report_note(note)
         self._report_standing(outcome)
         self._report_started(outcome, crew)
-        self._mark(outcome, crew)
+        self._recoveries.look(crew)
+        plan = outcome.plan
+        if plan is not None and plan.action != "stop" and self._followed < plan.generation:
+            self._followed = plan.generation
+            self._recoveries.follow(plan)
+            self._recoveries.look(crew)
+            self._coverage.follow(plan, keeping)
+        self._coverage.look(crew, keeping, now_ms())
         if outcome.end is not None:
             self._report_end(outcome.end)
 
@@ -70,9 +74,7 @@ class Narrator:
 
     def formed(self, generation: int) -> None:
         """Note the time at which the main thread got the group of this generation."""
-        marks = self._marks
-        if marks is not None and marks.generation == generation:
-            marks.formed_ms = now_ms()
+        self._recoveries.formed(generation)
 
     def _report_note(self, note: Note) -> None:
         if self._replica is not None:
@@ -86,7 +88,7 @@ class Narrator:
         self._events.emit(note.event, generation, **fields)
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
-                self._noticed.setdefault((generation, suspect["node_id"]), now_ms())
+                self._recoveries.noticed(generation, suspect["node_id"])
             log.warning("fault in generation %d (%s): %s", generation, fields["failure_class"], fields["detail"])
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
@@ -123,7 +125,6 @@ class Narrator:
             return
         if self._started_reported < crew.generation:
             self._started_reported = crew.generation
-            self._degraded.follow(plan)
             size, pids = self._context.local_world_size, crew.pids()
             world_nodes = self._replica.world_nodes if self._replica else None
             self._events.emit(
@@ -139,7 +140,7 @@ class Narrator:
     def _report_end(self, end: End) -> None:
         if self._end_reported or not end.run_over:
             return
-        self._degraded.settle()
+        self._recoveries.settle()
         self._end_reported = True
         outcome = "succeeded" if end.exit_code == 0 else "failed"
         self._events.emit("run_finished", self._agent.view.generation, outcome=outcome, reason=end.reason)
@@ -147,6 +148,8 @@ class Narrator:
     def worker_note(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
         """Report what a worker has sent. Runs in the thread of the monitor."""
         kind, generation = message.get("kind"), worker.place.generation
+        self._recoveries.worker_note(generation, worker.place.rank, message)
+        self._coverage.worker_note(generation, worker.place.rank, message)
         if kind == "attached":
             self._events.emit(
                 "protection_armed",
@@ -158,17 +161,8 @@ class Narrator:
             )
         elif kind in ("captured", "restored", "protection"):
             self._state_note(worker, message, generation)
-        elif kind == "began":
-            self._degraded.worker_began(generation, message)
         elif kind == "first_step" and isinstance(message.get("step"), int):
-            self._degraded.first_step(generation)
             self._events.emit("training_resumed", generation, rank=worker.place.rank, step=message["step"])
-            self._first_steps.add((generation, worker.place.local_rank))
-            marks = self._marks
-            stepped = sum(g == generation for g, _ in self._first_steps)
-            if stepped == self._context.local_world_size and marks is not None and marks.generation == generation:
-                marks.first_step_ms = now_ms()
-                self._context.poke()
 
     def _state_note(self, worker: WorkerProcess, message: dict[str, Any], generation: int) -> None:
         rank = worker.place.rank
@@ -177,9 +171,6 @@ class Narrator:
             self._events.emit("checkpoint_captured", generation, **{**fields, "rank": rank, "trust": "unverified"})
         elif message["kind"] == "restored":
             self._events.emit("checkpoint_restored", generation, **{**fields, "rank": rank})
-            marks = self._marks
-            if marks is not None and marks.generation == generation:
-                marks.restored_ms = now_ms()
         elif message.get("armed") is True:
             self._events.emit("protection_armed", generation, **{"reason": "capturing", **fields, "rank": rank})
         elif generation == self._agent.view.generation:  # older workers lose their vault because they are being stopped
@@ -191,6 +182,7 @@ class Narrator:
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
         generation = self._agent.view.generation
+        self._coverage.vault_event(kind, fields)
         if kind in ("problem", "gone", "refused"):
             reason = str(fields.get("reason", fields))
             log.warning("vault: %s", reason)
@@ -228,61 +220,3 @@ class Narrator:
             reason = f"{what} not compared on {ranks(alone)}: {why}"
             log.info("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)
-
-    def _mark(self, outcome: Outcome, crew: Crew) -> None:
-        """Note the times of a recovery, and report it when the new workers have completed their first step."""
-        plan = outcome.plan
-        if plan is not None and plan.from_generation > 0 and plan.action != "stop":
-            if self._marked_generation < plan.generation:
-                self._report_recovery()
-                self._marked_generation = plan.generation
-                now = now_ms()
-                cause = plan.cause.headline() if plan.cause is not None else plan.reason
-                self._marks = Marks(
-                    generation=plan.generation,
-                    cause=cause,
-                    detect_ms=plan.cause.detect_ms if plan.cause is not None else None,
-                    noticed_ms=self._noticed_ms(plan, now),
-                    planned_ms=now,
-                    begins_again=plan.fallback.begins_again,
-                )
-            if self._marks is not None and crew.generation < plan.generation and crew.stopped_ms is not None:
-                self._marks.stopped_ms = crew.stopped_ms
-        marks = self._marks
-        if marks is not None and crew.generation == marks.generation and crew.started_ms is not None:
-            marks.started_ms = crew.started_ms
-            waited_ms = now_ms() - crew.started_ms
-            if marks.first_step_ms is not None or not self._context.attach or waited_ms > FIRST_STEP_MS:
-                self._report_recovery()
-
-    def _noticed_ms(self, plan: Plan, now: int) -> int:
-        """Return when this agent first knew of the failure that led to the plan."""
-        blamed = plan.cause.node_id if plan.cause is not None and plan.verdict == "attributed" else ""
-        any_fault = self._noticed.get((plan.from_generation, ""), now)
-        return self._noticed.get((plan.from_generation, blamed), any_fault)
-
-    def _report_recovery(self) -> None:
-        marks, self._marks = self._marks, None
-        if marks is None or marks.started_ms is None:
-            return
-        phases = marks.phases()
-        exact = not marks.begins_again
-        self._events.emit("recovery_completed", marks.generation, cause=marks.cause, exact=exact, **phases)
-        record = Recovered(
-            generation=marks.generation, node_id=self._agent.me.node_id, cause=marks.cause, phases=phases
-        )
-        self.recovered = (*self.recovered, record)
-        if marks.first_step_ms is None and self._context.attach:
-            waited_ms = now_ms() - marks.started_ms
-            until = " before the next plan" if waited_ms < FIRST_STEP_MS else ""
-            log.info(
-                "generation %d: the workers reported no optimizer step within %.0f s%s",
-                marks.generation,
-                waited_ms / 1000,
-                until,
-            )
-        elif phases["total_s"] is not None:
-            what = "restarted from the beginning in" if marks.begins_again else "recovered in"
-            if self._is_replica:
-                what = "this replica trains again after"
-            log.info("%s %.2f s (generation %d)", what, phases["total_s"], marks.generation)

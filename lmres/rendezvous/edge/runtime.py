@@ -319,7 +319,7 @@ class Runtime(ABC):
             ),
             facts=(
                 *crew.facts,
-                *self._narrator.recovered,
+                *self._narrator.facts,
                 *detectors.facts,
                 *self._program_imports(),
                 *self._neighbours.parted,
@@ -342,7 +342,7 @@ class Runtime(ABC):
                 self._safe.follow(self._scene)
         self._detectors.follow(outcome)
         self._neighbours.follow(self._agent.me, self._agent.view.live_members())
-        self._narrator.report(outcome, self._crew)
+        self._narrator.report(outcome, self._crew, self._safe.keeping if self._safe is not None else None)
         if self._forks is not None:
             self._narrator.report_warm(outcome, self._crew, self._local_world_size * self._forks.ready)
             self._warm_standby(self._forks, is_parked=outcome.standing == "standby" and outcome.plan is not None)

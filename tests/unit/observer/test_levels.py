@@ -1,0 +1,122 @@
+"""Levels, lost steps, the way back and missing protection, as status, incidents and metrics show them."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from lmres.cli import incidents
+from lmres.observer.events import incidents_of_events, parse_event
+from lmres.observer.metrics import Figures
+from lmres.observer.status import status_of_replicas
+from lmres.observer.way_back import WayBack
+from lmres.rendezvous.notes import plan_note
+from lmres.rendezvous.phases import PHASES
+from lmres.rendezvous.records import Lease, Ready, Recovered, Unprotected
+from lmres.rendezvous.rounds import Inputs, Outcome
+from tests.unit.test_cli_run import CRASH, EVIL, KEYS, Run
+
+
+class Protected(Run):
+    def __init__(self):
+        super().__init__("a", "b", policy="{}")
+
+    def write(self, record):
+        self.put(KEYS.of_record(record), record)
+
+    def restarts(self, step=10):
+        head = self.observer.read().view.head()
+        number = head.generation + 1
+        plan = replace(head, generation=number, from_generation=number - 1, action="restart", recovery_step=step)
+        self.plan(replace(plan, cause=CRASH, failure_class="process_crash", plan_id=f"g{number}"))
+        self.write(Ready(generation=number, node_id="a", incarnation="a1", address="", master_port=1, restarts_left=1))
+        self.form(number)
+        return self
+
+    def reports(self, node, level, total_s=1.0, reason="", lost=2):
+        number, phases = self.observer.read().view.generation, {"total_s": total_s}
+        about = {"level": level, "reason": reason, "steps_lost": lost}
+        self.write(Recovered(generation=number, node_id=node, cause="x", phases=phases, **about))
+        return self
+
+
+def shown(incident):
+    return incident.result, incident.level, incident.steps_lost
+
+
+def test_the_way_back_is_untried_until_a_try_is_over():
+    run = Protected()
+    assert run.status().way_back == run.restarts().status().way_back == WayBack() and "untried" in run.text()
+    assert shown(run.incidents()[0]) == (None, None, None)
+    assert Run("a", "b").status().way_back.level == "none"
+
+
+def test_the_lowest_level_and_the_slowest_node_count():
+    run = Protected().restarts().reports("a", "exact", 3.0).reports("b", "state", reason=f"weight {EVIL}")
+    assert run.status().way_back == WayBack(
+        level="state", generation=2, total_s=3.0, steps_lost=2, reason=f"weight {EVIL}"
+    )
+    (found,) = run.incidents()
+    assert shown(found) == ("recovered", "state", 2) and found.level_reason.startswith("weight")
+    for text in (run.text(), incidents.render("demo", [found], [], listed=True, width=100)):
+        assert "state" in text and "weight" in text and "2 steps" in text
+
+
+def test_an_attempt_without_a_step_is_not_called_recovered():
+    run = Protected().restarts().restarts(0)
+    assert (run.status().way_back.level, run.status().way_back.reason) == ("failed", CRASH.headline())
+    run.reports("a", "own_checkpoint", reason="it failed", lost=7)
+    assert [shown(i) for i in run.incidents()] == [("failed", None, None), ("restarted", "own_checkpoint", 7)]
+    assert not any("recovered" in line for i in run.incidents() for line in incidents.render_timeline(i, 100))
+    replicas = status_of_replicas({0: Protected().status(), 1: run.status()}, 0, {})
+    assert replicas.way_back.level == "own_checkpoint"
+
+
+def test_a_start_from_files_is_a_try_and_no_incident():
+    run = Protected().reports("a", "exact", lost=0)
+    assert (run.status().way_back.level, run.status().way_back.generation) == ("exact", 1) and run.incidents() == []
+
+
+def test_a_node_without_protection_is_not_covered_until_captures_or_new_workers_come():
+    run = Protected()
+    before = run.status().not_covered
+    run.write(Unprotected(generation=1, node_id="b", reason=f"NaN at step 20 {EVIL}"))
+    for status in (run.status(), status_of_replicas({0: run.status()}, 1, {})):
+        assert "step 20" in status.not_covered[0] and " b:" in status.not_covered[0]
+    run.write(Unprotected(generation=1, node_id="b", reason=""))
+    assert run.status().not_covered == before
+    run.write(Unprotected(generation=1, node_id="a", reason="no memory"))
+    assert run.restarts().status().not_covered == before
+
+
+@pytest.mark.parametrize(
+    ("told", "expected"),
+    [
+        ([{"exact": True, "level": "exact", "steps_lost": 1}], ("recovered", "exact", 1)),
+        ([{"level": "exact", "steps_lost": 1}, {"to": "state", "steps_lost": 1}], ("recovered", "state", 1)),
+        ([{"exact": False, "level": "", "reason": "not reported", "steps_lost": None}], ("restarted", None, None)),
+        ([{"exact": True}], ("recovered", None, None)),  # this and the next: events of a version without levels
+        ([{"to": "start", "steps_lost": 9}, {"exact": False}], ("restarted", "start", 9)),
+    ],
+)
+def test_incidents_from_events(told, expected):
+    plans = Protected().restarts().restarts().observer.read().view.plans_after(0)
+    lines = [{"event": "plan_committed", **plan_note(plan).fields} for plan in plans]
+    lines += [{"event": "resume_degraded" if "to" in e else "recovery_completed", "generation": 3, **e} for e in told]
+    events = [parse_event(json.dumps({"time": 1.0, "run_id": "r", "node_id": "a", **e}).encode()) for e in lines]
+    assert [shown(i) for i in incidents_of_events(events)] == [("failed", None, None), expected]
+
+
+def test_metrics():
+    figures = Figures()
+    for lost in (2, None, 5):
+        figures.add_event({"event": "recovery_completed", "generation": 2, "steps_lost": lost, **dict.fromkeys(PHASES)})
+    facts = (
+        *(Recovered(generation=2, node_id="a", cause="", phases={}, level=level) for level in ("exact", "state")),
+        Unprotected(generation=3, node_id="a", reason="no memory"),
+    )
+    inputs = Inputs(now_ms=1, waiting=False, workers_generation=3, lease=Lease(incarnation="", counter=0), facts=facts)
+    figures.add_round(Outcome(standing="active", waiting_for="", next_ms=500), inputs, 0)
+    values = figures.values(1)
+    assert values["lmres_steps_lost_total"] == {(): 7} and values["lmres_unprotected"] == {(): 1}
+    assert [level for level, value in values["lmres_recovery_level"].items() if value] == [("state",)]

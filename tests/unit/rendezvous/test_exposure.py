@@ -1,0 +1,139 @@
+"""The rule that finds training without protection, fed as by an agent: a round every 0.5 s, the vault every 5 s."""
+
+from collections.abc import Callable
+
+import pytest
+
+from lmres.rendezvous.exposure import PATIENCE_MS, Change, Exposure
+from lmres.rendezvous.records import Keeping
+
+
+def keeping(safe=None, interval=0, memory=0):
+    return Keeping(
+        memory_bytes=memory, memory_limit_bytes=0, safe_step=safe, copies=2, copies_wanted=2, interval_steps=interval
+    )
+
+
+class Training:
+    """Ranks 0 and 1. Each step that is a multiple of ``interval`` is captured by the ranks in ``capturing``."""
+
+    def __init__(self, interval=1, *, known=None, restored=0, memory=0):
+        self.exposure = Exposure(restored_step=restored, interval_steps=known or interval, keeping=None)
+        self.interval, self.memory = interval, memory
+        self.step, self.safe = restored, restored or None
+        self.now_ms = 0
+        self.capturing, self.is_copied, self.is_explained = (0, 1), True, False
+        self.keeping = None
+        self.changes: list[Change] = []
+
+    def wait(self, ms):
+        for _ in range((self.now_ms + ms) // 500 - self.now_ms // 500):
+            self._round(self.now_ms - self.now_ms % 500 + 500 * (_ + 1))
+        self.now_ms += ms
+
+    def _round(self, now_ms):
+        if now_ms % 5000 == 0:
+            self.keeping = keeping(self.safe, memory=self.memory)
+        change = self.exposure.look(now_ms, self.step, self.keeping, (0, 1), is_explained=self.is_explained)
+        self.changes += [change] if change else []
+
+    def train(self, steps, step_ms):
+        for _ in range(steps):
+            self.wait(step_ms)
+            self.step += 1
+            if self.step % self.interval == 0:
+                for rank in self.capturing:
+                    self.exposure.captured(rank, self.step)
+                if len(self.capturing) == 2 and self.is_copied:
+                    self.safe = self.step
+        return self
+
+    @property
+    def told(self):
+        return [change.is_protected for change in self.changes]
+
+
+def with_evaluations():
+    run = Training()
+    for _ in range(20):
+        run.train(30, 10).wait(600_000)
+    return run
+
+
+def after_a_long_way_back():
+    run = Training(4, restored=50_000)
+    run.wait(3_600_000)
+    return run.train(500, 100)
+
+
+def with_a_large_state():
+    run = Training(memory=100 * 10**9)
+    for _ in range(5):
+        run.is_copied = False
+        run.train(60, 1000).is_copied = True
+        run.train(1, 1000)
+    return run
+
+
+HEALTHY: dict[str, Callable[[], Training]] = {
+    "fast steps": lambda: Training().train(20_000, 5),
+    "slow steps": lambda: Training().train(50, 300_000),
+    "a long interval": lambda: Training(1000).train(5000, 1000),
+    "an interval that the vault has not reported yet": lambda: Training(512, known=1).train(20_000, 10),
+    "rare first captures of a replica": lambda: Training(64).train(300, 20_000),
+    "evaluations": with_evaluations,
+    "the way back": after_a_long_way_back,
+    "a large state": with_a_large_state,
+}
+
+
+@pytest.mark.parametrize("name", HEALTHY)
+def test_no_false_alarm(name):
+    assert HEALTHY[name]().changes == []
+
+
+@pytest.mark.parametrize("step_ms", [10, 1000, 60_000])
+@pytest.mark.parametrize(("capturing", "named"), [((), "ranks 0 and 1"), ((0,), "rank 1"), ((0, 1), "all nodes")])
+def test_steps_without_a_restorable_one_are_reported_once_and_so_is_the_return(step_ms, capturing, named):
+    run = Training(2).train(10, step_ms)
+    run.capturing, run.is_copied = capturing, False
+    run.train(max(30, 3 * PATIENCE_MS // step_ms), step_ms)
+    (off,) = run.changes
+    assert not off.is_protected and named in off.reason and "is 10" in off.reason and run.exposure.reason == off.reason
+    run.capturing, run.is_copied = (0, 1), True
+    run.train(2, step_ms).wait(5000)
+    assert run.told == [False, True] and run.exposure.reason == "" and run.changes[1].step > off.step
+
+
+def test_a_known_problem_is_named_as_the_cause():
+    run = Training()
+    run.is_copied = False
+    run.exposure.suspect("n2 is out of reach")
+    (off,) = run.train(60, 1000).changes
+    assert "n2 is out of reach" in off.reason
+
+
+def test_what_was_reported_by_others_is_not_repeated():
+    run = Training().train(10, 1000)
+    run.capturing = ()
+    assert run.exposure.end("no memory") is not None and run.exposure.end("still none") is None
+    assert run.train(100, 1000).changes == [] and run.exposure.reason == "no memory"
+    peer = Training()
+    peer.is_copied, peer.is_explained = False, True
+    assert peer.train(100, 1000).changes == []
+
+
+def test_a_state_from_before_the_end_is_no_return():
+    run = Training().train(19, 10)
+    run.capturing = ()
+    assert run.exposure.end("not finite", 20).step == 20
+    assert run.train(2000, 10).changes == [] and run.keeping.safe_step == 19
+
+
+def test_captures_that_are_only_slow_are_soon_left_alone():
+    run = Training()
+    for _ in range(20):
+        run.is_copied = False
+        run.train(50, 1000).is_copied = True
+        run.train(1, 1000)
+    assert run.told == [False, True, False, True]

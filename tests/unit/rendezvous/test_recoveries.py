@@ -1,0 +1,134 @@
+"""What an agent reports of a recovery, from the plans and the messages of its workers."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from lmres.rendezvous.edge import recoveries
+from lmres.rendezvous.edge.crew import now_ms
+from lmres.rendezvous.plan import Fallback, Plan
+from tests.golden.story import started
+
+BY_ITSELF = Fallback(reason="the way back failed", begins_again=True, failures=1)
+
+
+class Agent:
+    """An agent with ranks 0 and 1."""
+
+    def __init__(self, *, replica=None, restores=0):
+        self.plans, self.events = [], []
+        view = SimpleNamespace(plans_after=lambda _: tuple(self.plans), under=lambda _: ())
+        context = SimpleNamespace(
+            agent=SimpleNamespace(view=view),
+            events=SimpleNamespace(emit=lambda event, generation, **fields: self.events.append((event, fields))),
+            me=SimpleNamespace(node_id="a"),
+            local_world_size=2,
+            attach=True,
+            replica=replica,
+            poke=lambda: None,
+        )
+        self.reports = recoveries.Recoveries(context)
+        self._first: Plan = started().head()
+        self.plan(restores=restores)
+
+    def plan(self, *, made=0, restores=0, fallback=None, attached=True):
+        number = len(self.plans) + 1
+        plan = replace(self._first, generation=number, from_generation=number - 1, recovery_step=restores)
+        self.plans.append(replace(plan, steps_made=made, fallback=fallback or Fallback()))
+        self.crew = SimpleNamespace(
+            generation=number, started_ms=now_ms(), stopped_ms=None, step=0 if attached else None, has_failure=False
+        )
+        self.reports.follow(self.plans[-1])
+        return self.say()
+
+    def say(self, kind="", ranks=(0, 1), **fields):
+        for rank in ranks if kind else ():
+            self.reports.worker_note(len(self.plans), rank, {"kind": kind, **fields})
+        self.reports.look(self.crew)
+        return self
+
+    def returns(self, level, step, reason=""):
+        return self.say("returned", level=level, step=step, reason=reason).say("first_step", step=step + 1)
+
+    def waits_long(self):
+        self.crew.started_ms -= 2 * recoveries.FIRST_STEP_MS
+        return self.say()
+
+    def told(self, event, *names):
+        return [tuple(fields[name] for name in names) for name, fields in self.events if name == event]
+
+    @property
+    def completed(self):
+        return self.told("recovery_completed", "exact", "level", "steps_lost")
+
+    @property
+    def degraded(self):
+        return self.told("resume_degraded", "from", "to", "steps_lost")
+
+
+def test_a_recovery_is_exact_when_all_workers_have_said_so_and_made_a_step():
+    agent = Agent().plan(made=30, restores=28).say("returned", level="exact", step=28)
+    assert agent.waits_long().say("first_step", ranks=(0,), step=29).events == []
+    assert agent.say("first_step", ranks=(1,), step=29).completed == [(True, "exact", 2)]
+    assert agent.degraded == [] and [(r.generation, r.level) for r in agent.reports.records] == [(2, "exact")]
+
+
+@pytest.mark.parametrize(("level", "step", "lost"), [("state", 28, 2), ("own_checkpoint", 29, 1)])
+def test_a_lower_level_is_reported_once(level, step, lost, caplog):
+    agent = Agent().plan(made=30, restores=28).returns(level, step, "weight differs")
+    assert agent.completed == [(False, level, lost)] and agent.degraded == [("exact", level, lost)]
+    assert sum("weight differs" in line for line in caplog.messages) == 1
+
+
+def test_workers_that_report_no_level_are_not_called_exact():
+    agent = Agent().plan(made=30, restores=28).say("returned", level="fine", step="x").say("first_step", step=29)
+    assert agent.completed == [(False, "", None)] and agent.degraded == []
+
+
+def test_a_repeated_step_lowers_the_level_later():
+    agent = Agent().plan(made=30, restores=28).returns("exact", 28).say("returned", level="state", step=29, reason="r")
+    assert agent.degraded == [("exact", "state", 2)] and len(agent.completed) == 1
+    assert [(r.level, r.reason, r.steps_lost) for r in agent.reports.records] == [("state", "r", 2)]
+
+
+def test_failed_attempts_report_nothing_and_their_steps_are_lost_once():
+    agent = Agent().plan(made=30, restores=28).say("returned", level="exact", step=28)
+    agent.plan(made=28, restores=28).plan(made=28, fallback=BY_ITSELF).say("began", step=20, loaded=True)
+    assert agent.plan(made=0, fallback=BY_ITSELF).events == [] and agent.reports.records == ()
+    agent.say("began", step=20, loaded=True).say("first_step", step=21)
+    assert agent.degraded == [("exact", "own_checkpoint", 10)] and agent.completed == [(False, "own_checkpoint", 10)]
+    assert agent.plan(made=23, restores=22).returns("exact", 22).completed[-1] == (True, "exact", 1)
+
+
+def test_from_is_the_last_level_if_the_run_goes_further_down():
+    agent = Agent().plan(made=30, restores=30).returns("state", 30).plan(made=31, restores=31).returns("state", 31)
+    agent.plan(made=32, fallback=BY_ITSELF).say("began", step=0, loaded=False).say("first_step", step=1)
+    assert agent.degraded == [("exact", "state", 0), ("exact", "state", 0), ("state", "start", 32)]
+
+
+def test_a_new_job_that_continues_from_files_reports_its_level_but_no_recovery():
+    agent = Agent(restores=100).returns("state", 100, "lr was changed")
+    assert agent.degraded == [("exact", "state", 0)] and agent.completed == []
+    assert [(r.generation, r.level) for r in agent.reports.records] == [(1, "state")]
+    fresh = Agent().waits_long().say("began", step=0, loaded=False).say("first_step", step=1)
+    assert fresh.events == [] and fresh.reports.records == ()
+
+
+def test_workers_without_our_parts_count_from_the_start():
+    agent = Agent().plan(made=30, fallback=BY_ITSELF).say("first_step", step=1)
+    agent.plan(made=40, fallback=BY_ITSELF, attached=False).reports.settle()
+    assert [(to, lost) for _, to, lost in agent.degraded] == [("start", 30), ("start", 40)]
+    assert agent.completed == [(False, "start", 30)]
+
+
+def test_a_program_without_steps_is_reported_late_and_without_a_level():
+    agent = Agent().plan()
+    assert agent.events == [] and agent.waits_long().completed == [(False, "", None)]
+
+
+def test_a_replica_loses_steps_only_if_no_other_has_the_state():
+    agent = Agent(replica=object()).plan(made=30, fallback=BY_ITSELF).returns("exact", 45)
+    agent.plan(made=50, fallback=BY_ITSELF).plan(made=0).say("began", step=40, loaded=True).say("first_step", step=1)
+    assert agent.completed == [(True, "exact", 0), (False, "own_checkpoint", 10)]
+    assert agent.degraded == [("exact", "own_checkpoint", 10)]
