@@ -84,8 +84,7 @@ class ReplicaMismatch:
     - ``groups``: their ranks, grouped by what they have, the largest group first.
     - ``ranks``: for ``again`` those that were wrong, for ``once`` those with two different results, for ``state`` those
       that are not finite while others are.
-    - ``trusted``: the newest key that this finding casts no doubt on, or None. If it is None and ``from_start`` is set,
-      the generation began at step 0.
+    - ``trusted``: the newest key that this finding casts no doubt on, or None.
     - ``then``: for ``again`` the earlier generation in which the ranks differed.
     """
 
@@ -95,7 +94,6 @@ class ReplicaMismatch:
     ranks: tuple[int, ...] = ()
     what: str = ""
     trusted: Key | None = None
-    from_start: bool = False
     then: int | None = None
 
 
@@ -421,16 +419,7 @@ class Certifier:
         trusted = max((k for k in self.kept if self._passed.get(one.part, -1) >= k.step), default=None)
         if trusted is None and self.certified:
             trusted = self.anchor
-        self.findings.append(
-            ReplicaMismatch(
-                check="replay",
-                key=key,
-                groups=groups,
-                what=one.what,
-                trusted=trusted,
-                from_start=self.base is None and not self.late,
-            )
-        )
+        self.findings.append(ReplicaMismatch(check="replay", key=key, groups=groups, what=one.what, trusted=trusted))
 
     def _pass(self, step: int, one: Replayed) -> None:
         if self.doubted and part_name(one.what) == self.doubted and step >= self.doubted_at:

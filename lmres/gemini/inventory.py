@@ -12,13 +12,16 @@ replica of that rank.
 
 A *key* names the snapshots of one step: the step and its origin, the number of the generation that captured it.
 Snapshots with different keys are never combined, not even for the same step.
+
+A *history* is all states that descend from one start of the training, also those that were rolled back. It is named by
+the origin of that start. A run that goes on without its state begins another history.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 PART_NAMES = ("shared", "own", "log")
@@ -27,6 +30,8 @@ Trust = Literal["unverified", "verified"]
 
 MAX_COPIES = 2000
 """The most copies that one vault reports, so that the record fits into one value of the store."""
+_MAX_WHOLE = 200
+"""The most complete steps in files that one vault reports."""
 
 _DIGEST = re.compile(r"[0-9a-f]{32}")
 
@@ -85,7 +90,8 @@ class StatePart:
 class Copy:
     """A snapshot as one vault knows it: the digests of all parts, and which parts this vault can send (``has``).
 
-    ``finite``: no NaN or infinity was found in its floating-point tensors.
+    ``finite``: no NaN or infinity was found in its floating-point tensors. ``history``: 0 if its files do not name
+    one. ``for_all``: the files of this key are complete, and this copy stands for those of all ranks.
     """
 
     rank: int
@@ -99,6 +105,8 @@ class Copy:
     finite: bool
     trust: Trust
     topology: str
+    history: int = 0
+    for_all: bool = False
 
     def __post_init__(self) -> None:
         if min(self.rank, self.step, self.origin) < 0:
@@ -111,6 +119,17 @@ class Copy:
     @property
     def key(self) -> Key:
         return Key(self.step, self.origin)
+
+    @property
+    def root(self) -> int:
+        """The history of all states that descend from this one."""
+        return self.history or self.origin
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks, with which ``topology`` begins; 0 if it does not."""
+        count = self.topology.partition(" ")[0]
+        return int(count) if count.isdecimal() else 0
 
     def part(self, name: str) -> StatePart:
         assert name in PART_NAMES
@@ -138,7 +157,7 @@ class Holdings:
     - ``unlisted``: why the directory has not been read yet (it is slow, does not answer, or gives an error). The vault
       keeps trying, and the agent reports again when that changes. Empty once it is read, and without a directory.
     - ``unreadable``: names a file of this run that this version cannot read, and why (a manifest of an unknown version,
-      no permission). Waiting does not help. Files that are incomplete or damaged are only a ``problem``.
+      no permission). Waiting does not help. A damaged file counts only if no step is complete in files.
     """
 
     node_id: str
@@ -168,3 +187,54 @@ class Holdings:
 def topology_text(*, nodes: int, local_world_size: int) -> str:
     """Return the shape of the group as text. Snapshots fit only into a group of the same shape."""
     return f"{nodes * local_world_size} ranks as {nodes} nodes of {local_world_size}"
+
+
+def newest_first(copies: Iterable[Copy]) -> list[Key]:
+    """Return the keys of these copies, from the newest to the oldest. The history that was continued last comes first.
+
+    An earlier history may have higher steps, but a run has gone on without them.
+    """
+    histories: dict[Key, int] = {}
+    for copy in copies:
+        histories[copy.key] = max(histories.get(copy.key, 0), copy.history)
+    continued: dict[int, int] = {}
+    for key, history in histories.items():
+        continued[history] = max(continued.get(history, 0), key.origin)
+    return sorted(histories, key=lambda key: (continued[histories[key]], key), reverse=True)
+
+
+def whole_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
+    """Return the keys whose files hold all parts of all ranks, newest first, each with a copy that stands for all."""
+    by_key: dict[Key, list[Copy]] = {key: [] for key in newest_first(files)}
+    for copy in files:
+        by_key[copy.key].append(copy)
+    return {
+        key: replace(
+            copies[0],
+            for_all=True,
+            finite=all(copy.finite for copy in copies),
+            trust="verified" if all(copy.trust == "verified" for copy in copies) else "unverified",
+        )
+        for key, copies in by_key.items()
+        if _is_whole(copies)
+    }
+
+
+def _is_whole(copies: list[Copy]) -> bool:
+    count = copies[0].world_size
+    held = {part for copy in copies for part in copy.held()}
+    has_all_ranks = count > 0 and sum(copy.rank < count for copy in copies) == count
+    return has_all_ranks and all(copy.shared in held for copy in copies)
+
+
+def to_report(memory: Collection[Copy], files: Collection[Copy]) -> tuple[Copy, ...]:
+    """Return at most ``MAX_COPIES`` copies that say what can be restored, however many files and ranks there are.
+
+    One copy stands for a complete step. Files of incomplete steps fill the rest, since other vaults may complete them.
+    The highest origin is always there, so that no later generation takes it again.
+    """
+    whole = whole_in_files(files)
+    places = {key: place for place, key in enumerate(newest_first(files))}
+    partial = sorted((copy for copy in files if copy.key not in whole), key=lambda copy: places[copy.key])
+    last = [whole.get(copy.key, copy) for copy in sorted(files, key=lambda copy: copy.origin)[-1:]]
+    return tuple(dict.fromkeys([*memory, *list(whole.values())[:_MAX_WHOLE], *last, *partial]))[:MAX_COPIES]

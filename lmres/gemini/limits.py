@@ -1,4 +1,4 @@
-"""How much memory a vault may hold. Pure.
+"""How much memory a vault may hold, and how long it may take to write it. Pure.
 
 The limit is a fraction of the memory that the host or the container could give if this vault held nothing, that is, the
 available memory plus the memory that the vault holds. So the limit does not shrink when the vault grows.
@@ -7,6 +7,14 @@ available memory plus the memory that the vault holds. So the limit does not shr
 from __future__ import annotations
 
 from dataclasses import dataclass
+
+_WRITE_S = 60.0
+_WRITE_BYTES_PER_S = 10 << 20
+
+
+def write_limit_s(size: int) -> float:
+    """Return how long to wait until this many bytes are in files. Only a disk that does not work takes longer."""
+    return _WRITE_S + size / _WRITE_BYTES_PER_S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

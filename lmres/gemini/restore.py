@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
-from lmres.gemini.inventory import PART_NAMES, Copy, Doubt, Holdings, Key, StatePart, Trust
+from lmres.gemini.inventory import PART_NAMES, Copy, Doubt, Holdings, Key, StatePart, Trust, newest_first
 
 Source: TypeAlias = Literal["local", "replica", "peer", "durable"]
 _FARTHEST: dict[Source, int] = {"local": 0, "replica": 1, "peer": 2, "durable": 3}
@@ -74,7 +74,7 @@ def choose(
     stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
     homes = {s * local_world_size + i: slots[s] for s in sorted(slots) for i in range(local_world_size)}
     refused: list[str] = []
-    for key in sorted(stock.copies, reverse=True):
+    for key in newest_first(c for copies in stock.copies.values() for c in copies):
         copies = [c for c in stock.copies[key] if c.topology == topology]
         if not copies:
             continue
@@ -82,7 +82,8 @@ def choose(
         by_rank: dict[int, list[Copy]] = {}
         for c in copies:
             by_rank.setdefault(c.rank, []).append(c)
-        found = {r: _best(stock, by_rank.get(r, []), home) for r, home in homes.items()} if not why else {}
+        files = [_Availability(source="durable", trust=c.trust) for c in copies if c.for_all][:1]
+        found = {r: _best(stock, by_rank.get(r, []), home, files) for r, home in homes.items()} if not why else {}
         missing = {rank: found[rank].missing for rank in found if found[rank].missing}
         if not why and not missing:
             return _choice(key, found, slots, local_world_size, refused)
@@ -93,7 +94,7 @@ def choose(
 def copies_of(holdings: Iterable[Holdings], key: tuple[int, int], ranks: Iterable[int]) -> tuple[Copy, ...]:
     """Return the copies of one key for some ranks. A vault that prepares the key learns the digests from them."""
     wanted = set(ranks)
-    return tuple(c for h in holdings for c in h.copies if c.key == key and c.rank in wanted)
+    return tuple(c for h in holdings for c in h.copies if c.key == key and (c.rank in wanted or c.for_all))
 
 
 # -- stock ------------------------------------------------------------------------------------------------------------
@@ -150,9 +151,9 @@ class _Availability:
     trust: Trust = "unverified"
 
 
-def _best(stock: Stock, copies: list[Copy], home: str) -> _Availability:
+def _best(stock: Stock, copies: list[Copy], home: str, files: list[_Availability]) -> _Availability:
     """Return the nearest complete copy of one rank's snapshot. Vaults may disagree about its digests."""
-    candidates = [_availability(stock, copy, home) for copy in copies]
+    candidates = [*(_availability(stock, copy, home) for copy in copies), *files]
     if not candidates:
         return _Availability(missing=PART_NAMES)
     return min(candidates, key=lambda f: (len(f.missing), _FARTHEST[f.source], f.trust != "verified"))

@@ -258,6 +258,24 @@ class SaveSnapshots(_Message):
     sharing: tuple[Count, ...]
 
 
+class GetSnapshots(_Message):
+    """Asks for the answer to ``FreezeSnapshots`` again, after the event ``listed``. It changes nothing."""
+
+
+class SetAside(_Message):
+    """Write these snapshots to the first of the ``directories`` that takes them.
+
+    ``sharing``: ranks whose shared part is written by another rank. ``for_good``: the files are never pruned.
+    """
+
+    key: Key
+    ranks: tuple[Count, ...]
+    sharing: tuple[Count, ...]
+    directories: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+    for_good: bool
+    within_s: Number
+
+
 class Limit(_Message):
     fraction: Number
 
@@ -270,7 +288,9 @@ class EndVault(_Message):
     pass
 
 
-Order: TypeAlias = Assign | Load | FreezeSnapshots | SaveSnapshots | Limit | GetStatus | EndVault
+Order: TypeAlias = (
+    Assign | Load | FreezeSnapshots | GetSnapshots | SaveSnapshots | SetAside | Limit | GetStatus | EndVault
+)
 
 
 class Request(_Message):
@@ -288,11 +308,13 @@ class AgentWelcome(_Message):
 
 
 class Frozen(_Message):
-    """All snapshots that the vault can give. ``ever``, ``problem``: see ``inventory.Holdings``."""
+    """All snapshots that the vault can give. The other fields: see ``inventory.Holdings``."""
 
     copies: tuple[Copy, ...]
     ever: bool
     problem: str
+    unlisted: str = ""
+    unreadable: str = ""
 
 
 class Status(_Message):

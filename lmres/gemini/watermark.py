@@ -50,6 +50,7 @@ class VaultReport:
     - ``room``: whether there is memory for the kept keys.
     - ``interval``, ``replay_interval``: steps between two captures or replays that the workers ask for, 0 for none.
     - ``safe``: the newest safe key that a hub has named to this vault.
+    - ``not_finite``: the first step at which the parameters of one of its ranks were not finite.
     """
 
     node_id: str
@@ -64,6 +65,7 @@ class VaultReport:
     interval: int = 0
     replay_interval: int = 0
     safe: Key | None = None
+    not_finite: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +82,7 @@ class GroupVerdict:
     - ``kept``: keys older than the safe one that must not be overwritten.
     - ``anchor``: the kept key that is certified by replay.
     - ``verified``: the safe, kept and persisted keys whose replicas agree.
+    - ``last_finite``: the safe key, if no vault has had finite parameters since. It is persisted, and its files stay.
     """
 
     number: int = 0
@@ -94,6 +97,7 @@ class GroupVerdict:
     kept: tuple[Key, ...] = ()
     anchor: Key | None = None
     verified: tuple[Key, ...] = ()
+    last_finite: Key | None = None
 
     def is_dead(self, key: Key) -> bool:
         newer = self.safe is None or key > self.safe
@@ -125,6 +129,7 @@ class Hub:
     _floor: dict[str, int] = field(default_factory=dict)
     _durable: dict[str, frozenset[Key]] = field(default_factory=dict)
     _intervals: dict[str, tuple[int, int]] = field(default_factory=dict)
+    _not_finite: dict[str, int] = field(default_factory=dict)
     _seen: set[Key] = field(default_factory=set)
     _dead: set[Key] = field(default_factory=set)
     _persist: tuple[Key, ...] = ()
@@ -174,6 +179,7 @@ class Hub:
             kept=self._kept(),
             anchor=self._anchor(),
             verified=self._verified(),
+            last_finite=self._last_finite(),
         )
         if now != self._last:
             self._last = replace(now, number=now.number + 1)
@@ -191,6 +197,8 @@ class Hub:
         oldest = min(self._kept_in_files(), default=Key(-1, -1))
         self._durable[node_id] = report.durable | {k for k in self._durable.get(node_id, ()) if k >= oldest}
         self._intervals[node_id] = report.interval, report.replay_interval
+        if report.not_finite is not None:
+            self._not_finite[node_id] = report.not_finite
         self._newest = max([self._newest, report.floor, *(k.step for k in known)])
         if self.certifier is not None:
             self.certifier.take(
@@ -209,6 +217,8 @@ class Hub:
             good = key if self._is_sound(key, good) else good
         if good is not None and good != self.safe:
             self._advance(good)
+        if (last := self._last_finite()) is not None and last not in self._persist:
+            self._persist = (*self._persist[-1:], last)
         if self.certifier is not None:
             self.certifier.advanced(self.safe)
         lost = {k for k in self._seen if any(self._never(m, k) for m in self.members)}
@@ -225,6 +235,11 @@ class Hub:
         self._seen.discard(key)
         self._dead.add(key)
         return False
+
+    def _last_finite(self) -> Key | None:
+        if self.safe is None or self.durable_interval is None:
+            return None
+        return self.safe if all(self._not_finite.get(m, -1) > self.safe.step for m in self.members) else None
 
     def _kept(self) -> tuple[Key, ...]:
         kept = self.certifier.kept if self.certifier is not None else ()

@@ -146,14 +146,9 @@ def _spoilt(found: Mapping[str, Any]) -> Opinion | None:
 
 
 def _trusted(found: Mapping[str, Any]) -> tuple[int, int] | None:
-    """Return the newest state (step, origin) that may be restored.
-
-    (0, 0): none may, so the run begins again. None: no state is known to be good, but a new start would lose too much.
-    """
+    """Return the newest state (step, origin) that may be restored. None: no state is known to be good."""
     trusted = found.get("trusted")
-    if trusted is not None:
-        return int(trusted[0]), int(trusted[1])
-    return (0, 0) if found.get("from_start") else None
+    return None if trusted is None else (int(trusted[0]), int(trusted[1]))
 
 
 def _what(found: Mapping[str, Any]) -> str:
@@ -165,7 +160,7 @@ def _what(found: Mapping[str, Any]) -> str:
 def _doubt(found: Mapping[str, Any], trusted: tuple[int, int] | None) -> str:
     if found["check"] != "replay" or trusted is not None:
         return ""
-    return "; no state is verified by replay, so the newest one is restored and may contain the error"
+    return "; no state is verified by replay, so the newest one is restored: it is unverified and may contain the error"
 
 
 def _right(found: Mapping[str, Any], wrong: tuple[int, ...]) -> str:

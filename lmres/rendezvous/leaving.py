@@ -188,7 +188,7 @@ def with_files(
             why = f"{', '.join(silent)} did not report in time what is in memory"
         return replace(plan, reason=f"{plan.reason}; of {made} steps made none is written to {directory}: {why}")
     key = Key(state.step, state.from_origin)
-    writers = {rank: _writer(held, key, rank, home) for rank, home in homes.items()}
+    writers = writers_of(held, key, homes)
     scattered = [str(rank) for rank, node in writers.items() if node is None]
     if scattered:
         why = f"no host has all parts of rank {', '.join(scattered)}"
@@ -201,11 +201,11 @@ def with_files(
         recovery_origin=key.origin,
         trust=state.trust,
         writers={str(rank): node for rank, node in writers.items() if node is not None},
-        sharing=_sharing(held, key, writers),
+        sharing=sharing_of(held, key, writers),
     )
 
 
-def _sharing(held: tuple[Holdings, ...], key: Key, ranks: Iterable[int]) -> tuple[int, ...]:
+def sharing_of(held: Iterable[Holdings], key: Key, ranks: Iterable[int]) -> tuple[int, ...]:
     """Return the ranks whose shared part equals that of a lower rank, as all vaults report. It is written only once.
 
     These are replicas in data-parallel training.
@@ -214,7 +214,7 @@ def _sharing(held: tuple[Holdings, ...], key: Key, ranks: Iterable[int]) -> tupl
     for copy in (c for h in held for c in h.copies if c.key == key):
         parts.setdefault(copy.rank, set()).add(copy.shared)
     found, seen = [], set[StatePart]()
-    for rank in sorted(ranks):
+    for rank in sorted(parts.keys() & ranks):
         (part, *others) = parts[rank]
         if part in seen and not others:
             found.append(rank)
@@ -222,21 +222,28 @@ def _sharing(held: tuple[Holdings, ...], key: Key, ranks: Iterable[int]) -> tupl
     return tuple(found)
 
 
-def _writer(held: tuple[Holdings, ...], key: Key, rank: int, home: str) -> str | None:
-    """Return a node that has the complete state of this rank in memory or in files, None if there is none.
+def writers_of(held: Collection[Holdings], key: Key, homes: Mapping[int, str]) -> dict[int, str | None]:
+    """Return for each rank a node that has its complete state in memory or in files, None if there is none.
 
-    The rank's own node is preferred.
+    ``homes``: rank to the node that is preferred.
     """
-    copies = [(h.node_id, c) for h in held for c in h.copies if c.key == key and c.rank == rank]
-    whole = {node_id for node_id, c in copies if c.place == "durable" or _has_all(held, node_id, c)}
-    return home if home in whole else min(whole, default=None)
+    nodes: dict[int, set[str]] = {}
+    for h in held:
+        for copy in h.copies:
+            if copy.key == key and (copy.place == "durable" or _has_all(h, copy)):
+                nodes.setdefault(-1 if copy.for_all else copy.rank, set()).add(h.node_id)
+    of_all = nodes.get(-1, set())
+    return {
+        rank: home if home in of_all or home in nodes.get(rank, ()) else min(nodes.get(rank, of_all), default=None)
+        for rank, home in homes.items()
+    }
 
 
-def _has_all(held: tuple[Holdings, ...], node_id: str, copy: Copy) -> bool:
+def _has_all(held: Holdings, copy: Copy) -> bool:
     """Return whether the node has all parts of this copy. A part may be stored with another copy in the same vault."""
     if set(copy.has) == set(PART_NAMES):
         return True
-    there = {part for h in held if h.node_id == node_id for c in h.copies if c.place == "memory" for part in c.held()}
+    there = {part for c in held.copies if c.place == "memory" for part in c.held()}
     return all(part in there for _, part in copy.parts())
 
 
@@ -283,9 +290,9 @@ def files_result(view: View, head: Plan) -> str:
 def _newest_in_files(view: View, head: Plan) -> int:
     """Return the newest step of which every rank had a file when the last plan was made, 0 if there is none."""
     ranks: dict[Key, set[int]] = {}
+    wanted = len(head.active) * (view.config.local_world_size if view.config is not None else 1)
     for _, held in view.holdings().values():
         for copy in held.copies:
-            if copy.place == "durable":
-                ranks.setdefault(copy.key, set()).add(copy.rank)
-    wanted = len(head.active) * (view.config.local_world_size if view.config is not None else 1)
+            if copy.place == "durable" and len(ranks.setdefault(copy.key, set())) < wanted:
+                ranks[copy.key].update(range(wanted) if copy.for_all else [copy.rank])
     return max((key.step for key, found in ranks.items() if len(found) == wanted), default=0)

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from lmres.gemini.inventory import Holdings, topology_text
+from lmres.gemini.inventory import Holdings, Key, topology_text
+from lmres.gemini.limits import write_limit_s
 from lmres.gemini.placement import PlacedHost, placement
 from lmres.gemini.restore import copies_of
-from lmres.gemini.session import Assignment, Prepare, VaultPeer
+from lmres.gemini.session import Assignment, Prepare, SetAside, VaultPeer
+from lmres.rendezvous.leaving import sharing_of, writers_of
 from lmres.rendezvous.plan import Plan
 from lmres.rendezvous.records import Member
 from lmres.rendezvous.view import View
@@ -72,6 +74,35 @@ def preparation(scene: VaultScene, *, local_world_size: int) -> Prepare | None:
         ranks=ranks,
         sources=tuple(p for n in sorted(scene.holdings) if (p := _peer(scene.holdings[n])) is not None),
         manifests=copies_of(scene.holdings.values(), key, ranks),
+    )
+
+
+def setting_aside(
+    scene: VaultScene, node_id: str, *, local_world_size: int, directories: tuple[str, ...]
+) -> SetAside | None:
+    """Return what this vault writes of the state that the plan gives up, None if nothing.
+
+    A rank is written by its node if that has it. The node of slot 0 gets the ranks that no node has, and reports them.
+    """
+    plan, held = scene.plan, scene.holdings.values()
+    if plan.set_aside is None:
+        return None
+    key = Key(*plan.set_aside)
+    copies = [copy for h in held for copy in h.copies if copy.key == key]
+    count = max((max(copy.rank + 1, copy.world_size) for copy in copies), default=0)
+    nodes = {n.slot: n.node_id for n in plan.active}
+    writers = writers_of(held, key, {rank: nodes.get(rank // local_world_size, "") for rank in range(count)})
+    mine = tuple(rank for rank, writer in writers.items() if (writer or nodes[0]) == node_id)
+    if not mine:
+        return None
+    size = sum({c.rank: c.shared.length + c.own.length + c.log.length for c in copies}.values())
+    return SetAside(
+        key=key,
+        ranks=mine,
+        sharing=sharing_of(held, key, writers),
+        directories=directories,
+        for_good=plan.action != "stop",  # after a stop, the next run continues from it
+        within_s=write_limit_s(size * len(mine) // count),
     )
 
 

@@ -5,9 +5,11 @@ Rules:
 1. All ranks restore the same step: the newest one that every rank has saved, and whose files every rank has read and
    checked. Rank 0 reads the directory for all, and the ranks agree through ``torch.distributed``.
 2. A state is written by a thread, from memory of its own. Files are complete or absent (``gemini.edge.durable_write``).
-3. Rank 0 removes old steps. Two complete ones stay, or one if the disk has no room for three.
+3. Rank 0 removes old steps of the history that it continues. Two complete ones stay, or one if the disk has no room for
+   three.
 4. No rank waits for another one while it trains. So a rank decides alone how often it saves. Its interval is a power of
    two, and so the ranks have steps in common, even if their disks differ.
+5. Files that cannot be read are never taken for absent. The program does not start then.
 """
 
 from __future__ import annotations
@@ -20,9 +22,10 @@ import math
 import os
 import secrets
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -42,6 +45,11 @@ RUN = "enable"
 LOCK_NAME = ".lock"
 LOCK_S = 100.0
 """A file server may keep the lock of a dead host for 90 s."""
+ANSWER_S = 300.0
+"""How long the directory may take to answer. The other ranks wait meanwhile, by default for 600 s at least."""
+_SLOW_S = 5.0
+_AGAIN_S = 1.0
+_WAYS_OUT = "Make it readable, use the lmres that wrote it, or give another directory to begin again"
 KEPT_STEPS = 2
 MOST_INCOMPLETE = 16
 """Newer steps that some ranks have saved and others have not."""
@@ -76,6 +84,24 @@ def kept(copies: Sequence[Copy], ranks: int) -> list[Key]:
 def interval(*, write_s: float, step_s: float) -> int:
     """Return how many steps lie between two saved ones: the smallest power of two that leaves enough time to write."""
     return 1 << max(0, math.ceil(math.log2(max(write_s, 1e-6) / (WRITING_SHARE * max(step_s, 1e-6)))))
+
+
+def _in_time(directory: Path, work: Callable[[], T]) -> T:
+    """Return the result of work in a directory that may never answer. Raises TimeoutError then."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(work())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="lmres-directory", daemon=True).start()
+    if not wait([result], min(_SLOW_S, ANSWER_S)).done:
+        say(f"waiting up to {ANSWER_S:g} s for {directory}")
+    if not wait([result], max(ANSWER_S - _SLOW_S, 0)).done:
+        raise TimeoutError(errno.ETIMEDOUT, f"it has not answered within {ANSWER_S:g} s")
+    return result.result()
 
 
 class Ranks:
@@ -122,6 +148,7 @@ class StateFiles:
         self.starts = 0
         """How often the run has continued from a saved step."""
         self.ranks = ranks
+        self._history = 1
         self._directory = directory
         self._folder = durable.run_folder(directory, RUN)
         self._memory: dict[str, Segment] = {}
@@ -137,7 +164,7 @@ class StateFiles:
         problem = mark = ""
         if self.ranks.rank == 0:
             try:
-                mark = self._claim()
+                mark = _in_time(self._directory, self._claim)
             except BlockingIOError:
                 problem = f"another program saves its state in {self._directory}: give each program its own directory"
             except OSError as error:
@@ -182,10 +209,15 @@ class StateFiles:
         """Return the newest step that all ranks can restore, and the state of this rank. None if no step is complete.
 
         Later steps are removed, since the program repeats them. Raises ConfigError if complete steps exist, but none
-        can be restored.
+        can be restored, and if files cannot be read.
         """
         ranks = self.ranks
-        copies = ranks.first(lambda: durable.scan(self._directory, RUN).images)
+        listed = ranks.first(self._list)
+        if listed.unlisted:
+            raise ConfigError(f"{listed.unlisted}. It may hold a state: start the program again when it can be read")
+        if listed.unreadable:
+            raise ConfigError(f"{listed.unreadable}. {_WAYS_OUT}")
+        copies = listed.images
         other = next((copy.topology for copy in copies if copy.topology != self._topology), None)
         if other is not None:
             raise ConfigError(
@@ -193,25 +225,45 @@ class StateFiles:
                 " as many as before, or give another directory"
             )
         self.starts = max((copy.origin for copy in copies), default=0)
+        self._history = self.starts + 1
         own = {copy.key: copy for copy in copies if copy.rank == ranks.rank}
         problem = ""
         for key in complete(copies, ranks.count):
+            loaded, mine, refusal = None, "", ""
             try:
-                loaded, mine = self._read(own[key]), ""
+                loaded = self._read(own[key])
             except LmresError as error:
-                loaded, mine = None, f"step {key.step} of rank {ranks.rank} cannot be restored: {error}"
+                mine = f"step {key.step} of rank {ranks.rank} cannot be restored: {error}"
+                if not isinstance(error, DurableError) or isinstance(error.__cause__, OSError):  # it may be intact
+                    refusal = f"{mine}. {_WAYS_OUT}"
+            ranks.agree(refusal)
             found = next(filter(None, ranks.gather(mine)), "")
             if loaded is not None and not found:
+                self._history = own[key].root
                 if ranks.rank == 0:
-                    durable.discard_after(self._directory, RUN, key)
+                    durable.discard_after(self._directory, RUN, own[key])
                 ranks.gather(None)  # no rank writes before that
                 return key.step, loaded
             problem = problem or found
             if ranks.rank == 0:
                 say(found)
-        if problem:
+        if problem := problem or listed.damaged:
             raise ConfigError(f"{problem}. No older step can be restored: give another directory to begin again")
         return None
+
+    def _list(self) -> durable.Scanned:
+        """Read the directory, again and again if that fails, for ``ANSWER_S`` at most."""
+        end_s = time.monotonic() + ANSWER_S
+        found = durable.Scanned(unlisted=f"{self._directory} has not answered within {ANSWER_S:g} s")
+
+        def read() -> None:
+            nonlocal found
+            while (found := durable.scan(self._directory, RUN)).unlisted and time.monotonic() < end_s:
+                time.sleep(_AGAIN_S)
+
+        with contextlib.suppress(TimeoutError):  # ``found`` says so
+            _in_time(self._directory, read)
+        return found
 
     def _read(self, copy: Copy) -> Loaded:
         lengths = {name: copy.part(name).length for name in ("shared", "own")}
@@ -258,16 +310,20 @@ class StateFiles:
         began_s = time.monotonic()
         try:
             segments = {name: self._memory.get(name, self._memory["own"]) for name in PART_NAMES}  # the log is empty
+            parts = {name: _part(segment, self._lengths.get(name, 0)) for name, segment in segments.items()}
             copy = Copy(
                 rank=self.ranks.rank,
                 step=step,
                 origin=self.starts + 1,
-                **{name: _part(segment, self._lengths.get(name, 0)) for name, segment in segments.items()},
+                shared=parts["shared"],
+                own=parts["own"],
+                log=parts["log"],
                 has=PART_NAMES,
                 place="durable",
                 finite=True,
                 trust="unverified",
                 topology=self._topology,
+                history=self._history,
             )
             fds = {name: segment.fd for name, segment in segments.items()}
             try:
@@ -277,8 +333,7 @@ class StateFiles:
                     raise
                 write_image(self._directory, run_id=RUN, image=copy, fds=fds)
             if self.ranks.rank == 0:
-                copies = durable.scan(self._directory, RUN).images
-                durable.prune(self._directory, RUN, kept(copies, self.ranks.count))
+                self._prune(kept)
             self._problem = ""
         except Exception as error:
             if not self._problem:
@@ -288,8 +343,13 @@ class StateFiles:
 
     def _make_room(self) -> bool:
         """Remove all steps before the newest complete one. Return whether there were any."""
-        whole = complete(durable.scan(self._directory, RUN).images, self.ranks.count)
-        return bool(durable.prune(self._directory, RUN, whole[:1]).removed)
+        return self._prune(lambda copies, ranks: complete(copies, ranks)[:1])
+
+    def _prune(self, keep: Callable[[Sequence[Copy], int], list[Key]]) -> bool:
+        """Remove the older steps of this history that ``keep`` does not choose. Return whether there were any."""
+        found = durable.scan(self._directory, RUN)
+        copies = [copy for copy in found.images if copy.root == self._history and not found.unlisted]
+        return bool(durable.prune(self._directory, RUN, keep(copies, self.ranks.count), history=self._history).removed)
 
 
 def _part(segment: Segment, length: int) -> StatePart:

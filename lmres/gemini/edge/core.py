@@ -16,7 +16,9 @@ from collections.abc import Callable
 from lmres.gemini import session
 from lmres.gemini.certify import Print
 from lmres.gemini.edge import durable
+from lmres.gemini.edge.aside import Aside
 from lmres.gemini.edge.fetch import Fetched
+from lmres.gemini.edge.listing import Listing
 from lmres.gemini.edge.loop import Conditions
 from lmres.gemini.edge.persisting import Persister
 from lmres.gemini.edge.ranks import LocalRank
@@ -26,13 +28,12 @@ from lmres.gemini.edge.restoring import Restoration
 from lmres.gemini.edge.saving import Saver
 from lmres.gemini.edge.seat import HubSeat, whole_keys
 from lmres.gemini.edge.services import Services
-from lmres.gemini.inventory import Copy, Key, in_past
+from lmres.gemini.inventory import Copy, Key, in_past, to_report
 from lmres.gemini.session import Assignment, Prepare
 from lmres.gemini.slot import SlotState
 from lmres.gemini.watermark import GroupVerdict, VaultReport
 
 _FREEZE_WAIT_S = 2.0
-_SCAN_S = 10.0
 _REPORT_S = 1.0
 
 
@@ -47,7 +48,10 @@ class VaultCore:
         self.ever = False
         self.assignment: Assignment | None = None
         self._bases: dict[int, Key] = {}
+        self._histories: dict[int, int] = {}  # by generation, if it continues from a state
         self._restoration: Restoration | None = None
+        self._asides: list[Aside] = []
+        self._listing = Listing(services, on_found=self._know_files)
         self.ranks: dict[int, LocalRank] = {}
         self._retired: dict[int, LocalRank] = {}  # ranks that moved away; other vaults may have to restore from them
         self._conditions = Conditions(services.loop)
@@ -63,6 +67,7 @@ class VaultCore:
         self.saver = Saver(
             services,
             copies=self._copies,
+            files=lambda: self._listing.found.images,
             on_disk=self.persister.on_disk,
             is_held=lambda rank, key: self.replicator.verdict(rank, key) is True,
             world_size=lambda: self.assignment.world_size if self.assignment is not None else 0,
@@ -92,40 +97,52 @@ class VaultCore:
 
     def freeze(self, answer: Callable[[session.Frozen], None]) -> None:
         """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed."""
+        if not self.frozen:
+            self._listing.outdate()
         self.frozen = True
         end_s = time.monotonic() + _FREEZE_WAIT_S
 
         def ready() -> bool:
             if any(rank.busy for rank in self.ranks.values()) and time.monotonic() < end_s:
                 return False
-            self._services.scanning.run(self._scan, scanned)
-            self._services.loop.after(_SCAN_S, late)
+            self._listing.refresh(lambda: answer(self.snapshots()))
             return True
-
-        answered = False
-
-        def late() -> None:
-            where = self._services.options.durable_directory
-            scanned(None, TimeoutError(f"reading {where} took longer than {_SCAN_S:g} s"))
-
-        def scanned(found: durable.Scanned | None, error: Exception | None) -> None:
-            nonlocal answered
-            if answered:
-                return
-            answered = True
-            files = found.images if found is not None else ()
-            problem = str(error) if error is not None else "; ".join(found.problems if found is not None else ())
-            copies = (*self._copies(), *files)
-            self.ever = self.ever or bool(files)
-            self.persister.note_files(files)
-            answer(session.Frozen(copies=copies, ever=self.ever, problem=problem))
 
         # Wait one round of the loop, so that messages which workers have already sent are read first.
         self._services.loop.after(0.001, lambda: self._conditions.until(ready))
 
-    def _scan(self) -> durable.Scanned | None:
-        options = self._services.options
-        return None if options.durable_directory is None else durable.scan(options.durable_directory, options.run_id)
+    def snapshots(self) -> session.Frozen:
+        found = self._listing.found
+        copies = to_report(self._copies(), found.images)
+        is_any_whole = any(copy.for_all for copy in copies)
+        return session.Frozen(
+            copies=copies,
+            ever=self.ever,
+            problem="; ".join(found.problems),
+            unlisted=found.unlisted,
+            unreadable=found.unreadable or ("" if is_any_whole else found.damaged),
+        )
+
+    def _know_files(self, found: durable.Scanned) -> None:
+        self.ever = self.ever or bool(found.images)
+        if not found.unlisted:
+            self.persister.note_files(found.images)
+            self.changed()
+
+    def set_aside(self, order: session.SetAside) -> None:
+        """Start to write a state to files. No slot is written to until that has ended."""
+
+        def ended() -> None:
+            self._asides.remove(aside)
+            self.changed()
+
+        aside = Aside(self._services, order, self._copies(), on_disk=self.persister.on_disk(order.key), on_end=ended)
+        self._asides.append(aside)
+
+    @property
+    def is_rescuing(self) -> bool:
+        """Return whether a state is being written that must outlive this process."""
+        return bool(self._asides) or self.persister.is_writing_last_finite
 
     def _own_copies(self) -> list[Copy]:
         return [copy for rank in self.ranks.values() for copy in rank.copies()]
@@ -146,10 +163,19 @@ class VaultCore:
         self.frozen = True
         self._begin(prepare.generation)
         self._bases[prepare.generation] = prepare.key
+        known = (copy.root for copy in (*prepare.manifests, *self._copies()) if copy.key == prepare.key)
+        self._histories[prepare.generation] = next(known, prepare.origin)
         if self._restoration is not None:
             self._restoration.cancel()
         ranks = [self._rank(rank) for rank in prepare.ranks]
-        self._restoration = Restoration(self._services, prepare, ranks, done=self._restored)
+        self._restoration = Restoration(
+            self._services,
+            prepare,
+            ranks,
+            listed=self._listing.found.images,
+            is_held=lambda: bool(self._asides),
+            done=self._restored,
+        )
 
     def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
         if fetched is None:
@@ -185,25 +211,20 @@ class VaultCore:
         self._begin(assignment.generation)
         self.assignment = assignment
         safe = None if assignment.safe is None else Key(*assignment.safe)
+        history = self._histories.get(assignment.generation, assignment.generation if safe is None else safe.origin)
         if new:
-            self._new_generation(assignment, safe)
+            self._new_generation(assignment, safe, history)
             if assignment.late:  # the vault before this one wrote files in this generation: they count
-                self._services.scanning.run(self._scan, self._know_files)
+                self._listing.refresh()
         self.replicator.assign(assignment)
         self.replicas.assign(assignment)
-        self.persister.assign(assignment.ranks)
+        self.persister.assign(assignment, history)
         self.seat.assign(assignment, safe, new=new)
         self.frozen = False
         self._answer_workers()
         self.changed()
 
-    def _know_files(self, found: durable.Scanned | None, _: Exception | None) -> None:
-        if found is not None and self.assignment is not None:
-            self.persister.note_files(found.images)
-            self.persister.assign(self.assignment.ranks)
-            self.changed()
-
-    def _new_generation(self, assignment: Assignment, safe: Key | None) -> None:
+    def _new_generation(self, assignment: Assignment, safe: Key | None, history: int) -> None:
         keep = (lambda _: False) if safe is None else self._is_past_of(safe)
         if safe is not None:
             self._bases.setdefault(assignment.generation, safe)
@@ -213,7 +234,7 @@ class VaultCore:
             retired.drop_except(keep)
         for number in assignment.ranks:
             rank = self._rank(number)
-            rank.begin(assignment.generation, safe, assignment.topology)
+            rank.begin(assignment.generation, safe, assignment.topology, history)
             rank.drop_except(keep)
         self.replicas.drop_except(keep)
 
@@ -281,8 +302,9 @@ class VaultCore:
         # Before the grants, so that a snapshot which is to be written to files is not overwritten.
         for key in reversed(verdict.persist):
             self.persister.persist(key, list(self.ranks.values()))
+        self.persister.keep_for_good(verdict.last_finite)
         self.replicas.advance(verdict)
-        for rank in self.ranks.values():
+        for rank in self.ranks.values() if not self._asides else ():
             if self._restoration is None or not self._restoration.running(rank.rank):
                 rank.offer(verdict.reusable)
 
@@ -303,6 +325,7 @@ class VaultCore:
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
             room=comparing and self.replicas.has_room and all(rank.has_room for rank in ranks),
             safe=self.seat.safe,
+            not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 
     def _prints(self) -> dict[Key, dict[int, Print]]:
@@ -403,5 +426,7 @@ class VaultCore:
         """Stop all threads and connections, after the loop has ended. The memory is freed with the process."""
         self.persister.stop()
         self.saver.close()
+        for aside in self._asides:
+            aside.cancel()
         self.replicas.close()
         self.leave_group()

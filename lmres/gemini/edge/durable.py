@@ -14,20 +14,32 @@ Rules:
 3. A key is captured once, so whoever writes its files writes the same bytes.
 4. If another rank's file has the shared part, the own part is in ``rank-000001.own``.
 5. Other programs may write to the folder. Files that are not valid are skipped, and each scan reports them once.
-6. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
+6. What cannot be read is never taken for absent: a scan says so (``Scanned``).
+7. A step is removed only by its own history, and only if all its files are understood. A step that is set aside has a
+   file ``set-aside`` in its folder and is never removed.
+8. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
    begins with a dot belongs to something incomplete or removed.
+
+Versions of the manifest:
+
+1. The files of the rank have all parts.
+2. The shared part is in the file of another rank.
+3. ``has`` names the parts in the files of the rank, and ``history`` the history. The history of a step of an older
+   version is not known. So only a run that continues from a step of the same origin removes it.
 """
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import json
+import os
 import re
 import secrets
 import shutil
 import stat
-from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -38,19 +50,29 @@ from lmres.errors import DurableError, RecordError
 from lmres.gemini.inventory import PART_NAMES, Copy, Key, StatePart, Trust
 
 MAX_PROBLEMS = 50
+SET_ASIDE = "set-aside"
+_VERSIONS = (1, 2, 3)
+_ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
+"""Errors which prove that there is no such file."""
 _MAX_MANIFEST_BYTES = 64 << 10
 _READ_BYTES = 4 << 20
 _REMOVED = ".gone-"
 _STEP = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
-_RANK = re.compile(r"rank-(\d{6,18})\.\w+")
+_RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scanned:
-    """The result of a scan. ``images``: newest key first, then by rank. ``problems``: a line for each skipped file."""
+    """The result of a scan. ``images``: newest key first, then by rank. ``problems``: a line for each skipped file.
 
-    images: tuple[Copy, ...]
-    problems: tuple[str, ...]
+    ``unlisted``, ``unreadable``: see ``inventory.Holdings``. ``damaged``: names a snapshot that was complete once.
+    """
+
+    images: tuple[Copy, ...] = ()
+    problems: tuple[str, ...] = ()
+    unlisted: str = ""
+    unreadable: str = ""
+    damaged: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,10 +122,8 @@ class _Part(msgspec.Struct):
 
 
 class _Manifest(msgspec.Struct):
-    """Version 2 is used if the shared part is in the file of another rank."""
-
     format: Literal["lmres-image"]
-    version: Literal[1, 2]
+    version: int
     run_id: str
     rank: int
     step: int
@@ -114,7 +134,17 @@ class _Manifest(msgspec.Struct):
     parts: dict[str, _Part]
 
 
+class _Manifest3(_Manifest):
+    history: int
+    has: tuple[str, ...]
+
+
+class _UnknownFormat(RecordError):
+    """Another version of lmres may be able to read it."""
+
+
 def encode_manifest(run_id: str, image: Copy) -> bytes:
+    """Return the manifest, in the lowest version that describes the snapshot."""
     manifest = _Manifest(
         format="lmres-image",
         version=1 if "shared" in image.has else 2,
@@ -128,6 +158,8 @@ def encode_manifest(run_id: str, image: Copy) -> bytes:
         parts={name: _Part(xxh3_128=part.digest, length=part.length) for name, part in image.parts()},
     )
     fields = msgspec.to_builtins(manifest)
+    if image.history:
+        fields |= {"version": 3, "history": image.history, "has": image.has}
     return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
 
 
@@ -135,9 +167,21 @@ def _decode_manifest(data: bytes, *, run_id: str, key: Key, rank: int) -> Copy:
     """Return the snapshot that a manifest describes. Raises ``RecordError`` if it is not valid."""
     try:
         fields = json.loads(data)
-        if not isinstance(fields, dict) or fields.pop("check", None) != _check(fields):
-            raise RecordError("its manifest is not valid: its check sum is wrong")
-        manifest = msgspec.convert(fields, _Manifest)
+        version = fields["version"]
+    except (KeyError, TypeError, ValueError, RecursionError) as error:
+        raise RecordError(f"its manifest is not valid: {error!s:.200}") from None
+    if version not in _VERSIONS:  # before the check sum, which another version may compute differently
+        raise _UnknownFormat(
+            f"its manifest has version {version!r:.40}, and this lmres reads versions up to {_VERSIONS[-1]}"
+        )
+    try:
+        if fields.pop("check", None) != _check(fields):
+            raise ValueError("its check sum is wrong")
+        manifest = msgspec.convert(fields, _Manifest3 if version == 3 else _Manifest)
+        has: tuple[str, ...] = PART_NAMES if version == 1 else ("own", "log")
+        history = 0
+        if isinstance(manifest, _Manifest3):
+            history, has = manifest.history, manifest.has
         parts = {name: StatePart(digest=part.xxh3_128, length=part.length) for name, part in manifest.parts.items()}
         image = Copy(
             rank=manifest.rank,
@@ -146,14 +190,15 @@ def _decode_manifest(data: bytes, *, run_id: str, key: Key, rank: int) -> Copy:
             shared=parts["shared"],
             own=parts["own"],
             log=parts["log"],
-            has=PART_NAMES if manifest.version == 1 else ("own", "log"),
+            has=has,
             place="durable",
             finite=manifest.finite,
             trust=manifest.trust,
             topology=manifest.topology,
+            history=history,
         )
     except (KeyError, ValueError, RecursionError) as error:
-        raise RecordError(f"its manifest is not valid: {error!s:.200}") from None
+        raise RecordError(f"its manifest of version {version} is not valid: {error!s:.200}") from None
     if manifest.run_id != run_id:
         raise RecordError(f"it belongs to the run {manifest.run_id!r:.100}")
     if (image.key, image.rank) != (key, rank):
@@ -168,29 +213,81 @@ def _check(fields: dict[str, object]) -> str:
 # -- reading
 
 
-def scan(directory: str | Path, run_id: str) -> Scanned:
-    """Return all complete snapshots of the run. Files or folders that cannot be read are reported as problems."""
-    problems: list[str] = []
-    images: list[Copy] = []
-    for folder in _entries(run_folder(directory, run_id), problems):
-        key = _key_of(folder)
-        if key is None:
-            problems.append(f"{folder} was not written by lmres: skipped")
-            continue
-        ranks = set()
-        for path in _entries(folder, problems):
-            found = _RANK.fullmatch(path.name)
-            if found is None:
-                problems.append(f"{path} was not written by lmres: skipped")
+@dataclass(slots=True)
+class _Reader:
+    """Reads folders, and notes what it has to skip. The fields are those of ``Scanned``."""
+
+    run_id: str
+    problems: list[str] = field(default_factory=list)
+    unlisted: str = ""
+    unreadable: str = ""
+    damaged: str = ""
+
+    def steps(self, run: Path) -> dict[Key, Path]:
+        found = {}
+        for folder in self.entries(run):
+            key = _key_of(folder)
+            if key is None:
+                self.problems.append(f"{folder} was not written by lmres: skipped")
             else:
-                ranks.add(int(found[1]))
-        for rank in sorted(ranks):
-            try:
-                images.append(_read_manifest(folder, run_id, key, rank))
-            except (OSError, RecordError) as error:
-                problems.append(f"rank {rank} in {folder} is skipped: {error}")
-    images.sort(key=lambda found: (-found.key.step, -found.key.origin, found.rank))
-    return Scanned(images=tuple(images), problems=tuple(problems[:MAX_PROBLEMS]))
+                found[key] = folder
+        return found
+
+    def entries(self, folder: Path) -> list[Path]:
+        """Return what is in a folder, without hidden names."""
+        try:
+            return sorted(path for path in folder.iterdir() if not path.name.startswith("."))
+        except FileNotFoundError:
+            pass  # no file was written yet, or another host has removed the folder
+        except OSError as error:
+            self._note(str(folder), error)
+        return []
+
+    def ranks(self, entries: list[Path]) -> dict[int, bool]:
+        """Return the ranks that have files among these entries of a step, and whether each has a manifest."""
+        found: dict[int, bool] = {}
+        for path in entries:
+            name = _RANK.fullmatch(path.name)
+            if name is not None:
+                found[int(name[1])] = found.get(int(name[1]), False) or name[2] == "json"
+            elif path.name != SET_ASIDE:
+                self.problems.append(f"{path} was not written by lmres: skipped")
+        return found
+
+    def image(self, folder: Path, key: Key, rank: int) -> Copy | None:
+        try:
+            return _read_manifest(folder, self.run_id, key, rank)
+        except (OSError, RecordError) as error:
+            self._note(f"rank {rank} in {folder}", error)
+            return None
+
+    def _note(self, what: str, error: OSError | RecordError) -> None:
+        text = f"{what} cannot be read: {error}"
+        self.problems.append(text)
+        if isinstance(error, (_UnknownFormat, PermissionError)):
+            self.unreadable = text
+        elif isinstance(error, RecordError):
+            self.damaged = text
+        elif error.errno not in _ABSENT:
+            self.unlisted = text
+
+
+def scan(directory: str | Path, run_id: str) -> Scanned:
+    """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does."""
+    reader = _Reader(run_id)
+    images = [
+        image
+        for key, folder in reader.steps(run_folder(directory, run_id)).items()
+        for rank in reader.ranks(reader.entries(folder))
+        if (image := reader.image(folder, key, rank)) is not None
+    ]
+    return Scanned(
+        images=tuple(sorted(images, key=lambda found: (-found.step, -found.origin, found.rank))),
+        problems=tuple(reader.problems[:MAX_PROBLEMS]),
+        unlisted=reader.unlisted,
+        unreadable=reader.unreadable,
+        damaged=reader.damaged,
+    )
 
 
 def read_part(directory: str | Path, run_id: str, image: Copy, part: str, into: memoryview) -> None:
@@ -226,6 +323,8 @@ def _read_manifest(folder: Path, run_id: str, key: Key, rank: int) -> Copy:
     image = _decode_manifest(path.read_bytes(), run_id=run_id, key=key, rank=rank)
     for name in data_files(image):
         _check_size(folder / name, image)
+        if not os.access(folder / name, os.R_OK):
+            (folder / name).open("rb").close()  # raises the reason
     return image
 
 
@@ -243,39 +342,60 @@ def _size(path: Path) -> int:
     return found.st_size
 
 
-def _entries(folder: Path, problems: list[str]) -> Iterator[Path]:
-    """Return what is in a folder, without hidden names."""
-    try:
-        yield from sorted(path for path in folder.iterdir() if not path.name.startswith("."))
-    except FileNotFoundError:
-        pass  # no file was written yet, or another host has removed the folder
-    except OSError as error:
-        problems.append(f"{folder} cannot be read: {error}")
-
-
 # -- removing
 
 
-def prune(directory: str | Path, run_id: str, keep: Collection[tuple[int, int]]) -> Pruned:
-    """Remove steps that are older than the newest of ``keep`` and not in it.
+def prune(
+    directory: str | Path,
+    run_id: str,
+    keep: Collection[tuple[int, int]],
+    *,
+    history: int = 0,
+    ranks: Collection[int] | None = None,
+) -> Pruned:
+    """Remove steps of this history that are older than the newest of ``keep`` and not in it.
 
-    Newer steps stay, since they may still be written. If ``keep`` is empty, no step is removed.
+    Newer steps stay, since they may still be written. If ``keep`` is empty, no step is removed. ``history``: 0 for the
+    origin of that newest step. ``ranks``: leave a step to another host if its lowest rank is none of these, so that
+    only one host reads its manifests.
     """
     newest = max(keep, default=(-1, -1))
-    return _remove_steps(run_folder(directory, run_id), lambda key: key < newest and key not in keep)
+    return _remove_steps(directory, run_id, history or newest[1], lambda key: key < newest and key not in keep, ranks)
 
 
-def discard_after(directory: str | Path, run_id: str, key: Key) -> Pruned:
-    """Remove all steps newer than this one, complete or not, since the run continues from this one."""
-    return _remove_steps(run_folder(directory, run_id), lambda found: found > key)
+def discard_after(directory: str | Path, run_id: str, image: Copy) -> Pruned:
+    """Remove the newer steps of this snapshot's history, complete or not, since the run continues from it."""
+    return _remove_steps(directory, run_id, image.root, lambda key: key > image.key)
 
 
-def _remove_steps(run: Path, unwanted: Callable[[Key], bool]) -> Pruned:
-    problems: list[str] = []
+def _may_remove(folder: Path, run_id: str, key: Key, history: int, ranks: Collection[int] | None) -> bool:
+    """Return whether the step is not set aside, all its files are understood, and they belong to this history."""
+    reader = _Reader(run_id)
+    entries = reader.entries(folder)
+    complete = [rank for rank, has_manifest in reader.ranks(entries).items() if has_manifest]
+    if reader.problems or folder / SET_ASIDE in entries:
+        return False
+    if not complete:
+        return key.origin >= history  # what a dead writer has left
+    if ranks is not None and min(complete) not in ranks:
+        return False
+    images = (reader.image(folder, key, rank) for rank in complete)
+    return all(image is not None and image.root == history for image in images)
+
+
+def _remove_steps(
+    directory: str | Path,
+    run_id: str,
+    history: int,
+    unwanted: Callable[[Key], bool],
+    ranks: Collection[int] | None = None,
+) -> Pruned:
+    run, reader = run_folder(directory, run_id), _Reader(run_id)
+    steps = reader.steps(run)
+    problems = [text for text in (reader.unlisted, reader.unreadable) if text]
     removed: list[Key] = []
-    for folder in _entries(run, problems):
-        key = _key_of(folder)
-        if key is not None and unwanted(key):
+    for key, folder in steps.items():
+        if unwanted(key) and _may_remove(folder, run_id, key, history, ranks):
             try:
                 folder.rename(run / f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}")
                 removed.append(key)

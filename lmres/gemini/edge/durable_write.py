@@ -18,8 +18,8 @@ from pathlib import Path
 import xxhash
 
 from lmres.errors import DurableError
-from lmres.gemini.edge.durable import data_files, encode_manifest, manifest_name, run_folder, step_folder
-from lmres.gemini.inventory import Copy, StatePart
+from lmres.gemini.edge.durable import SET_ASIDE, data_files, encode_manifest, manifest_name, run_folder, step_folder
+from lmres.gemini.inventory import Copy, Key, StatePart
 
 CHUNK_BYTES = 4 << 20
 _SYNC_BYTES = 64 << 20  # more unwritten data would slow down other writers on this host
@@ -53,6 +53,16 @@ def write_image(
     finally:
         writer.remove_temporary()
     return folder
+
+
+def mark_set_aside(directory: str | Path, run_id: str, key: Key) -> None:
+    """Protect the files of this step from being removed. Raises DurableError."""
+    folder = step_folder(run_folder(directory, run_id), key)
+    try:
+        (folder / SET_ASIDE).touch()
+        _sync_folder(folder)
+    except OSError as error:
+        raise DurableError(f"{folder} cannot be marked as set aside: {error.strerror or error}") from error
 
 
 class _Cancelled(Exception):

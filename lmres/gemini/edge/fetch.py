@@ -85,7 +85,7 @@ class Fetch:
                 why = f"no whole copy is left for rank {self._rank.rank}: {tried}"
                 raise VaultError(why) if self._transfer_failed or self._where.problems else StateError(why)
         return Fetched(
-            copy=replace(manifest, has=PART_NAMES, place="memory"),
+            copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
             index=self._index,
             source=self._label(),
             bytes=sum(part.length for _, part in manifest.parts()),

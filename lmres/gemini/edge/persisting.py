@@ -7,6 +7,7 @@ Rules:
 2. One key is written at a time, in one thread. A key that becomes due meanwhile is written only if it is still in
    memory afterwards. A failure is reported once. The failed key is not tried again, but the next one is.
 3. A key is durable in this vault when the files of all local ranks are complete.
+4. Only files of the history that this generation continues are removed.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ from pathlib import Path
 from typing import Any
 
 from lmres.gemini.edge import durable
-from lmres.gemini.edge.durable_write import write_image
+from lmres.gemini.edge.durable_write import mark_set_aside, write_image
 from lmres.gemini.edge.memory import MemoryRefused, Segment, copy_bytes
 from lmres.gemini.edge.ranks import MEMORY_PARTS, LocalRank
 from lmres.gemini.edge.services import Services
 from lmres.gemini.inventory import Copy, Key
+from lmres.gemini.session import Assignment
 
 _MAX_KEYS = 64
 
@@ -37,14 +39,19 @@ class Persister:
         self._left: set[int] = set()  # ranks whose snapshots of the current key are not written yet
         self._has_failed = False
         self._deleted: set[Key] = set()
-        self._on_disk: dict[Key, set[int]] = {}
+        self._on_disk: dict[Key, dict[int, int]] = {}  # for each rank, its history
+        self._assignment: Assignment | None = None
+        self._history = 0
+        self._last_finite: Key | None = None
+        self._marked: Key | None = None
+        self._is_marking = False
         self._problem = ""
         self._cancel = threading.Event()
         self.durable: set[Key] = set()
 
     def persist(self, key: Key, ranks: Sequence[LocalRank]) -> None:
         """Start to write the snapshots of this key, unless that has already started."""
-        if self._services.options.durable_directory is None or self._left or key in self._begun:
+        if self._services.options.durable_directory is None or self._left or key in self._begun or key in self.durable:
             return
         slots = [(rank, index) for rank in ranks for index, sealed in rank.table.sealed() if sealed == key]
         if not ranks or len(slots) < len(ranks):
@@ -57,37 +64,70 @@ class Persister:
 
     def note_files(self, files: Sequence[Copy]) -> None:
         """Store which files exist, after the directory was read."""
-        by_key: dict[Key, set[int]] = {}
+        self._on_disk = {}
         for image in files:
-            by_key.setdefault(image.key, set()).add(image.rank)
-        self._on_disk = by_key
+            self._on_disk.setdefault(image.key, {})[image.rank] = image.root
+        self._find_durable()
 
     def on_disk(self, key: Key) -> frozenset[int]:
         """Return the ranks whose snapshots of this key are in files, as far as this vault knows."""
         return frozenset(self._on_disk.get(key, ()))
 
-    def assign(self, ranks: Sequence[int]) -> None:
-        """Set the ranks of this vault. A key is durable if all of them have files."""
-        self.durable = {key for key, found in self._on_disk.items() if ranks and set(ranks) <= found}
+    def assign(self, assignment: Assignment, history: int) -> None:
+        self._assignment, self._history = assignment, history
+        self._find_durable()
+
+    def _find_durable(self) -> None:
+        """Find the keys that all ranks of this vault have in files.
+
+        Those of another history and those that were rolled back do not count, or they would displace this run's.
+        """
+        task = self._assignment
+        if task is not None:
+            self.durable = {
+                key
+                for key, histories in self._on_disk.items()
+                if task.ranks and all(histories.get(rank) == self._history for rank in task.ranks)
+                if key.origin == task.generation or (task.safe is not None and key <= task.safe)
+            }
+
+    def keep_for_good(self, key: Key | None) -> None:
+        """Mark the files of the last finite state as set aside, as soon as they are written."""
+        options = self._services.options
+        self._last_finite = key
+        if key is None or key == self._marked or key not in self.durable or options.durable_directory is None:
+            return
+        self._marked, self._is_marking = key, True
+
+        def done(_: None, error: Exception | None) -> None:
+            self._is_marking = False
+            if error is not None:
+                self._services.emit("problem", {"reason": str(error)})
+
+        self._services.writing.run(partial(mark_set_aside, options.durable_directory, options.run_id, key), done)
+
+    @property
+    def is_writing_last_finite(self) -> bool:
+        return self._last_finite is not None and (bool(self._left) or self._is_marking)
 
     def delete(self, keys: Sequence[Key]) -> None:
         """Remove files that are no longer needed."""
         directory = self._services.options.durable_directory
         fresh = set(keys) - self._deleted
-        if directory is None or not fresh:
+        if directory is None or not fresh or self._assignment is None:
             return
         self._deleted = set(keys)
         self._on_disk = {key: ranks for key, ranks in self._on_disk.items() if key not in fresh}
         self.durable -= fresh
-        keep = set(self.durable)
-        run_id = self._services.options.run_id
+        keep, ranks = set(self.durable), self._assignment.ranks
+        prune = partial(durable.prune, directory, self._services.options.run_id, history=self._history, ranks=ranks)
 
         def done(pruned: durable.Pruned | None, error: Exception | None) -> None:
             problems = [str(error)] if error is not None else list(pruned.problems if pruned is not None else ())
             for problem in problems:
                 self._services.log(f"removing old files: {problem}")
 
-        self._services.writing.run(lambda: durable.prune(directory, run_id, keep), done)
+        self._services.writing.run(partial(prune, keep), done)
 
     def status(self) -> dict[str, Any]:
         newest = max(self.durable, default=None)
@@ -118,7 +158,7 @@ class Persister:
         if written is None:
             self._has_failed = True
         else:
-            self._on_disk.setdefault(key, set()).add(job.copy.rank)
+            self._on_disk.setdefault(key, {})[job.copy.rank] = job.copy.root
         if error is not None:
             text = str(error)
             if not self._problem:
@@ -127,7 +167,7 @@ class Persister:
             self._services.log(text)
         if not self._left and not self._has_failed:
             self._problem = ""
-            self.durable.add(key)
+            self._find_durable()
             self._services.emit("durable", {"step": key.step, "origin": key.origin})
         self._on_change()
 

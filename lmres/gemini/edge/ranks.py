@@ -65,6 +65,7 @@ class LocalRank:
         self.worker: Worker | None = None
         self.generation = 0
         self.topology = ""
+        self._history = 0
         self.last_step = -1
         self.restoring = False
         self.replayed: tuple[Replayed, ...] = ()
@@ -261,6 +262,10 @@ class LocalRank:
             entry = Print(layout=message.layout, digest=NOT_FINITE, finite=False)
             self._not_finite = Key(message.step, self.generation), entry
 
+    @property
+    def not_finite_step(self) -> int | None:
+        return None if self._not_finite is None else self._not_finite[0].step
+
     def replay(self, result: Replayed) -> None:
         """Store the result of a replay."""
         self.replayed = (*self.replayed[-MAX_REPLAYED + 1 :], result)
@@ -350,10 +355,11 @@ class LocalRank:
         self._publish(index, copy)
         self.slots[index].print = Print(layout="", digest=copy.shared.digest, finite=copy.finite)
 
-    def begin(self, generation: int, safe: Key | None, topology: str) -> None:
+    def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
         """Start a generation. Its steps count from the restored key."""
         self.generation = generation
         self.topology = topology
+        self._history = history
         self.replayed, self._not_finite, self.pace = (), None, session.Pace()
         if safe is None:
             self.journal.forget()
@@ -487,6 +493,7 @@ class LocalRank:
             finite=message.finite,
             trust="unverified",
             topology=message.topology or self.topology,
+            history=self._history,
         )
 
     def _publish(self, index: int, copy: Copy) -> None:

@@ -219,6 +219,10 @@ class Reception:
                 core.prepare(order.prepare)
             case session.SaveSnapshots():
                 core.saver.save(order.key, order.ranks, order.sharing)
+            case session.SetAside():
+                core.set_aside(order)
+            case session.GetSnapshots():
+                result = core.snapshots()
             case session.Limit():
                 services.options = replace(services.options, memory_limit_fraction=order.fraction)
             case session.EndVault():

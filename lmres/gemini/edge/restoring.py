@@ -12,14 +12,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from lmres.errors import StateError, VaultError
+from lmres.errors import DurableError, StateError, VaultError
 from lmres.gemini import session
 from lmres.gemini.edge import durable
 from lmres.gemini.edge.fetch import Fetch, Fetched
 from lmres.gemini.edge.ranks import LocalRank
 from lmres.gemini.edge.services import Services
 from lmres.gemini.edge.whereabouts import Whereabouts
-from lmres.gemini.inventory import Copy, Key
+from lmres.gemini.inventory import Copy, Key, whole_in_files
 from lmres.gemini.session import Prepare
 from lmres.gemini.slot import SlotState
 
@@ -27,19 +27,25 @@ _POLL_S = 0.005
 
 
 class DurableFiles:
-    """The snapshots in the run's files. The directory is read once, when they are first needed. Any thread."""
+    """The snapshots in the run's files. Any thread.
 
-    def __init__(self, directory: str | None, run_id: str) -> None:
+    ``listed``: those that are known, None to read the directory when they are first needed.
+    """
+
+    def __init__(self, directory: str | None, run_id: str, listed: Sequence[Copy] | None) -> None:
         self._directory = directory
         self._run_id = run_id
         self._lock = threading.Lock()
-        self._found: tuple[Copy, ...] | None = None
+        self._found = listed
 
     def __call__(self) -> Sequence[Copy]:
+        """Raises DurableError if the directory cannot be read at present."""
         with self._lock:
             if self._found is None:
-                directory = self._directory
-                self._found = durable.scan(directory, self._run_id).images if directory is not None else ()
+                found = durable.Scanned() if self._directory is None else durable.scan(self._directory, self._run_id)
+                if found.unlisted:
+                    raise DurableError(found.unlisted)
+                self._found = found.images
             return self._found
 
 
@@ -52,7 +58,11 @@ class _ImageFailure:
 
 
 class Restoration:
-    """The work for one request. ``done`` gets each rank with the loaded snapshot, or with the reason it failed."""
+    """The work for one request. ``done`` gets each rank with the loaded snapshot, or with the reason it failed.
+
+    ``listed``: the snapshots in files, as they were last listed. ``is_held``: returns whether the slots must not be
+    written to yet.
+    """
 
     def __init__(
         self,
@@ -60,10 +70,13 @@ class Restoration:
         prepare: Prepare,
         ranks: Sequence[LocalRank],
         *,
+        listed: Sequence[Copy],
+        is_held: Callable[[], bool],
         done: Callable[[LocalRank, Fetched | None, str], None],
     ) -> None:
         self._services = services
         self.prepare = prepare
+        self._is_held = is_held
         self._done = done
         self._left: set[int] = set()
         self._results: dict[int, Fetched | _ImageFailure] = {}
@@ -71,7 +84,9 @@ class Restoration:
         self._cancelled = False
         self._locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)  # atomic, also for several threads
         options = services.options
-        self._files = DurableFiles(options.durable_directory, options.run_id)
+        is_listed = bool(whole_in_files([copy for copy in listed if copy.key == prepare.key]))
+        known = listed if is_listed else None  # a slow directory is not read twice
+        self._files = DurableFiles(options.durable_directory, options.run_id, known)
         manifests = [copy for copy in prepare.manifests if copy.key == prepare.key and copy.rank in prepare.ranks]
         manifests += [copy for rank in ranks for copy in rank.copies() if copy.key == prepare.key]
         self._manifests = manifests
@@ -129,7 +144,7 @@ class Restoration:
         """Start when the rank is idle: computing digests or an earlier restore still use its slots and its log."""
         if self._cancelled:
             return
-        if rank.busy or rank.restoring:
+        if rank.busy or rank.restoring or self._is_held():
             self._services.loop.after(_POLL_S, partial(self._when_idle, rank))
             return
         index = _target(rank, self.prepare.key, self._manifests)

@@ -3,10 +3,10 @@
 ``persisting`` writes files in the background of training. Here the workers have stopped, and time is short:
 
 1. Every snapshot with all its parts in this vault can be written, also a copy held for another vault.
-2. Files of newer steps are removed first. The agents have decided against these steps, so the next run must not take
-   them.
-3. Several snapshots are written at once, and parts that ranks share only once. If the disk is full, older steps are
-   removed, but never the newest complete one.
+2. Files of newer steps of the same history are removed first. The agents have decided against these steps, so the next
+   run must not take them.
+3. Several snapshots are written at once, and parts that ranks share only once. If the disk is full, older steps of the
+   same history are removed, but never the newest complete one.
 4. Without a directory for files, the vault waits until other hosts hold copies.
 5. The event ``saved`` reports the result, with a problem if there was one.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import replace
@@ -37,6 +38,7 @@ class Saver:
     """Saves snapshots on request.
 
     - ``copies``: returns all snapshots that are readable here.
+    - ``files``: returns the snapshots in files, as they were last listed.
     - ``on_disk``: returns the ranks whose snapshots of a key are already in files.
     - ``is_held``: returns whether other vaults hold this rank's snapshot.
     - ``world_size``: returns how many ranks make a step complete.
@@ -48,6 +50,7 @@ class Saver:
         services: Services,
         *,
         copies: Callable[[], list[Copy]],
+        files: Callable[[], Collection[Copy]],
         on_disk: Callable[[Key], Collection[int]],
         is_held: Callable[[int, Key], bool],
         world_size: Callable[[], int],
@@ -55,6 +58,7 @@ class Saver:
     ) -> None:
         self._services = services
         self._copies = copies
+        self._files = files
         self._on_disk = on_disk
         self._is_held = is_held
         self._world_size = world_size
@@ -131,14 +135,18 @@ class Saver:
             for image in images:
                 threads.run(partial(self._write_image, directory, image), written)
 
-        threads.run(partial(durable.discard_after, directory, self._services.options.run_id, key), discarded)
+        known = next((copy for copy in (*self._copies(), *self._files()) if copy.key == key), None)
+        if known is None:
+            discarded(None, None)
+        else:
+            threads.run(partial(durable.discard_after, directory, self._services.options.run_id, known), discarded)
 
     def _write_image(self, directory: str, image: Copy) -> Path | None:
         """Write one snapshot, in a thread. On failure free disk space and try once more. Raises DurableError."""
         try:
             return self._write_once(directory, image)
         except DurableError:
-            if not self._make_room(directory):
+            if not self._make_room(directory, image):
                 raise
             return self._write_once(directory, image)
 
@@ -153,14 +161,13 @@ class Saver:
             run_id = self._services.options.run_id
             return write_image(directory, run_id=run_id, image=image, fds=fds, cancel=self._cancel)
 
-    def _make_room(self, directory: str) -> bool:
-        """Remove all steps before the newest complete one, once. Return whether anything was removed."""
+    def _make_room(self, directory: str, image: Copy) -> bool:
+        """Remove the steps of this history before the newest complete one, once. Return whether there were any."""
         with self._lock:
             if self._has_made_room is None:
                 run_id = self._services.options.run_id
-                ranks: dict[Key, set[int]] = {}
-                for copy in durable.scan(directory, run_id).images:
-                    ranks.setdefault(copy.key, set()).add(copy.rank)
-                whole = [key for key, there in ranks.items() if len(there) == self._world_size()]
-                self._has_made_room = bool(whole and durable.prune(directory, run_id, {max(whole)}).removed)
+                images = durable.scan(directory, run_id).images
+                ranks = Counter(copy.key for copy in images if copy.root == image.root)
+                keep = [key for key, count in ranks.items() if count == self._world_size()][:1]
+                self._has_made_room = bool(durable.prune(directory, run_id, keep, history=image.root).removed)
             return self._has_made_room

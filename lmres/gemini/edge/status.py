@@ -39,6 +39,7 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         "pulled_bytes": core.replicas.pulled_bytes,
         "bytes_per_s": core.replicas.bytes_per_s,
         "copies": core.replicator.status(),
+        "is_rescuing": core.is_rescuing,
         "durable": core.persister.status(),
     }
 

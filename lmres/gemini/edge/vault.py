@@ -11,7 +11,8 @@ Rules:
    - ``safe``: the first safe state that this vault holds.
    - ``copies``: how many copies exist, of how many.
    - ``verified``: the newest verified key, about once a second.
-   - ``saved``: the result of ``save``.
+   - ``saved``, ``set_aside``: the results of ``save`` and ``set_aside``.
+   - ``listed``: the directory for files was read, so ``snapshots`` may have another answer now.
    - ``refused``: there is no memory for a rank. ``no_room``: there is none for the keys that replay needs.
    - ``covered``, ``corruption``: findings of the hub (``certify``).
    - ``problem``: any other failure.
@@ -72,8 +73,8 @@ class Vault:
         self.port = welcome.port
         self.adopted = process is None
         self.ever = False
-        self.problem = ""
-        """From ``freeze``. ``ever``: a state was safe, restored or found here. ``problem``: why some is missing."""
+        self.problem = self.unlisted = self.unreadable = ""
+        """From ``freeze`` and ``snapshots``: see ``inventory.Holdings``."""
         self._sock = sock
         self._reader = reader
         self._process = process
@@ -130,11 +131,17 @@ class Vault:
 
     def freeze(self, generation: int) -> tuple[Copy, ...]:
         """Stop captures until the next ``assign``. Return all snapshots in memory and in files."""
-        frozen = self._call(session.FreezeSnapshots(generation), FREEZE_S)
+        return self._copies(self._call(session.FreezeSnapshots(generation), FREEZE_S))
+
+    def snapshots(self) -> tuple[Copy, ...]:
+        """Return all snapshots in memory, and in files as far as they are listed."""
+        return self._copies(self._call(session.GetSnapshots(), CALL_S))
+
+    def _copies(self, frozen: session.Result) -> tuple[Copy, ...]:
         if not isinstance(frozen, session.Frozen):
             raise VaultError(f"the vault did not list its snapshots: {frozen!r:.80}")
         self.ever = self.ever or frozen.ever
-        self.problem = frozen.problem
+        self.problem, self.unlisted, self.unreadable = frozen.problem, frozen.unlisted, frozen.unreadable
         return frozen.copies
 
     def prepare(self, prepare: Prepare) -> None:
@@ -147,6 +154,10 @@ class Vault:
         ``sharing``: ranks whose shared part is written by another rank.
         """
         self._call(session.SaveSnapshots(key=Key(step, origin), ranks=tuple(ranks), sharing=tuple(sharing)), CALL_S)
+
+    def set_aside(self, order: session.SetAside) -> None:
+        """Start to write a state that the run gives up. Call it before ``prepare`` and ``assign`` drop that state."""
+        self._call(order, CALL_S)
 
     def limit(self, fraction: float) -> None:
         """Change how much of the host's memory the vault may use. This applies from the next request for memory on."""

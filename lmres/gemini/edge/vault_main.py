@@ -64,7 +64,7 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         touching=Threads(loop, "touch", 1),
         pulling=Threads(loop, "pull", 4, low_priority=True),
         restoring=Threads(loop, "restore", 8),
-        scanning=Threads(loop, "scan", 2),
+        scanning=Threads(loop, "scan", 1),
         writing=Threads(loop, "write", 1, low_priority=True),
         emit=emit,
         log=log,

@@ -20,15 +20,18 @@ from typing import Any
 
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.errors import LmresError, VaultError
+from lmres.gemini.edge.durable import run_folder, step_folder
 from lmres.gemini.edge.vault import END_S, SOCKET_NAME, Vault
-from lmres.gemini.inventory import Holdings, topology_text
+from lmres.gemini.inventory import Copy, Holdings, Key, topology_text
+from lmres.gemini.limits import write_limit_s
 from lmres.gemini.session import Prepare
 from lmres.rendezvous.edge.context import AgentContext
-from lmres.rendezvous.edge.upkeep import Upkeep, replays
+from lmres.rendezvous.edge.upkeep import Upkeep, aside_directories, durable_directory, replays
 from lmres.rendezvous.plan import Plan
 from lmres.rendezvous.records import Keeping, Saved
 from lmres.rendezvous.rounds import Freeze, Order, Save, Thaw
-from lmres.rendezvous.vault_orders import VaultScene, assignment, preparation
+from lmres.rendezvous.vault_orders import VaultScene, assignment, preparation, setting_aside
+from lmres.scout.consensus import ranks
 
 log = logging.getLogger("lmres")
 
@@ -37,6 +40,7 @@ STATUS_EVERY_S = 5.0
 THAW_S = 2.0
 CLOSE_S = 8.0
 HURRY_S = 0.5
+RESCUE_POLL_S = 0.05
 
 
 class Safekeeping:
@@ -117,7 +121,9 @@ class Safekeeping:
         """
         generation = scene.plan.generation
         if generation > self._newest:
-            self._newest = generation
+            was_there, self._newest = self._newest > 0 or generation == 1, generation
+            if was_there and scene.plan.set_aside is not None:
+                self._orders.put(lambda: self._set_aside(scene))
             if scene.plan.action != "stop":
                 self._orders.put(lambda: self._prepare(scene))
                 if scene.slot is None:
@@ -195,6 +201,7 @@ class Safekeeping:
             adapter=self._context.policy.adapter,
             checks_versions=self._context.policy.workers.resume == "auto",
             exact_only=self._context.policy.workers.resume == "exact",
+            direct=plan.fallback.direct,
             distrusts_log=plan.failure_class == "silent_corruption",
         )
 
@@ -203,9 +210,20 @@ class Safekeeping:
         self._orders.put(None)
         if self._thread.is_alive():
             self._thread.join(HURRY_S if hurry else CLOSE_S)
+        if not hurry:
+            self._await_rescue()
         self._upkeep.end(HURRY_S if hurry else END_S)
         with contextlib.suppress(OSError):  # a vault that was killed has not removed it
             (self._context.state_dir / SOCKET_NAME).unlink()
+
+    def _await_rescue(self) -> None:
+        """Wait, for a limited time, while the vault writes a state that is set aside."""
+        began_s = time.monotonic()
+        while (status := self._upkeep.ask()) is not None and status["is_rescuing"]:
+            if time.monotonic() - began_s > write_limit_s(status["memory_bytes"]):
+                log.warning("the last state was not written to files in time, and is lost")
+                return
+            time.sleep(RESCUE_POLL_S)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
@@ -235,6 +253,10 @@ class Safekeeping:
         self._had_state = self._had_state or kind in ("safe", "restored")
         if kind == "saved" and self._is_ordered(fields):
             self._report_saved(str(fields["problem"]))
+        elif kind == "set_aside":
+            self._report_set_aside(fields)
+        elif kind == "listed":
+            self._orders.put(self._report_listed)
         self._on_event(kind, fields)
 
     def _is_ordered(self, saved: Mapping[str, Any]) -> bool:
@@ -283,21 +305,70 @@ class Safekeeping:
         holdings = Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=self._had_state)
         try:
             vault = self._upkeep.living()
-            copies = vault.freeze(generation)
-            self._had_state = self._had_state or vault.ever
-            holdings = replace(
-                holdings,
-                address=vault.address,
-                port=vault.port,
-                copies=copies,
-                problem=vault.problem,
-                ever=self._had_state,
-            )
+            holdings = self._with_copies(holdings, vault, vault.freeze(generation))
         except LmresError as error:
             self._report_problem(str(error))
-            holdings = replace(holdings, problem=str(error))
+            has_files = durable_directory(self._context.policy) is not None
+            unlisted = f"no vault can read the files: {error}" if has_files else ""
+            holdings = replace(holdings, problem=str(error), unlisted=unlisted)
         self._reported, self._reported_vault = holdings, self._upkeep.vault
         self._context.poke()
+
+    def _report_listed(self) -> None:
+        """Complete a report that was made before the files were listed, unless a plan was made without them."""
+        before, vault = self._reported, self._upkeep.vault
+        if (
+            before is None
+            or vault is None
+            or not before.unlisted
+            or not self._newest <= before.generation == self._frozen
+        ):
+            return
+        holdings = self._with_copies(before, vault, vault.snapshots())
+        if self._reported is before:
+            self._reported = holdings
+            self._context.poke()
+
+    def _with_copies(self, holdings: Holdings, vault: Vault, copies: tuple[Copy, ...]) -> Holdings:
+        self._had_state = self._had_state or vault.ever
+        return replace(
+            holdings,
+            address=vault.address,
+            port=vault.port,
+            copies=copies,
+            problem=vault.problem,
+            ever=self._had_state,
+            unlisted=vault.unlisted,
+            unreadable=vault.unreadable,
+        )
+
+    def _set_aside(self, scene: VaultScene) -> None:
+        context = self._context
+        directories = aside_directories(context.policy, f"{self._token[:8] or 'run'}-g{scene.plan.generation}")
+        size = context.local_world_size
+        order = setting_aside(scene, context.me.node_id, local_world_size=size, directories=directories)
+        if order is None:
+            return
+        try:
+            self._upkeep.living().set_aside(order)
+        except LmresError as error:
+            fields = {**order.key._asdict(), "ranks": list(order.ranks), "directory": directories[0]}
+            self._report_set_aside({**fields, "problem": str(error)})
+
+    def _report_set_aside(self, fields: Mapping[str, Any]) -> None:
+        context = self._context
+        values = {name: fields[name] for name in ("step", "origin", "ranks", "directory", "problem")}
+        key, directory = Key(fields["step"], fields["origin"]), fields["directory"]
+        folder = step_folder(run_folder(directory, context.run_id), key)
+        context.events.emit("checkpoint_set_aside", self._newest, folder=str(folder), **values)
+        what = f"the state of step {key.step} ({ranks(fields['ranks'])})"
+        if fields["problem"]:
+            log.error("%s could not be set aside in files: %s", what, fields["problem"])
+        elif directory == durable_directory(context.policy):
+            log.warning("%s is set aside in %s", what, folder)
+        else:
+            how = f"a job with --rdzv-id={context.run_id} continues from it if that is its checkpoint.durable.directory"
+            log.warning("%s is set aside in %s (%s)", what, directory, how)
 
     def _save(self, order: Save) -> None:
         try:
@@ -386,7 +457,7 @@ class Safekeeping:
         if status is None:
             return  # ``ask`` has killed it, which leads to ``_on_vault_death``
         copies, durable, safe = status["copies"], status["durable"], status["safe"]
-        newest, verified, ranks = durable.get("newest"), status.get("verified"), status["ranks"].values()
+        newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
         self.keeping = Keeping(
             memory_bytes=status["memory_bytes"],
             memory_limit_bytes=status["memory_limit_bytes"],
@@ -395,8 +466,8 @@ class Safekeeping:
             copies_wanted=copies["wanted"],
             durable_step=None if newest is None else newest[0],
             verified_step=None if verified is None else verified[0],
-            interval_steps=max((rank["interval"] for rank in ranks), default=0),
-            overhead=max((rank["overhead"] for rank in ranks), key=lambda parts: sum(parts.values()), default={}),
+            interval_steps=max((rank["interval"] for rank in local), default=0),
+            overhead=max((rank["overhead"] for rank in local), key=lambda parts: sum(parts.values()), default={}),
             bytes_per_s=status["bytes_per_s"],
             problem=str(
                 durable.get("problem") or "; ".join(p["problem"] for p in copies["peers"].values() if p["problem"])

@@ -7,6 +7,8 @@ when a new vault holds a safe state (``back``).
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal
@@ -21,6 +23,7 @@ from lmres.rendezvous.edge.crew import now_ms
 
 LINGER_S = 30.0
 LEAST_SHARE = 1 / 8
+ASIDE_NAME = "lmres-set-aside"
 STAYS_OFF = "Training continues without protection; a new vault is tried from time to time, and with the next plan"
 
 
@@ -142,6 +145,19 @@ def durable_directory(policy: Policy) -> str | None:
     """Return the absolute path, because the vault does not run in the folder of the agent."""
     directory = policy.checkpoint.durable.directory
     return None if directory is None else str(Path(directory).expanduser().absolute())
+
+
+def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
+    """Return where a state may be set aside, the best place first. All outlive the run, unlike the agent's own folder.
+
+    ``name``: the same on all nodes, and different for each state, since unrelated runs may have the same id.
+    """
+    directory = durable_directory(policy)
+    found = [] if directory is None else [directory]
+    with contextlib.suppress(OSError):  # it may have been removed
+        found.append(str(Path.cwd() / ASIDE_NAME / name))
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
+    return (*found, str(Path(home, ASIDE_NAME, name)))
 
 
 def _compare(detection: Detection) -> Literal["off", "report", "hold"]:

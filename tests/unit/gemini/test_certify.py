@@ -283,10 +283,10 @@ def test_without_a_certified_key_no_key_is_trusted() -> None:
     group.replayed(1, 0)
     group.replayed(2, 1, differs={0: "wrong"})
     (finding,) = group.findings()
-    assert finding.trusted is None and finding.from_start
+    assert finding.trusted is None
     later = Group(base=Key(7, 0), agreed=agreed(0))
     later.replayed(8, 0, differs={0: "wrong"})
-    assert not later.findings()[0].from_start
+    assert later.findings()[0].trusted is None
 
 
 def test_a_restored_anchor_is_trusted() -> None:
@@ -512,4 +512,4 @@ def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
     assert group.certifier.coverage == [Covered(check="state", ranks=(0, 1, 2), alone=())]
     group.replayed(6, 1, differs={2: "wrong"})
     (finding,) = group.findings()
-    assert finding.trusted is None and not finding.from_start, "the run does not start again at step 0"
+    assert finding.trusted is None

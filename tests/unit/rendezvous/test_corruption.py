@@ -51,7 +51,7 @@ def of(
     then: Plan | None = None,
     replace: bool = True,
 ) -> tuple[Charge, ...]:
-    fields = {"step": 12, "origin": 1, "ranks": [], "what": "", "trusted": [11, 1], "from_start": False, "then": 1}
+    fields = {"step": 12, "origin": 1, "ranks": [], "what": "", "trusted": [11, 1], "then": 1}
     view = View(keys=KEYS)
     records = [member(name) for name in "abcds"] + [p for p in (before, then, plan) if p is not None]
     entries = [StoreEntry(key=KEYS.of_record(r), value=encode(r), create_revision=1, mod_revision=1) for r in records]
@@ -116,11 +116,10 @@ def test_a_replay_names_the_part_and_the_newest_verified_state() -> None:
     assert "00ff" not in charge.cause.detail
 
 
-def test_a_run_without_a_verified_state_begins_again() -> None:
+def test_a_run_without_a_verified_state_continues_from_the_newest() -> None:
     found = {"check": "replay", "groups": [[0, 1, 2], [3]], "what": "x", "trusted": None}
-    assert of({**found, "from_start": True}, plan_of("a", "b"))[0].trusted == (0, 0)
     (charge,) = of(found, plan_of("a", "b"))
-    assert charge.trusted is None and "may contain the error" in charge.cause.detail
+    assert charge.trusted is None and "unverified" in charge.cause.detail
 
 
 def test_a_result_that_was_wrong_once_is_only_reported() -> None:

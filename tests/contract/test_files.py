@@ -1,0 +1,367 @@
+"""No state in files is overlooked or removed by mistake, and a state that is given up is written first."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmres.gemini.edge import durable
+from lmres.gemini.edge.client import WorkerVault
+from lmres.gemini.inventory import MAX_COPIES, Holdings, Key, to_report
+from lmres.gemini.restore import RestoreChoice, choose
+from lmres.gemini.session import SetAside
+from lmres.policy import parse_policy
+from lmres.rendezvous.edge.events import EventLog
+from lmres.rendezvous.vault_orders import VaultScene
+from tests.contract.durable_kit import TOPOLOGY, make
+from tests.contract.files_kit import clone, rewrite, tree, unanswered
+from tests.contract.test_safekeeping import FIRST, SECOND, Agent
+from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
+
+SIZE = 1 << 20
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def write(files: Path, step: int, origin: int = 1, *, history: int = 0, ranks: tuple[int, ...] = (0, 1)) -> Path:
+    for rank in ranks:
+        made = make(step=step, origin=origin, rank=rank, length=64)
+        replace(made, image=replace(made.image, history=history)).write(files, run_id=RUN)
+    return durable.step_folder(durable.run_folder(files, RUN), Key(step, origin))
+
+
+def keys(files: Path) -> set[tuple[int, int]]:
+    folders = [folder.name.split("-") for folder in durable.run_folder(files, RUN).glob("step-*")]
+    return {(int(step), int(origin[1:])) for _, step, origin in folders}
+
+
+def chosen(held: Holdings, ranks: int = 2, topology: str = TOPOLOGY) -> tuple[int, int]:
+    found = choose([held], slots=dict.fromkeys(range(ranks), "n0"), local_world_size=1, topology=topology)
+    assert isinstance(found, RestoreChoice), found
+    assert set(found.source.values()) == {"durable"}
+    return found.step, found.origin
+
+
+def agent_of(stack: ExitStack, folder: Path, files: Path | None) -> Agent:
+    text = f"schema_version: 1\ncheckpoint: {{durable: {{directory: {files or 'null'}}}}}\n"
+    agent = Agent(folder / "n0", parse_policy(text, source="test"))
+    events = EventLog(folder / "events.jsonl", run_id=RUN, node_id="n0")
+    agent.safe._context = replace(agent.safe._context, events=events)
+    stack.callback(events.close)
+    stack.callback(agent.safe.close)
+    return agent
+
+
+def report(agent: Agent, generation: int = 0) -> Holdings:
+    agent.safe.freeze(generation)
+    agent.settle()
+    assert agent.safe.holdings is not None
+    return agent.safe.holdings
+
+
+def listed(agent: Agent) -> Holdings:
+    report(agent)
+    return until(lambda: (held := agent.safe.holdings) and not held.unlisted and held, "the files are listed")
+
+
+def node_of(stack: ExitStack, folder: Path, files: Path, **options: Any) -> Node:
+    node = Node(folder, **{"durable_directory": str(files), "durable_every": 1, "durable_keep": 2, **options})
+    stack.callback(node.close)
+    return node
+
+
+def worker_of(stack: ExitStack, node: Node, generation: int, rank: int = 0) -> WorkerVault:
+    worker = node.connect(rank, generation)
+    stack.callback(worker.close)
+    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
+    return worker
+
+
+def train(node: Node, worker: WorkerVault, *steps: int) -> None:
+    """Capture these steps, and wait until each is in files."""
+    for step in steps:
+        before = len(node.told("durable"))
+        capture(worker, step)
+        until(lambda before=before: len(node.told("durable")) > before, f"step {step} is written")
+
+
+# -- listing
+
+
+def test_a_slow_directory_is_reported_as_unlisted_and_then_with_its_files(stack: ExitStack, tmp_path: Path) -> None:
+    folder = write(tmp_path / "files", 10)
+    agent = agent_of(stack, tmp_path, tmp_path / "files")
+    with unanswered(folder / "rank-000000.json"):
+        held = report(agent)
+        assert str(tmp_path / "files") in held.unlisted
+        assert held.port
+        assert agent.vault().status()["frozen"], "the vault answers meanwhile"
+    assert chosen(listed(agent)) == (10, 1)
+
+
+def test_memory_is_reported_and_captures_go_on_while_the_directory_is_silent(stack: ExitStack, tmp_path: Path) -> None:
+    folder = write(tmp_path / "files", 10)
+    node = node_of(stack, tmp_path, tmp_path / "files", durable_every=None)
+    with unanswered(folder / "rank-000000.json"):
+        for generation in (2, 3, 4):
+            node.assign(generation, 0)
+            capture(worker_of(stack, node, generation), 1)
+            until(lambda: node.safe_step() == 1, "step 1 is safe")
+            assert [copy.key for copy in node.vault.freeze(generation)] == [(1, generation)]
+            assert node.vault.unlisted
+
+
+@pytest.mark.parametrize(
+    ("number", "field"), [(errno.EIO, "unlisted"), (errno.ESTALE, "unlisted"), (errno.EACCES, "unreadable")]
+)
+@pytest.mark.parametrize("call", ["iterdir", "lstat", "read_bytes"])
+def test_an_error_is_not_taken_for_an_empty_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, number: int, field: str
+) -> None:
+    write(tmp_path, 10)
+    write(tmp_path, 20)
+
+    def fail(path: Path) -> None:
+        raise OSError(number, os.strerror(number), str(path))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, call, fail)
+        found = durable.scan(tmp_path, RUN)
+        assert durable.prune(tmp_path, RUN, {(20, 1)}).removed == ()
+    assert str(tmp_path) in getattr(found, field)
+    assert bool(found.unlisted) != bool(found.unreadable)
+
+
+def test_the_newest_complete_step_is_found_among_thousands(stack: ExitStack, tmp_path: Path) -> None:
+    folder = write(tmp_path / "files", 1)
+    for step in range(2, 1003):
+        clone(folder, step=step)
+    for step in range(1003, 1003 + MAX_COPIES):
+        clone(folder, step=step, ranks="000000")
+    assert chosen(listed(agent_of(stack, tmp_path, tmp_path / "files"))) == (1002, 1)
+
+
+def test_a_step_of_more_ranks_than_a_report_can_name_is_found() -> None:
+    count, image = 2 * MAX_COPIES, make(length=64).image
+    topology = f"{count} ranks as {count} nodes of 1"
+    files = [replace(image, step=step, rank=rank, topology=topology) for step in (10, 20) for rank in range(count)]
+    held = Holdings(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=to_report([], files[:-1]))
+    assert chosen(held, count, topology) == (10, 1)
+
+
+def test_a_step_whose_shared_part_is_in_no_file_is_not_complete() -> None:
+    files = [make(rank=rank, length=64).image for rank in (0, 1)]
+    assert [copy.for_all for copy in to_report([], files)] == [True]
+    assert [copy.for_all for copy in to_report([], [files[0], replace(files[1], has=("own", "log"))])] == [False, False]
+
+
+@pytest.mark.parametrize("with_check_sum", [True, False])
+def test_a_manifest_from_the_future_is_reported(stack: ExitStack, tmp_path: Path, with_check_sum: bool) -> None:
+    manifest = write(tmp_path / "files", 10) / "rank-000001.json"
+    if with_check_sum:
+        rewrite(manifest, version=4)
+    else:
+        manifest.write_text('{"version": 4}')
+    held = listed(agent_of(stack, tmp_path, tmp_path / "files"))
+    assert str(manifest.parent) in held.unreadable
+    assert "version 4" in held.unreadable
+
+
+@pytest.mark.parametrize("has_older", [True, False])
+def test_a_damaged_step_is_passed_over_only_for_another(stack: ExitStack, tmp_path: Path, has_older: bool) -> None:
+    (write(tmp_path / "files", 10) / "rank-000001.json").write_text("{")
+    if has_older:
+        write(tmp_path / "files", 5)
+    held = listed(agent_of(stack, tmp_path, tmp_path / "files"))
+    assert held.problem
+    assert bool(held.unreadable) != has_older
+
+
+def test_a_new_job_takes_the_history_that_was_continued_last(stack: ExitStack, tmp_path: Path) -> None:
+    write(tmp_path / "files", 500, 1, history=1)
+    write(tmp_path / "files", 20, 2, history=2)
+    write(tmp_path / "files", 5, 3, history=3, ranks=(0,))
+    assert chosen(listed(agent_of(stack, tmp_path, tmp_path / "files"))) == (20, 2)
+
+
+# -- pruning
+
+
+def test_files_of_other_histories_are_not_touched_and_displace_none(stack: ExitStack, tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    for step, origin, history in ((1, 1, 0), (2, 2, 2), (500, 2, 2), (600, 2, 2)):
+        write(files, step, origin, history=history)
+    before = tree(files)
+    node = node_of(stack, tmp_path, files)
+    node.vault.freeze(0)
+    node.assign(3, 0)
+    train(node, worker_of(stack, node, 3), 1, 2, 3, 4)
+    until(lambda: {key for key in keys(files) if key[1] == 3} == {(3, 3), (4, 3)}, "its own old steps are removed")
+    node.vault.freeze(3)
+    node.vault.save(4, 3, (0,))
+    assert until(lambda: node.told("saved"), "it is saved")[0]["problem"] == ""
+    assert tree(files).items() >= before.items()
+
+
+def test_a_history_is_pruned_across_jobs(stack: ExitStack, tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    for job in range(1, 5):
+        node = node_of(stack, tmp_path / str(job), files)
+        copies = node.vault.freeze(0)
+        if job == 1:
+            node.assign(job, 0)
+        else:
+            restore(node, job, copies, (job - 1, job - 1), (0,))
+            until(lambda node=node: node.told("restored"), "it is restored")
+        train(node, worker_of(stack, node, job), job)
+        until(lambda: len(keys(files)) <= 2, "old steps are removed")
+        node.close()
+    assert keys(files) == {(3, 3), (4, 4)}
+
+
+def test_steps_that_were_rolled_back_displace_none(stack: ExitStack, tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    node = node_of(stack, tmp_path, files, durable_keep=3)
+    node.assign(1, 0)
+    train(node, worker_of(stack, node, 1), 1, 20, 21)
+    restore(node, 2, node.vault.freeze(1), (1, 1), (0,))
+    until(lambda: node.told("restored"), "it is restored")
+    worker = worker_of(stack, node, 2)
+    train(node, worker, 2, 3, 4)
+    until(lambda: keys(files) == {(2, 2), (3, 2), (4, 2), (20, 1), (21, 1)}, "only step 1 is removed")
+    train(node, worker, 22)
+    until(lambda: keys(files) == {(3, 2), (4, 2), (22, 2)}, "they are removed once the run has passed them")
+
+
+def test_only_steps_that_are_understood_are_removed(tmp_path: Path) -> None:
+    folders = [write(tmp_path, step, history=1) for step in range(1, 9)]
+    rewrite(folders[0] / "rank-000001.json", version=9)
+    (folders[1] / "rank-000001.json").write_text("{")
+    (folders[2] / "notes.txt").write_text("mine")
+    (folders[3] / durable.SET_ASIDE).touch()
+    rewrite(folders[4] / "rank-000001.json", history=7)
+    (folders[5] / "rank-000001.json").unlink()
+    assert durable.prune(tmp_path, RUN, {(8, 1)}, history=1, ranks=(1,)).removed == ()
+    assert durable.prune(tmp_path, RUN, {(8, 1)}, history=1, ranks=(0,)).removed == ((6, 1), (7, 1))
+    assert durable.discard_after(tmp_path, RUN, make(step=0).image).removed == ((8, 1),)
+
+
+# -- setting aside
+
+
+@pytest.mark.parametrize("place", ["directory", "none", "broken"])
+def test_a_state_that_is_given_up_is_written_and_a_new_job_continues_from_it(
+    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, place: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    files = tmp_path / "files"
+    if place == "broken":
+        files.touch()
+    agent = agent_of(stack, tmp_path, None if place == "none" else files)
+    worker = stack.enter_context(closing_worker(agent, VaultScene(plan=FIRST, slot=0, holdings={}, domains={})))
+    capture(worker, 7)
+    until(lambda: "safe" in agent.told, "step 7 is safe")
+    plan = replace(SECOND, recovery_step=0, recovery_origin=0, set_aside=(7, 1))
+    scene = VaultScene(plan=plan, slot=0, holdings={"n0": report(agent, 1)}, domains={})
+    worker = stack.enter_context(closing_worker(agent, scene))
+    worker.log[:64] = bytes(64)
+    capture(worker, 1)
+    agent.safe.close()
+    directory = files if place == "directory" else tmp_path / "lmres-set-aside" / "run-g2"
+    assert sum(str(directory) in record.message for record in caplog.records if record.name == "lmres") == 1
+    (event,) = until(lambda: events_in(tmp_path), "the event is written")
+    assert (event["event"], event["step"], event["problem"]) == ("checkpoint_set_aside", 7, "")
+    assert Path(event["folder"]).parents[1] == Path(event["directory"]) == directory
+    assert durable.prune(directory, RUN, {(9, 1)}).removed == ()
+    node = node_of(stack, tmp_path / "next", directory)
+    restore(node, 5, node.vault.freeze(0), (7, 1), (0,))
+    worker = worker_of(stack, node, 5)
+    found = worker.await_restore(BOUND_S)
+    assert found is not None
+    check_whole(found, 0, worker.log)
+
+
+def events_in(folder: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for path in folder.glob("events.jsonl") for line in path.read_text().splitlines()]
+
+
+def closing_worker(agent: Agent, scene: VaultScene) -> closing[WorkerVault]:
+    worker = agent.begin(scene)
+    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
+    return closing(worker)
+
+
+def order(files: Path, *ranks: int, within_s: float = BOUND_S) -> SetAside:
+    return SetAside(key=Key(1, 1), ranks=ranks, sharing=(), directories=(str(files),), for_good=True, within_s=within_s)
+
+
+def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(stack: ExitStack, tmp_path: Path) -> None:
+    group = Group(tmp_path, 2)
+    stack.callback(group.close)
+    group.assign(1, world_size=2)
+    for worker in group.workers(1, 16 * SIZE):
+        stack.callback(worker.close)
+        capture(worker, 1, size=16 * SIZE)
+    group.until_safe(1)
+    node = group.nodes[0]
+    group.nodes[1].close()
+    node.vault.freeze(1)
+    node.vault.set_aside(order(tmp_path / "files", 0, 1))
+    node.assign(2, 0)
+    worker = worker_of(stack, node, 2)
+    for step in (2, 3, 4):
+        capture(worker, step)
+    assert until(lambda: node.told("set_aside"), "it is set aside")[0]["problem"] == ""
+    assert [(copy.key, copy.rank) for copy in durable.scan(tmp_path / "files", RUN).images] == [
+        ((1, 1), 0),
+        ((1, 1), 1),
+    ]
+
+
+@pytest.mark.parametrize(("ranks", "within_s", "why"), [((0, 1), BOUND_S, "rank 1"), ((0,), 0.0, "did not end")])
+def test_a_failure_to_set_aside_is_reported_and_captures_go_on(
+    stack: ExitStack, tmp_path: Path, ranks: tuple[int, ...], within_s: float, why: str
+) -> None:
+    node = node_of(stack, tmp_path, tmp_path / "files", durable_every=None)
+    node.assign(1, 0)
+    capture(worker_of(stack, node, 1), 1)
+    node.vault.freeze(1)
+    node.vault.set_aside(order(tmp_path / "files", *ranks, within_s=within_s))
+    node.assign(2, 0)
+    capture(worker_of(stack, node, 2), 1)
+    (told,) = node.told("set_aside")
+    assert why in told["problem"]
+
+
+# -- values that are not finite
+
+
+def test_the_last_finite_state_is_written_and_stays(stack: ExitStack, tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    group = Group(tmp_path, 2, durable_directory=str(files), durable_every=100)
+    stack.callback(group.close)
+    group.assign(1, world_size=2)
+    workers = [stack.enter_context(closing(worker)) for worker in group.workers(1)]
+    for worker in workers:
+        capture(worker, 7)
+    group.until_safe(7)
+    for step in (8, 9, 10):
+        for worker in workers:
+            worker.spoilt(step, layout="l")
+    for node in group.nodes:
+        until(lambda node=node: node.told("durable") and not node.status()["is_rescuing"], "step 7 is written")
+    assert {(copy.step, copy.place) for copy in group.freeze(1)[0]} == {(7, "memory"), (7, "durable")}
+    assert durable.prune(files, RUN, {(100, 1)}).removed == ()
+    assert [(copy.step, copy.rank) for copy in durable.scan(files, RUN).images] == [(7, 0), (7, 1)]
