@@ -204,6 +204,9 @@ class Recovery(Section):
     leave_within_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         25.0, "Time from a signal to the end of the agent, state saved; less than the scheduler's grace period."
     )
+    rehearse_at_step: Count | None = setting(
+        None, "Restart the workers once at this step, without a lost step, to prove the way back; null: never."
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

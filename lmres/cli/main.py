@@ -36,6 +36,7 @@ COMMANDS: Final[tuple[Command, ...]] = (
     incidents.COMMAND,
     requests.DRAIN,
     requests.READMIT,
+    requests.REHEARSE,
     requests.STOP,
     doctor.COMMAND,
     bench.COMMAND,

@@ -1,4 +1,4 @@
-"""``lmres drain``, ``lmres readmit`` and ``lmres stop``: ask a run for something."""
+"""``lmres drain``, ``lmres readmit``, ``lmres rehearse`` and ``lmres stop``: ask a run for something."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ from lmres.cli.text import columns, wrap
 from lmres.errors import ConfigError
 from lmres.fields import shown
 from lmres.observer.edge.observer import Observer
+from lmres.observer.edge.rehearsing import RehearsalResult, refused, rehearse
 from lmres.observer.edge.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
+from lmres.rendezvous.rehearsal import NOT_IN_QUORUM
 
 MAX_REASON_CHARS = 300
 MAX_WAIT_S = 86_400.0
+REHEARSAL_S = 900.0
 
 
 def checked_reason(text: str | None, default: str) -> str:
@@ -41,7 +44,7 @@ def reason_or_command(text: str | None, command: str) -> str:
     return checked_reason(text, f"lmres {command} by {user}@{socket.gethostname()}")
 
 
-def _emit(result: HoldResult | StopResult, output: CommandOutput) -> None:
+def _emit(result: HoldResult | StopResult | RehearsalResult, output: CommandOutput) -> None:
     output.emit(asdict(result), "\n".join(wrap(result.message, width=columns())))
 
 
@@ -94,6 +97,28 @@ def _stop(arguments: argparse.Namespace, output: CommandOutput) -> int:
     return 0
 
 
+def _configure_rehearse(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--wait",
+        metavar="SECONDS",
+        default=REHEARSAL_S,
+        type=up_to(MAX_WAIT_S, "seconds"),
+        help=f"how long to wait for the result (default: {REHEARSAL_S:g} s)",
+    )
+    _add_options(parser)
+
+
+def _rehearse(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    run, reason = select_run(arguments), reason_or_command(arguments.reason, "rehearse")
+    with Observer(run) as observer:
+        if find_replicas(observer) is None:
+            result = rehearse(observer, reason, arguments.wait)
+        else:
+            result = refused(run.run_id, f"{NOT_IN_QUORUM}; lmres drain lets a standby show how a replica comes back")
+    _emit(result, output)
+    return 0 if result.level == "exact" else 1
+
+
 DRAIN = Command(
     name="drain",
     help="take a node out of use until it is readmitted; a standby replaces it",
@@ -105,6 +130,12 @@ READMIT = Command(
     help="allow a drained or quarantined node to be used again",
     configure=_configure_hold,
     run=partial(_hold, "readmit"),
+)
+REHEARSE = Command(
+    name="rehearse",
+    help="restart the workers once at a step boundary, without a lost step; exit 1 unless they come back exactly",
+    configure=_configure_rehearse,
+    run=_rehearse,
 )
 STOP = Command(
     name="stop",

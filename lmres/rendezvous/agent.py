@@ -26,7 +26,7 @@ from lmres.rendezvous.notes import Teller
 from lmres.rendezvous.parting import Partings
 from lmres.rendezvous.pausing import target
 from lmres.rendezvous.plan import Cause, Plan
-from lmres.rendezvous.records import PLACES, Done, Finished, Formed, Keys, Member, Parted, Paused, Ready
+from lmres.rendezvous.records import PLACES, Declined, Done, Finished, Formed, Keys, Member, Parted, Paused, Ready
 from lmres.rendezvous.rounds import (
     AgentSettings,
     End,
@@ -322,14 +322,18 @@ class Agent:
         match decision:
             case Wait():
                 self.reason = decision.reason
-                self._alert = decision.for_standby
+                self._alert = decision.for_standby or decision.for_state
+                if decision.declined is not None:
+                    next_plan = (self.keys.of(Plan, self.view.generation + 1),)
+                    key = self.keys.of_record(decision.declined)
+                    yield from self.ledger.create(key, encode(decision.declined), unless_changed=next_plan)
                 if self.timing.note_wait(decision, now_ms):
                     self._finish(ExitCode.INFRASTRUCTURE_LOST, f"no group within join_timeout: {decision.reason}")
             case Commit():
                 self.reason = f"deciding: {decision.plan.reason}"
                 if self._settled(decision, now_ms):
                     key = self.keys.of_record(decision.plan)
-                    over = (self.keys.of(Finished),)
+                    over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
                     yield from self.ledger.create(key, encode(decision.plan), unless_changed=over)
             case Finish():
                 next_plan = (self.keys.of(Plan, self.view.generation + 1),)
@@ -352,7 +356,9 @@ class Agent:
         if head is not None:
             is_paused = not isinstance(decision, Finish) and decision.pause
             self.timing.note_pause(now_ms, wanted=is_paused)
-            self._orders.append(Pause(generation=generation, step=target(self.view, head) if is_paused else None))
+            ahead = decision.pause_at if isinstance(decision, Wait) else None
+            step = target(self.view, head) if is_paused else ahead
+            self._orders.append(Pause(generation=generation, step=step, ahead=ahead is not None))
 
     def _settled(self, decision: Commit, now_ms: int) -> bool:
         """Return whether it is time to commit the plan."""

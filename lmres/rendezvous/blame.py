@@ -132,28 +132,32 @@ def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_
     """Return the count of equal failures. ``resume_step``: the step that the next generation restores, 0 for none.
 
     A failure at an unknown step counts as the same only soon after the start of its generation. No failure counts as
-    the same if the run has made progress, that is if the next generation restores a later step than this one did.
+    the same if the run has made progress, that is if the next generation restores a later step than this one did. But
+    if a restore may be its cause, a newer state on the way to the same failing step is no progress.
     """
     signature = _signature(first, clear, restored=resume_step > 0) if first is not None else ""
     if first is None or not signature:
         return Streak()
     step = first.cause.step
     is_comparable = bool(step) or generation_ms <= SOON_MS
-    no_progress = resume_step <= head.recovery_step
-    if _is_again(signature, head) and is_comparable and no_progress:
-        return replace(head.streak, count=head.streak.count + 1)
-    after_restore = no_progress and head.recovery_step > 0 and (step or 0) <= head.recovery_step
+    no_progress = resume_step <= head.recovery_step or (head.streak.after_restore and bool(step))
+    after_restore = head.recovery_step > 0 and signature != head.fallback.own_failure
+    if _is_again(signature, step, head) and is_comparable and no_progress:
+        return replace(head.streak, count=head.streak.count + 1, after_restore=after_restore)
     return Streak(signature=signature, count=1, after_restore=after_restore)
 
 
-def _is_again(signature: str, head: Plan) -> bool:
+def _is_again(signature: str, step: int | None, head: Plan) -> bool:
     """Return whether the last failure had the same signature.
 
     The step is not compared if the program started by itself without our parts, because its first step is then not
-    known.
+    known. After a direct restore the loop begins anew, so it comes to the same place that many steps later.
     """
+    what = signature.rpartition(_STEP)[0]
     if head.fallback.hands_off and not head.recovery_step:
-        return signature.rpartition(_STEP)[0] == head.streak.signature.rpartition(_STEP)[0]
+        return what == head.streak.signature.rpartition(_STEP)[0]
+    if head.fallback.direct and step and head.streak.signature == f"{what}{_STEP}{step - head.recovery_step}":
+        return True
     return signature == head.streak.signature
 
 

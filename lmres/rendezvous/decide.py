@@ -8,7 +8,7 @@
 
 It checks in this order: Is the run over? Has every slot succeeded? Which slots are vacant (``vacancies.py``)? What was
 the first cause (``blame.py``)? Which state can be restored (``resume.py``)? Does the same failure keep coming back?
-Which standbys take the vacant slots?
+Which standbys take the vacant slots? If nothing is wrong: Is a rehearsal due (``rehearsal.py``)?
 
 A node is blamed only on primary evidence, or on ambiguous evidence after every other active node has sent a heartbeat.
 A broken connection alone blames no node.
@@ -16,13 +16,13 @@ A broken connection alone blames no node.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from lmres.errors import ExitCode
 from lmres.policy import Recovery
-from lmres.rendezvous import blame, ladder, leaving, looking, pausing
+from lmres.rendezvous import blame, ladder, leaving, looking, pausing, rehearsal
 from lmres.rendezvous.plan import (
     ActiveNode,
     Fallback,
@@ -33,14 +33,15 @@ from lmres.rendezvous.planning import (
     Case,
     Settle,
     active_nodes,
+    aside_notice,
     named,
     recovery_plan,
     resumed,
     settle_time,
     stop_plan,
 )
-from lmres.rendezvous.records import Done, Finished, RunConfig
-from lmres.rendezvous.resume import Checkpointing, Known, Resume, newest_trusted, resume, untold
+from lmres.rendezvous.records import Declined, Done, Finished, Rehearsal, RunConfig
+from lmres.rendezvous.resume import Checkpointing, Known, Resume, is_inherited, newest_trusted, resume, unknown, untold
 from lmres.rendezvous.vacancies import SlotChanges, Vacancy, assign, candidates, merged, missing, struck
 from lmres.rendezvous.view import View
 
@@ -48,6 +49,7 @@ _OFF = Checkpointing()
 SHORT_MS = 10_000
 """A generation that starts from nothing counts as a loss if it ran at least this long. Used where its steps are not
 known."""
+_MAX_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +63,7 @@ class Observed:
     - ``generation_ms``: how long the newest generation has lasted.
     - ``wait_over``: the time limit for a standby to join is over.
     - ``holdings_overdue``: members that did not report in time what state they hold.
+    - ``state_overdue``: the time limit for learning whether there is any state is over.
     - ``sightings_overdue``: nodes that did not report in time what their workers are doing.
     - ``pause_overdue``: the time limit for pausing the workers is over.
     - ``step``: the newest step in the leases of active nodes.
@@ -76,6 +79,7 @@ class Observed:
     generation_ms: int = 0
     wait_over: bool = False
     holdings_overdue: frozenset[str] = frozenset()
+    state_overdue: bool = False
     sightings_overdue: frozenset[str] = frozenset()
     pause_overdue: bool = False
     step: int = 0
@@ -89,30 +93,36 @@ class Wait:
     """Commit no plan yet.
 
     - ``for_standby``: training has stopped until a standby joins.
+    - ``for_state``: no state is known, but a node or the directory may have one and does not answer.
     - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
     - ``unseen``: nodes that have not reported what their workers are doing.
-    - ``pause``: workers must pause at ``pausing.target``.
+    - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
+    - ``declined``: a rehearsal can not take place; this record is to be written.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
     - ``going``: nodes that were told to end, and may end now.
     """
 
     reason: str
     for_standby: bool = False
+    for_state: bool = False
     freeze: bool = False
     untold: tuple[str, ...] = ()
     unseen: tuple[str, ...] = ()
     pause: bool = False
+    pause_at: int | None = None
+    declined: Declined | None = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Commit:
-    """Commit this plan. ``pause``: workers stay paused until then."""
+    """Commit this plan. ``pause``: workers stay paused until then. ``rehearsals``: unless one of these is declined."""
 
     plan: Plan
     settle: Settle
     pause: bool = False
+    rehearsals: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,6 +202,26 @@ class _Rules:
             return None
         return Wait(reason=f"waiting for reports on saved state from {', '.join(names)}", freeze=True, untold=names)
 
+    def wait_for_state(self, head: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
+        """Return a ``Wait``, and in the end a stop, if a node may have a state that is not known.
+
+        ``needed``: only these nodes count.
+        """
+        found = unknown(self.view, self.known(head))
+        names = sorted(n for n in found if needed is None or n in needed)
+        if not names:
+            return None
+        what = "; ".join(f"{n} {found[n]}" for n in names[:_MAX_NAMED])
+        what += f"; and {len(names) - _MAX_NAMED} more nodes" if len(names) > _MAX_NAMED else ""
+        place = f" in {self.checkpointing.directory}" if head is None else ""
+        if not self.observed.state_overdue:
+            reason = f"waiting to learn which state there is{place}: {what}"
+            return Wait(reason=reason, for_state=True, freeze=True, untold=untold(self.view, head, frozenset()))
+        reason = f"it is still not known which state there is{place}: {what}; start the job again when that is repaired"
+        if head is None:
+            return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
+        return Commit(plan=stop_plan(head, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak), settle="now")
+
     def wait_for_pause(self, head: Plan, why: str) -> Wait | None:
         """Return a ``Wait`` if some workers have not yet stopped at the common step."""
         moving = () if self.observed.pause_overdue else pausing.moving(self.view, head)
@@ -221,6 +251,27 @@ def _never_started(reason: str, code: ExitCode) -> Finish:
     return Finish(record=Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0))
 
 
+def _anew(rules: _Rules) -> str:
+    directory = rules.checkpointing.directory
+    ways = f"use another --rdzv-id or checkpoint.durable.directory, or move the run's folder out of {directory}"
+    return f"to start anew, {ways}"
+
+
+def _refusal(rules: _Rules, why: str) -> str:
+    """Return the last message of a new job that can not continue from the files under its id."""
+    return f"the job can not continue from the files under its id: {why}; the files are untouched; {_anew(rules)}"
+
+
+def _check_files(rules: _Rules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:
+    """Return why a new job does not start yet, or not at all. Only files can hold the state of an earlier job."""
+    unreadable = rules.known(None).stock.unreadable
+    if unreadable:
+        node_id = min(unreadable)
+        return _never_started(_refusal(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION)
+    # A node with a slot must read its state there. A standby matters only if no other node has found one.
+    return rules.wait_for_state(None, {n.node_id for n in active} if state.step else None)
+
+
 def _start(rules: _Rules) -> Decision:
     view, min_nodes = rules.view, rules.config.min_nodes
     usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
@@ -241,11 +292,16 @@ def _start(rules: _Rules) -> Decision:
         return waits
     active = active_nodes(ready[:min_nodes])
     state, fallback = rules.resume(None, active), Fallback()
+    has_files = rules.checkpointing.directory is not None
+    hindrance = _check_files(rules, active, state) if state is not None and has_files else None
+    if hindrance is not None:
+        return hindrance
     if state is not None and state.refused and rules.policy.on_no_standby == "shrink":
         state = rules.resume(None, active, by_itself=True)
-        fallback = Fallback(reason="the captured states are of a group of another size", begins_again=True)
+        reason_to_begin = "the states in files are of a group of another size, and stay there"
+        fallback = Fallback(reason=reason_to_begin, begins_again=True)
     if state is not None and state.lost:
-        return _never_started(f"the run can not start: {state.words}", ExitCode.BAD_CONFIGURATION)
+        return _never_started(_refusal(rules, state.words), ExitCode.BAD_CONFIGURATION)
     plan = Plan(
         plan_id="",
         generation=1,
@@ -309,6 +365,54 @@ def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume | None, mad
     )
 
 
+def _run_on(rules: _Rules, head: Plan) -> Decision:
+    """Decide for a generation in which nothing is wrong."""
+    at_step = rehearsal.appointment(rules.view, head, rules.policy.rehearse_at_step)
+    request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
+    if request is not None:
+        return _rehearse(rules, head, request)
+    can_pause = rules.checkpointing.enabled and not rules.checkpointing.is_replica
+    return Wait(reason=f"generation {head.generation} is running", pause_at=at_step if can_pause else None)
+
+
+def _rehearse(rules: _Rules, head: Plan, request: Rehearsal) -> Decision:
+    """Restart the workers at the step at which all of them are paused, or decline."""
+    view, why = rules.view, f"a rehearsal of the way back ({request.reason})"
+
+    def decline(reason: str) -> Wait:
+        # Paused workers go on only after the record is written, because another agent may commit the plan first.
+        declined = Declined(number=request.number, reason=reason)
+        is_paused = pausing.reach(view, head) > 0
+        return Wait(reason=f"generation {head.generation} is running", pause=is_paused, declined=declined)
+
+    if obstacle := rehearsal.obstacle(view, head, rules.checkpointing):
+        return decline(obstacle)
+    if moving := pausing.moving(view, head):
+        late = f"the workers of {', '.join(moving)} did not stop at a step with their state saved in time"
+        return rules.wait_for_pause(head, why) or decline(late)
+    waits = rules.wait_for_holdings(head, rules.observed.silent - {n.node_id for n in head.active})
+    if waits is not None:
+        return replace(waits, pause=True)
+    step, state = pausing.target(view, head), rules.resume(head, head.active)
+    if state is None or state.step != step:
+        return decline(f"the state is not protected: step {step} could not be restored by all ranks")
+    case = Case(
+        first=None,
+        final=True,
+        clear=True,
+        charged=None,
+        strikes=head.strikes,
+        streak=Streak(),
+        run_ms=head.run_ms + rules.observed.generation_ms,
+        vacancies=[],
+        state=state,
+        fallback=Fallback(own_failure=head.fallback.own_failure),
+    )
+    plan = recovery_plan(view, head, case, head.active, assign(view, head, (), ()))
+    plan = replace(plan, reason=why, rehearsal=True, steps_made=step)
+    return Commit(plan=named(resumed(plan, state)), settle="now", pause=True, rehearsals=(request.number,))
+
+
 def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     view, policy, observed = rules.view, rules.policy, rules.observed
     found = blame.witnesses(view, head, done) + blame.late_witnesses(view, head, observed.late)
@@ -316,7 +420,7 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     needed = [v for v in vacancies if v.node.node_id not in done]
     alarm = looking.alarmed(view, head) if rules.watched else None
     if not found and not needed and alarm is None:
-        return Wait(reason=f"generation {head.generation} is running")
+        return _run_on(rules, head)
     first = blame.first_cause(found)
     if rules.watched and (first is None or first.weight != "primary"):
         seen = _look(rules, head, done, is_vague=first is not None)
@@ -342,19 +446,17 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     run_ms = head.run_ms + observed.generation_ms
     clear = blame.is_clear(first, found)
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
-    fallback, limit = Fallback(), policy.no_progress_limit
-    if is_consequence := ladder.is_consequence(head, first):
-        streak, fallback = head.streak, head.fallback
-    elif rules.checkpointing.enabled:
-        fallback = ladder.next_fallback(head, first, streak, limit=limit)
-    restore_failed = fallback.failures > head.fallback.failures
-    is_counted = not restore_failed and not is_consequence
-    if first is not None and is_counted and ladder.has_no_progress(first.cause, streak, limit=limit):
+    rung = _next_rung(rules, head, first, streak, state)
+    if (
+        first is not None
+        and rung.is_counted
+        and ladder.has_no_progress(first.cause, streak, limit=policy.no_progress_limit)
+    ):
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         plan = stop_plan(head, reason, ExitCode.NO_PROGRESS, first.cause, streak, clear=clear)
-        return Commit(plan=plan, settle="brief")
+        return Commit(plan=_keeping(rules, head, plan, state, _made(rules, head, first)), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
-    charged = blame.charged_node(first, head, lost) if is_counted else None
+    charged = blame.charged_node(first, head, lost) if rung.is_counted else None
     strikes = blame.next_strikes(head, first, charged if clear else None, run_ms, policy)
     vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
     return _fill(
@@ -366,14 +468,30 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
             clear=clear,
             charged=charged,
             strikes=strikes,
-            streak=streak if not restore_failed else Streak(),
+            streak=rung.streak,
             run_ms=run_ms,
             vacancies=vacancies,
             state=state,
-            fallback=fallback,
-            restore_failed=restore_failed,
+            fallback=rung.fallback,
         ),
     )
+
+
+def _next_rung(
+    rules: _Rules, head: Plan, first: blame.FaultWitness | None, streak: Streak, state: Resume | None
+) -> ladder.Rung:
+    cause = first.cause if first is not None else None
+    if ladder.is_consequence(head, cause):
+        return ladder.same_rung(head)
+    if state is None:
+        return ladder.Rung(fallback=Fallback(), streak=streak)
+    limit, exact = rules.policy.no_progress_limit, rules.checkpointing.exact
+    return ladder.next_rung(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
+
+
+def _made(rules: _Rules, head: Plan, first: blame.FaultWitness | None) -> int:
+    """Return the number of steps that the run has completed."""
+    return max(rules.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
 
 
 def _look(rules: _Rules, head: Plan, done: frozenset[str], *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
@@ -399,7 +517,7 @@ def _fill(rules: _Rules, head: Plan, case: Case) -> Decision:
     """Decide what happens to the vacant slots, and wait for what the plan needs."""
     view, observed = rules.view, rules.observed
     slots = assign(view, head, case.vacancies, observed.silent)
-    made = max(observed.step, head.recovery_step, (case.first.cause.step or 0) if case.first is not None else 0)
+    made = _made(rules, head, case.first)
     pause = False
     if case.first is None:
         waits = _put_off(rules, slots, made)
@@ -438,22 +556,25 @@ def _can_shrink(rules: _Rules, head: Plan, slots: SlotChanges) -> bool:
 
 def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
-    active = slots.nodes_after(head)
-    if slots.empty and not case.fallback.reason:
+    active, has_failed = slots.nodes_after(head), bool(case.fallback.reason)
+    if slots.empty and not has_failed:
         reason = f"the captured states fit a group of {len(head.active)} nodes, not of {len(active)}"
-        case = replace(case, fallback=replace(case.fallback, reason=reason))
-    state = case.state if active == head.active else rules.resume(head, active)
-    if state is not None and state.lost and not case.fallback.reason:
-        waits = rules.wait_for_holdings(head)
+        case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
+    state = case.state if active == head.active or slots.empty else rules.resume(head, active)
+    newest = (state.step, state.from_origin) if state is not None and state.step else None
+    if state is not None and newest is None and (state.lost or made):
+        waits = rules.wait_for_holdings(head) or (rules.wait_for_state(head) if case.first is not None else None)
         if waits is not None:
             return waits
+    if state is not None and state.lost and not case.fallback.reason:
         if case.first is None:
             reason = f"{slots.filled[0].reason}; training goes on, because {state.words}"
             return Wait(reason=reason, abandoned=slots.wish)
         case = replace(case, fallback=replace(case.fallback, reason=state.words))
     if case.fallback.reason:
-        if rules.checkpointing.exact:
-            return _not_exact(head, case, made)
+        end = _end_instead(rules, head, case, made, has_failed=has_failed, shrinks=bool(slots.empty))
+        if end is not None:
+            return end
         state = rules.resume(head, active, by_itself=True)
     if state is None or not state.step:
         if case.first is None and not slots.is_wanted and made:
@@ -462,7 +583,8 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
         if state is not None:
             again = made > 0 or rules.observed.generation_ms >= SHORT_MS
             case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
-    plan = replace(recovery_plan(rules.view, head, case, active, slots), steps_made=made)
+    plan = recovery_plan(rules.view, head, case, active, slots)
+    plan = replace(plan, steps_made=made, set_aside=newest if case.fallback.reason else None)
     return Commit(plan=named(resumed(plan, state)), settle=settle_time(rules.view, case, slots), pause=pause)
 
 
@@ -470,11 +592,30 @@ def _all_lost(made: int) -> str:
     return f"no state is kept: all {made} steps would be made again"
 
 
-def _not_exact(head: Plan, case: Case, made: int) -> Commit:
+def _end_instead(rules: _Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
+    """Return the last plan of a run that may not go on without its state. ``has_failed``: the way back has."""
     cause = case.first.cause if case.first is not None else None
-    reason = f"{case.fallback.reason}; the run is ended after step {made}, because workers.resume is exact"
-    plan = stop_plan(head, reason, ExitCode.TRAINING_FAILED, cause, case.streak, clear=case.clear)
-    return Commit(plan=plan, settle="window")
+    is_new_job = (has_failed or not shrinks) and is_inherited(rules.view, head, made)
+    code = ladder.ending_code(cause if has_failed else None, exact=rules.checkpointing.exact, is_new_job=is_new_job)
+    if code is None:
+        return None
+    reason = case.fallback.reason
+    if code == ExitCode.TRAINING_FAILED:
+        reason += f"; the run is ended after step {made}, because workers.resume is exact"
+    elif is_new_job:
+        reason = _refusal(rules, reason)
+    plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
+    if rules.checkpointing.directory is None and case.state is not None and case.state.step:
+        aside = (case.state.step, case.state.from_origin)
+        plan = named(replace(plan, set_aside=aside, reason=f"{reason}; {aside_notice(aside)}"))
+    return Commit(plan=_keeping(rules, head, plan, case.state, made), settle="window")
+
+
+def _keeping(rules: _Rules, head: Plan, plan: Plan, state: Resume | None, made: int) -> Plan:
+    """Return the stop plan, with the order to write the newest state if there is a directory that lacks it."""
+    if rules.checkpointing.directory is None or state is None or not state.step or is_inherited(rules.view, head, made):
+        return plan
+    return named(_with_files(rules, head, plan, state, made))
 
 
 def _no_standby(head: Plan, rules: _Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:

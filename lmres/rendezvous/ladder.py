@@ -1,36 +1,45 @@
-"""Choose how the workers start after a failure, so that a fault in our own parts can cost progress but never the run.
+"""Choose how the workers start after a failure, so that a good state is given up last, and never without a copy.
 
-============== =================================================== ===================================================
-how            what the workers do                                 when
-============== =================================================== ===================================================
-exact          restore the captured state and continue at its step after every failure, as long as this works
-by itself      start as under plain torchrun, from the program's   after the first failed restore (the second, if a
-               own newest checkpoint if it loads one; the state is damaged state was the cause), or if no state is left
-               captured again
-hands off      one of the two above, but nothing is captured or    after the second failed restore, and for the last
-               watched in the workers                              attempt before the run ends with "no progress"
-============== =================================================== ===================================================
+======== ========================================================= ====================================================
+failures what the workers do                                       when
+======== ========================================================= ====================================================
+0, 1     repeat the loop up to the state's step and restore it     after every failure, and once more if that has failed
+2        restore the same state at the first forward (``direct``)  the way back has failed twice
+3        start as under plain torchrun, from the program's own     ``direct`` has failed too, or the state does not fit
+         checkpoint if it has one; the state is set aside in files the program
+======== ========================================================= ====================================================
 
-So "no progress" (exit code 76) is only reported for a program that fails while nothing of it is captured or watched.
-Failures from outside (SIGKILL, a lost host, a stopped process) blame neither the program nor the restore: the next
-generation restores the exact state again.
+A way back has failed if the workers fail before their first new step. It has also failed if a later failure comes again
+at the same step, and the program has never had it without a restore. A failed way back spends no restart. A new step
+sets the count back to 0.
+
+A failure is the program's *own* if it came in a generation that restored nothing, or if the run has already given up a
+state for it. It never leads down. Before the run ends with "no progress" (exit code 76), one attempt runs with nothing
+captured or watched in the workers (``hands_off``). Failures from outside (SIGKILL, a lost host, a stopped process)
+blame neither the program nor the way back, unless they keep coming.
 """
 
 from __future__ import annotations
 
 import signal
+from dataclasses import dataclass, replace
 
-from lmres.rendezvous.blame import FaultWitness
-from lmres.rendezvous.plan import Cause, Fallback, Plan, Streak
+from lmres.errors import ExitCode
+from lmres.rendezvous.plan import Cause, Fallback, Plan, Streak, plain_text
 
 NO_WAY_BACK = "lmres.errors.ResumeError"
-"""The exception type in the report of a worker that could not restore its state."""
-_DAMAGED = "lmres.errors.StateError"
-"""The exception type in the report of a worker that found no complete copy of its state."""
+"""The exception type in the report of a worker that could not restore its state in this attempt."""
+MISMATCH = "lmres.errors.StateMismatch"
+"""That of a worker whose parameters have other names or shapes than those in the state."""
+NOT_EXACT = "lmres.errors.NotExact"
+"""That of a worker that would differ from a clean run, which the policy forbids."""
+DAMAGED = "lmres.errors.StateError"
+"""That of a worker that found no complete copy of its state."""
 _STATE_LOST = "lmres.quorum.epoch.StateLost"
-"""The exception type in the report of a worker that must begin again, because all other replicas do."""
-MAX_FAILURES = 2
-"""After this many failed restores in a row, the run restores no captured state any more."""
+"""That of a worker that must begin again, because all other replicas do."""
+DIRECT_AFTER = 2
+MAX_FAILURES = 3
+"""After this many failed ways back in a row, the state is given up."""
 OUTSIDE_FACTOR = 5
 """The limit for equal failures is this many times higher for failures from outside. They still count, because the
 kernel may kill a program that needs too much memory, and this can not always be detected."""
@@ -38,34 +47,114 @@ _FROM_OUTSIDE = frozenset({"node_lost", "node_unhealthy", "drain", "straggler", 
 _SIGNALS_FROM_OUTSIDE = frozenset({-signal.SIGKILL, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
 
 
-def next_fallback(head: Plan, first: FaultWitness | None, streak: Streak, *, limit: int) -> Fallback:
-    """Return what the next generation gives up after this first cause.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rung:
+    """How the next generation starts.
 
-    ``streak`` includes this failure. ``limit``: the number of equal failures after which the run ends.
+    ``is_counted``: the failure is the program's or its node's, so it spends a restart and may end the run.
     """
-    failures = head.fallback.failures
-    if first is None:
-        return Fallback(failures=failures, hands_off=failures >= MAX_FAILURES)
-    if way_back_failed(head, first.cause, streak, limit=limit):
-        failures = min(failures + 1, MAX_FAILURES)  # only a failure that raises this count uses up no restart
-        if _has_raised(first.cause, _DAMAGED) and failures < MAX_FAILURES:
-            return Fallback(failures=failures)  # the agent has banned this state, so an older one is used
-        reason = f"returning to step {head.recovery_step} failed: {first.cause.headline()}"
-        return Fallback(reason=reason, hands_off=failures >= MAX_FAILURES, failures=failures)
-    if head.recovery_step and not first.cause.on_way_back:
-        failures = 0  # this restore has worked
-    if failures >= MAX_FAILURES:
-        reason = f"restoring a state has failed {failures} times in a row and is not tried again"
-        return Fallback(reason=reason, hands_off=True, failures=failures)
-    if streak.count == limit - 1 and not is_from_outside(first.cause):
-        reason = "the same failure came again and was first seen right after a restore" if streak.after_restore else ""
-        return Fallback(reason=reason, hands_off=True, failures=failures)
-    return Fallback(failures=failures)
+
+    fallback: Fallback
+    streak: Streak
+    is_counted: bool = True
 
 
-def is_consequence(head: Plan, first: FaultWitness | None) -> bool:
+def next_rung(
+    head: Plan, cause: Cause | None, streak: Streak, state: tuple[int, int], *, limit: int, exact: bool = False
+) -> Rung:
+    """Return how the workers start after this first cause; None if nothing has failed.
+
+    ``streak`` includes this failure. ``state``: step and origin of the newest restorable state. ``limit``: the number
+    of equal failures after which the run ends. ``exact``: the policy allows no direct restore.
+    """
+    before = head.fallback
+    has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > head.recovery_step
+    failures = 0 if has_stepped else before.failures
+    same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
+    if cause is None:
+        return Rung(fallback=same, streak=streak)
+    if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
+        # The agent has banned that state. The older one gets all attempts.
+        return Rung(fallback=Fallback(own_failure=before.own_failure), streak=Streak(), is_counted=False)
+    is_repeated = streak.after_restore and streak.count >= max(2, limit - 1) and not is_from_outside(cause)
+    if is_repeated:
+        failures = max(before.failures, DIRECT_AFTER - 1)  # its first time has failed as well
+    if _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and head.recovery_step):
+        failures = MAX_FAILURES - 1  # another attempt would end in the same way
+    elif failures >= MAX_FAILURES or not (is_repeated or way_back_failed(head, cause, streak, limit=limit)):
+        return Rung(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
+    return _one_down(head, cause, streak, failures + 1, exact=exact)
+
+
+def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit: int) -> Fallback:
+    if is_from_outside(cause) or not streak.count:
+        return same
+    own = same.own_failure if streak.after_restore else streak.signature
+    return replace(same, own_failure=own, hands_off=streak.count == limit - 1)
+
+
+def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> Rung:
+    """Return the rung after a failed way back, which is number ``failures`` in a row."""
+    own, was_back = head.fallback.own_failure, came_back(cause)
+    if failures < MAX_FAILURES:
+        is_last = failures >= DIRECT_AFTER
+        fallback = Fallback(
+            failures=failures, direct=is_last and not exact, hands_off=is_last and exact and was_back, own_failure=own
+        )
+        return Rung(fallback=fallback, streak=streak, is_counted=False)
+    if was_back:  # if it comes once more without a restore and without our parts, the run ends
+        reason = f"the same failure follows each restore: {cause.headline()}"
+        fallback = Fallback(reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or own)
+        return Rung(fallback=fallback, streak=streak, is_counted=False)
+    reason = f"returning to step {head.recovery_step} failed: {cause.headline()}"
+    if _has_raised(cause, MISMATCH):
+        reason = f"the state of step {head.recovery_step} does not fit the program: {cause.headline()}"
+    if _is_ours(cause) and cause.exception is not None and cause.exception.message not in reason:
+        reason += f" ({plain_text(cause.exception.message)})"  # the headline has only its beginning
+    return Rung(fallback=Fallback(reason=reason, failures=failures, own_failure=own), streak=Streak(), is_counted=False)
+
+
+def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
+    """Return whether the workers failed before their first new step, and not for a reason of the program's own."""
+    if _has_raised(cause, NO_WAY_BACK):
+        return True
+    is_early = cause.on_way_back if cause.step is None else cause.step <= head.recovery_step
+    if not head.recovery_step or not is_early:
+        return False
+    if is_from_outside(cause):
+        return cause.on_way_back and streak.count >= limit
+    return streak.after_restore or not streak.count
+
+
+def came_back(cause: Cause) -> bool:
+    """Return whether the state had been restored when the program failed, so that it fits the program."""
+    return not cause.on_way_back and not _is_ours(cause)
+
+
+def ending_code(cause: Cause | None, *, exact: bool, is_new_job: bool) -> ExitCode | None:
+    """Return the exit code of a run that must end instead of giving up its state, None if it goes on.
+
+    ``cause``: the failure of the last way back, None if no state is left. ``is_new_job``: the job found this state in
+    files and has made no step.
+    """
+    if _has_raised(cause, NOT_EXACT):
+        return ExitCode.TRAINING_FAILED
+    if not exact and not is_new_job:
+        return None
+    if cause is not None and came_back(cause):
+        return ExitCode.NO_PROGRESS
+    return ExitCode.BAD_CONFIGURATION if is_new_job else ExitCode.TRAINING_FAILED
+
+
+def is_consequence(head: Plan, cause: Cause | None) -> bool:
     """Return whether a worker has ended only because all replicas begin again. The second time in a row counts."""
-    return first is not None and _has_raised(first.cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
+    return _has_raised(cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
+
+
+def same_rung(head: Plan) -> Rung:
+    """Return the rung of the newest plan again. What was captured since then is not given up."""
+    fallback = replace(head.fallback, reason="", begins_again=False, steps_made=0)
+    return Rung(fallback=fallback, streak=head.streak, is_counted=False)
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
@@ -76,23 +165,12 @@ def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
     return streak.count >= (limit * OUTSIDE_FACTOR if is_from_outside(cause) else limit)
 
 
-def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
-    """Return whether the program probably failed because a state was being restored.
-
-    A hang right after a restore counts too, unless the generation before ended with the same hang. Failures from
-    outside count only if they keep coming.
-    """
-    if _has_raised(cause, NO_WAY_BACK):
-        return True
-    if not cause.on_way_back or head.recovery_step == 0:
-        return False
-    if is_from_outside(cause):
-        return streak.count >= limit
-    return cause.exit_status is not None or streak.count <= 1
-
-
 def _has_raised(cause: Cause | None, type_name: str) -> bool:
     return cause is not None and cause.exception is not None and cause.exception.type_name == type_name
+
+
+def _is_ours(cause: Cause) -> bool:
+    return any(_has_raised(cause, name) for name in (NO_WAY_BACK, MISMATCH, NOT_EXACT, DAMAGED))
 
 
 def is_from_outside(cause: Cause) -> bool:

@@ -43,8 +43,18 @@ def target(view: View, head: Plan) -> int:
 
 def is_possible(view: View, head: Plan) -> bool:
     """Return whether the group has workers and no agent has reported that its workers can not pause."""
+    return view.formed(head.generation) is not None and not problem(view, head)
+
+
+def problem(view: View, head: Plan) -> str:
+    """Return why the workers of some node can not pause, or ""."""
     reports = (_report_of(view, head, n) for n in _training(view, head))
-    return view.formed(head.generation) is not None and not any(p is not None and p.problem for p in reports)
+    return next((p.problem for p in reports if p is not None and p.problem), "")
+
+
+def reach(view: View, head: Plan) -> int:
+    """Return the highest limit that an agent has published, 0 if none has."""
+    return max((p.reach for _, p in view.under(Paused, head.generation)), default=0)
 
 
 def moving(view: View, head: Plan) -> tuple[str, ...]:

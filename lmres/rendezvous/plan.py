@@ -98,7 +98,7 @@ class Streak:
     """How often the same failure has come back at the same step, in consecutive generations.
 
     The count starts again when the run has made progress, that is when a plan restores a later step than the plan
-    before. ``after_restore``: the failure was first seen right after a restore, never in a generation without one.
+    before. ``after_restore``: a restore may be the cause, because the program has had this failure only after one.
     """
 
     signature: str = ""
@@ -115,7 +115,8 @@ class Fallback:
     - ``begins_again``: nothing is restored although the run had made ``steps_made`` steps (0 if not known).
     - ``direct``: the workers restore the state at the first training forward and do not repeat the loop.
     - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
-    - ``failures``: how often restoring has failed in a row.
+    - ``failures``: how often the way back has failed in a row.
+    - ``own_failure``: the signature (``Streak``) of the last failure for which no restore is to blame.
     """
 
     reason: str = ""
@@ -124,6 +125,7 @@ class Fallback:
     direct: bool = False
     hands_off: bool = False
     failures: int = 0
+    own_failure: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,7 +26,7 @@ class Case:
     """The facts of one recovery.
 
     ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
-    restore. ``restore_failed``: restoring a state has failed; ``fallback`` says what is done instead.
+    restore. ``fallback``: what the next generation gives up.
     """
 
     first: FaultWitness | None
@@ -39,7 +39,6 @@ class Case:
     vacancies: list[Vacancy]
     state: Resume | None
     fallback: Fallback
-    restore_failed: bool
 
 
 def recovery_plan(
@@ -75,20 +74,22 @@ def recovery_plan(
     )
     first, charged = case.first, case.charged
     is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
+    is_told = case.fallback.reason and first is not None and first.cause.headline() in case.fallback.reason
     action: Action = "shrink" if slots.empty else "replace" if slots.filled else "restart"
+    wish = slots.filled[0] if slots.filled else None  # without a failure and without this, it is a rehearsal
     return Plan(
         plan_id="",
         generation=generation,
         from_generation=head.generation,
         action=action,
-        failure_class=first.cause.failure_class if first is not None else slots.filled[0].failure_class,
+        failure_class=first.cause.failure_class if first is not None else wish.failure_class if wish else "none",
         active=active,
         standby=standby,
         quarantined=tuple(quarantined),
-        reason=_reason(first if not case.restore_failed else None, slots),
+        reason=_reason(None if is_told else first, slots),
         recovery_source={str(n.slot): "none" for n in active},
         verdict="attributed" if case.clear else "inconclusive",
-        cause=first.cause if first is not None else slots.filled[0].cause,
+        cause=first.cause if first is not None else wish.cause if wish else None,
         charged=(charged.node_id,) if charged is not None and is_charged else (),
         dismissed=dismissed,
         strikes=tuple(s for s in case.strikes if s.node_id not in quarantined_ids),
@@ -171,6 +172,10 @@ def named(plan: Plan) -> Plan:
     return replace(plan, plan_id=f"g{plan.generation}-{digest}")
 
 
+def aside_notice(key: tuple[int, int]) -> str:
+    return f"the state of step {key[0]} is set aside in files"
+
+
 def resumed(plan: Plan, state: Resume | None) -> Plan:
     """Return the plan with the state that it restores."""
     if state is None:
@@ -183,6 +188,11 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         ]
     else:
         parts.append(state.words)
+        if back.failures and state.step:
+            how = "without repeating the loop" if back.direct else "in the same way"
+            parts.append(f"the way back has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
+    if plan.set_aside is not None:
+        parts.append(aside_notice(plan.set_aside))
     if back.hands_off:
         parts.append("the workers run without protection, because it may be the cause")
     return replace(

@@ -180,6 +180,25 @@ class StopRequest:
     reason: str
 
 
+@stored("reg/rehearsal")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rehearsal:
+    """The operator's request to restart the workers of ``generation`` without a loss. ``number`` counts from 1."""
+
+    number: int
+    generation: int
+    reason: str
+
+
+@stored("reg/declined/{number}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Declined:
+    """The rehearsal with this number does not take place, and why."""
+
+    number: int
+    reason: str
+
+
 # -- members ----------------------------------------------------------------------------------------------------------
 
 

@@ -7,7 +7,8 @@ also be newer than that, because before it the workers had not captured anything
 
 The wait for reports has a limit. A silent member is declared lost when its lease expires. A member that sends
 heartbeats but no report is skipped after ``TELL_MS``. A silent standby is waited for only if the plan would use it, or
-if the state would be lost without it.
+if the state would be lost without it. But a missing report never counts as "no state": if nothing else can be restored,
+the run waits for it, and in the end stops (``unknown``).
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from lmres.rendezvous.view import View
 
 TELL_MS = 10_000
 """How long a member that sends heartbeats may take to report what it holds."""
+FILES_MS = 60_000
+"""How long a new job waits at least to learn what is in the durable directory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,12 +34,14 @@ class Checkpointing:
     """Whether and how states are kept. ``replicas``: as in the policy.
 
     ``exact``: end the run if it can not continue from its exact step. ``directory``: for files, None if there are none.
+    ``is_replica``: the run is one replica of ``mode: quorum``.
     """
 
     enabled: bool = False
     replicas: int = 2
     exact: bool = False
     directory: str | None = None
+    is_replica: bool = False
 
     @staticmethod
     def of(policy: Policy | None) -> Checkpointing:
@@ -49,6 +54,7 @@ class Checkpointing:
             replicas=policy.checkpoint.replicas,
             exact=policy.workers.resume == "exact",
             directory=policy.checkpoint.durable.directory if wanted else None,
+            is_replica=policy.mode == "quorum",
         )
 
 
@@ -107,6 +113,21 @@ class Known:
     def of(view: View, head: Plan | None) -> Known:
         held = valid_holdings(view, head.generation if head is not None else 0)
         return Known(held=held, stock=Stock.of(held))
+
+
+def unknown(view: View, known: Known) -> dict[str, str]:
+    """Return the live members that may have a state that is not in the reports, each with the reason."""
+    heard = {h.node_id for h in known.held}
+    silent = {m.node_id: "has not reported its saved state" for m in view.live_members() if m.node_id not in heard}
+    return silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
+
+
+def is_inherited(view: View, head: Plan, made: int) -> bool:
+    """Return whether this job began with a state of an earlier one and has made no step. ``made``: the newest step."""
+    first = view.get(Plan, 1)
+    if first is None or not head.recovery_step or head.recovery_origin >= first.origin:
+        return False
+    return max(made, head.steps_made) <= first.recovery_step
 
 
 def newest_trusted(view: View, head: Plan) -> tuple[int, int] | None:
@@ -170,20 +191,37 @@ def resume(
             began_again = head is not None and not head.recovery_step and bool(known.stock.copies)
             none_left = began_again and all(any(d.covers(key) for d in doubts) for key in known.stock.copies)
             from_zero = trusted == (0, 0) or none_left
-            return replace(
-                _from_nothing(found, head, slots, origin, silence, from_zero=from_zero), doubts=doubts, silence=silence
-            )
+            if head is None and not found.refused:
+                found = replace(found, lost=_was_complete(known.stock))
+            has_files = bool(known.stock.durable)
+            nothing = _from_nothing(found, head, slots, origin, silence, from_zero=from_zero, has_files=has_files)
+            return replace(nothing, doubts=doubts, silence=silence)
+
+
+def _was_complete(stock: Stock) -> bool:
+    """Return whether an earlier job had a state in files, although none can be restored.
+
+    A single incomplete step is what a job leaves that was killed while it wrote its first one.
+    """
+    is_any_whole = any(copy.for_all for copies in stock.copies.values() for copy in copies)
+    return is_any_whole or (bool(stock.ever) and len(stock.copies) != 1)
 
 
 def _from_nothing(
-    found: NothingToRestore, head: Plan | None, slots: dict[int, str], origin: int, silence: str, *, from_zero: bool
+    found: NothingToRestore,
+    head: Plan | None,
+    slots: dict[int, str],
+    origin: int,
+    silence: str,
+    *,
+    from_zero: bool,
+    has_files: bool,
 ) -> Resume:
     """Return the result if no state can be restored.
 
-    A new run may start from the beginning although an earlier one left states. A run that continues may do so only if
-    none of its states is trusted (``from_zero``).
+    If there was a state, it counts as lost, unless none is trusted (``from_zero``).
     """
-    was_there = head is not None and not from_zero and (found.lost or head.recovery_step > 0)
+    was_there = not from_zero and (found.lost or (head is not None and head.recovery_step > 0))
     refused = found.refused and not from_zero
     lost = was_there or refused
     reason = (
@@ -191,7 +229,9 @@ def _from_nothing(
     )
     words = f"begins at step 0: {reason}{silence}"
     if refused:
-        words = f"{reason}{silence}; start with the old shape, or with another --rdzv-id or durable.directory"
+        words = f"{reason}{silence}; start with the old shape"
+    elif lost and has_files:
+        words = f"{reason}{silence}"
     elif lost:
         words = f"{reason}{silence}; checkpoint.durable.directory would have kept states on disk"
     return Resume(

@@ -17,7 +17,7 @@ from lmres.ports import Txn, TxnResult
 from lmres.rendezvous.leaving import Notice
 from lmres.rendezvous.plan import Cause, Plan
 from lmres.rendezvous.records import Formed, Keys, Lease, Member, RunConfig, Saved
-from lmres.rendezvous.resume import Checkpointing
+from lmres.rendezvous.resume import FILES_MS, Checkpointing
 
 Requests: TypeAlias = Generator[Txn, TxnResult, None]
 Asked: TypeAlias = Generator[Txn, TxnResult, bool]
@@ -29,7 +29,8 @@ T = TypeVar("T")
 class AgentSettings:
     """Settings that do not change during an agent's life, except that ``me.incarnation`` is only the first one.
 
-    ``watched``: agents can report what their workers are doing.
+    ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a new job waits to learn
+    what is in the durable directory.
     """
 
     keys: Keys
@@ -38,6 +39,7 @@ class AgentSettings:
     recovery: Recovery
     join_timeout_ms: int
     form_timeout_ms: int
+    files_timeout_ms: int = FILES_MS
     checkpointing: Checkpointing = field(default_factory=Checkpointing)
     watched: bool = False
 
@@ -125,10 +127,11 @@ class Look:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
     """Stop the workers of this generation at the boundary of ``step`` (1: the next boundary). None: let them
-    continue."""
+    continue. ``ahead``: the step may be far away, so nothing is reported until a worker is there."""
 
     generation: int
     step: int | None
+    ahead: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

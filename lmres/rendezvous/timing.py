@@ -49,6 +49,7 @@ class Timing:
     _enough_ms: int | None = None
     _waiting_ms: int | None = None
     _pausing_ms: int | None = None
+    _unknown_ms: int | None = None
     _abandoned: tuple[str, int] = ("", 0)
     _holdings_awaited_ms: dict[str, int] = field(default_factory=dict)
     _sightings_awaited_ms: dict[str, int] = field(default_factory=dict)
@@ -73,7 +74,7 @@ class Timing:
         generation = self.ledger.view.generation
         if self._head_seen[0] != generation:
             self._head_seen = (generation, self.ledger.leases.attended_ms(now_ms))
-            self._waiting_ms = self._pausing_ms = None
+            self._waiting_ms = self._pausing_ms = self._unknown_ms = None
             self._abandoned = ("", 0)
             self._holdings_awaited_ms.clear()
             self._sightings_awaited_ms.clear()
@@ -105,8 +106,18 @@ class Timing:
             holdings_overdue=frozenset(
                 m.node_id for m in ledger.view.live_members() if self._holdings_overdue(m, attended_ms)
             ),
+            state_overdue=self._is_state_overdue(attended_ms),
             healthy_overdue=self._is_healthy_overdue(attended_ms),
         )
+
+    def _is_state_overdue(self, attended_ms: int) -> bool:
+        """Return whether the run has waited too long to learn whether there is a state.
+
+        A run that has trained waits longer than a new job, because its end would lose what is in memory.
+        """
+        settings, is_new = self.settings, self.ledger.view.head() is None
+        limit_ms = settings.files_timeout_ms if is_new else settings.join_timeout_ms
+        return self._unknown_ms is not None and attended_ms - self._unknown_ms >= limit_ms
 
     def _is_healthy_overdue(self, attended_ms: int) -> bool:
         """Return whether enough nodes for a start have been there for a while, whatever their health."""
@@ -198,6 +209,10 @@ class Timing:
             self._waiting_ms = None
         elif wait.for_standby and self._waiting_ms is None:
             self._waiting_ms = attended_ms
+        if not wait.for_state and not wait.untold:
+            self._unknown_ms = None
+        elif self._unknown_ms is None:
+            self._unknown_ms = attended_ms
         left = untold(view, view.head(), frozenset()) if wait.freeze else ()  # without a freeze no node has to report
         live = {m.incarnation for m in view.live_members() if m.node_id in left}
         self._holdings_awaited_ms = {i: ms for i, ms in self._holdings_awaited_ms.items() if i in live}

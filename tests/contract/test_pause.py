@@ -213,3 +213,18 @@ def test_a_page_that_is_gone_can_not_be_written() -> None:
     page_._fd = -1
     page_.pause(3)
     page_.close()
+
+
+def test_a_step_that_is_requested_ahead_is_reported_only_when_a_worker_is_there(harness: Harness) -> None:
+    crew, workers = harness.crew, started(harness, 0.005, 0.01)
+    crew.pause(90_000, generation=crew.generation, ahead=True)
+    assert crew.paused is None
+    crew.pause(1, generation=crew.generation)  # a drain comes first
+    goal = paused(harness).reach + 20
+    assert goal < 90_000
+    crew.pause(goal, generation=crew.generation, ahead=True)
+    assert paused(harness, lambda p: p.step is not None).step == goal
+    crew.pause(1, generation=crew.generation)
+    crew.pause(goal, generation=crew.generation)
+    assert (crew.paused.reach, crew.paused.step) == (goal, goal)
+    assert [w.progress.step for w in workers] == [goal, goal]

@@ -30,6 +30,7 @@ from lmres.rendezvous.records import (
     Member,
     Paused,
     Ready,
+    Rehearsal,
     RunConfig,
     Saved,
     StopRequest,
@@ -223,6 +224,8 @@ class Story:
         ddp: bool = False,
         incarnation: str = "",
         generation: int | None = None,
+        unlisted: str = "",
+        unreadable: str = "",
     ) -> Story:
         """The node tells what its vault holds: images as RANK@STEP/ORIGIN, with +PART where not all parts are there.
 
@@ -242,12 +245,16 @@ class Story:
             copies=copies,
             ever=bool(copies) if ever is None else ever,
             problem=problem,
+            unlisted=unlisted,
+            unreadable=unreadable,
         )
         self.put(self.keys.of(Holdings, node), held)
         what = [*images, *(f"{i} in files" for i in files.split())]
         what += [f"{spoilt} is not finite"] if spoilt else []
         what += [f"of {topology}"] if nodes else []
         what += [f"problem: {problem}"] if problem else []
+        what += [f"files not read: {unlisted}"] if unlisted else []
+        what += [f"unreadable: {unreadable}"] if unreadable else []
         what += ["had state once"] if held.ever and not copies else []
         self.lines.append(f"holds: {held.incarnation} in generation {held.generation}: {', '.join(what) or 'nothing'}")
         return self
@@ -402,6 +409,11 @@ class Story:
         self.lines.append("operator: stop")
         return self
 
+    def operator_rehearses(self, number: int = 1) -> Story:
+        self.put(self.keys.of(Rehearsal), Rehearsal(number=number, generation=self.view.generation, reason="a try"))
+        self.lines.append("operator: rehearse")
+        return self
+
     def garbage(self, key: str, value: str) -> Story:
         self.text(key, value)
         self.lines.append(f"garbage in {key.removeprefix(self.keys.base)}: {value!r}")
@@ -432,6 +444,8 @@ class Story:
     def waits(self, **observed: Any) -> Wait:
         decision = self.decides(**observed)
         assert isinstance(decision, Wait), decision
+        if decision.declined is not None:
+            self.put(self.keys.of_record(decision.declined), decision.declined)
         return decision
 
     def transcript(self) -> str:
@@ -476,7 +490,9 @@ def _plain(value: Any) -> str:
 def _told(decision: Decision) -> list[str]:
     match decision:
         case Wait():
-            return [f"=> wait{' for a standby' if decision.for_standby else ''}: {decision.reason}"]
+            lines = [f"=> wait{' for a standby' if decision.for_standby else ''}: {decision.reason}"]
+            lines += [f"   pauses at step: {decision.pause_at}"] if decision.pause_at else []
+            return lines + ([f"   no rehearsal: {decision.declined.reason}"] if decision.declined else [])
         case Finish():
             record = decision.record
             return [f"=> finish: {record.outcome} with {record.exit_code}: {record.reason}"]
@@ -499,6 +515,7 @@ def _plan_told(decision: Commit) -> list[str]:
         "streak": f"{plan.streak.count} x {plan.streak.signature}" if plan.streak.count else "",
         "resumes": _resumes(plan) if plan.recovery_step and plan.action != "stop" else "",
         "falls back": _falls_back(plan),
+        "sets aside": "step {}/{}".format(*plan.set_aside) if plan.set_aside else "",
         f"writes step {plan.recovery_step}/{plan.recovery_origin}": " ".join(
             f"{rank}={node}" for rank, node in sorted(plan.writers.items())
         ),
@@ -517,6 +534,7 @@ def _falls_back(plan: Plan) -> str:
     back = plan.fallback
     told = [
         f"{back.steps_made} steps are made again" if back.steps_made else "",
+        "direct" if back.direct else "",
         "hands off" if back.hands_off else "",
         f"the way back has failed {back.failures} times" if back.failures else "",
     ]

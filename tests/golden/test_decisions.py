@@ -1,7 +1,6 @@
 """Transcripts of decisions: the records, the plan, the reason. Reviewed as text, under ``decisions/``."""
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -504,76 +503,6 @@ def state_is_restored_and_the_step_stays_too_large() -> Story:
     story.raises("b", *oom, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
     story.forms().raises("b", *oom, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
     story.forms().raises("b", *oom, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-    return story
-
-
-# -- the ladder: what follows when the way back itself fails ----------------------------------------------------------
-
-WAY_BACK = ("lmres.errors.ResumeError", "step 7 was reached, but the program does not stand where it stood")
-
-
-def _restored(*, step: int = 7, **rules: Any) -> Story:
-    """Generation 2 goes on from step 7."""
-    story = started(checkpointing=True, **rules)
-    story.exits("b", -9, step=step).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-    return story.forms()
-
-
-def way_back_fails_and_the_program_starts_by_itself() -> Story:
-    story = _restored()
-    story.raises("b", *WAY_BACK, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-    # What is captured from now on is used again; what was captured before is not.
-    story.forms().exits("a", -9, step=4).holds("a", "0@7/1", "0@4/3").holds("b", "1@7/1", "1@4/3").commits()
-    story.forms().raises("b", *WAY_BACK, step=4).holds("a", "0@4/3").holds("b", "1@4/3").commits()
-    story.forms().exits("a", -9, step=6).holds("a", "0@4/3").holds("b", "1@4/3").commits()
-    return story
-
-
-def way_back_has_failed_twice_and_the_group_shrinks() -> Story:
-    story = _restored(on_no_standby="shrink")
-    for _ in range(2):
-        story.raises("b", *WAY_BACK, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-        story.forms()
-    story.goes("a").holds("b", "1@7/1").commits()
-    return story
-
-
-def way_back_fails_in_the_code_of_the_program() -> Story:
-    story = _restored()
-    story.raises("b", "AttributeError", "'NoneType' object has no attribute 'data'", step=7, on_way_back=True)
-    story.holds("a", "0@7/1").holds("b", "1@7/1").commits()
-    return story
-
-
-def way_back_is_taken_again_after_a_kill_on_it() -> Story:
-    story = _restored(node_strikes=9)
-    for _ in range(3):
-        story.exits("b", -9, step=7, on_way_back=True).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-        story.forms()
-    return story
-
-
-def way_back_fails_and_only_exact_is_allowed() -> Story:
-    story = _restored(exact=True)
-    story.raises("b", *WAY_BACK, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-    return story
-
-
-def failure_of_the_program_is_seen_without_us_before_the_run_ends() -> Story:
-    story = started(checkpointing=True)
-    for _ in range(3):
-        story.raises("b", "ValueError", "bad sample", step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-        if story.head().action != "stop":
-            story.forms()
-    return story
-
-
-def failure_first_seen_after_a_restore_is_not_taken_for_the_program() -> Story:
-    story = _restored(node_strikes=9)
-    for _ in range(3):
-        story.raises("b", "ValueError", "bad sample", step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
-        if story.head().action != "stop":
-            story.forms()
     return story
 
 

@@ -281,9 +281,9 @@ class Crew:
         if stopper is not None:
             stopper.join(timeout_s)
 
-    def pause(self, step: int | None, *, generation: int) -> None:
+    def pause(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
         """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``Standstill.request``."""
-        self._standstill.request(step, generation=generation)
+        self._standstill.request(step, generation=generation, ahead=ahead)
 
     # -- reports and exits of workers ----------------------------------------------------------------------------------
 

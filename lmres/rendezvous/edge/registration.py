@@ -14,7 +14,7 @@ from lmres.rendezvous.edge.host import boot_name, versions
 from lmres.rendezvous.edge.workers.proctree import read_process
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.records import Keys, Member, RunConfig
-from lmres.rendezvous.resume import Checkpointing
+from lmres.rendezvous.resume import FILES_MS, Checkpointing
 from lmres.rendezvous.rounds import AgentSettings
 
 FORM_TIMEOUT_S = 60.0
@@ -52,6 +52,7 @@ def make_settings(
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,
         join_timeout_ms=round(options.join_timeout_s * 1000),
+        files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
         form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + used.workers.stop_grace_s) * 1000),
     )
 

@@ -53,8 +53,8 @@ from lmres.rendezvous.edge.workers.guardian import Guardian
 from lmres.rendezvous.edge.workers.warm_fit import Launch
 from lmres.rendezvous.leaving import Notice
 from lmres.rendezvous.options import AgentOptions
-from lmres.rendezvous.plan import Cause
-from lmres.rendezvous.records import Lease, ProgramImports
+from lmres.rendezvous.plan import Cause, plain_text
+from lmres.rendezvous.records import Declined, Lease, Member, ProgramImports
 from lmres.rendezvous.resume import Checkpointing
 from lmres.rendezvous.rounds import Inputs, Leave, Look, Order, Outcome, Pause, ShowSuccess, StopWorkers
 from lmres.rendezvous.vacancies import sickness
@@ -93,6 +93,7 @@ class Runtime(ABC):
         self._leave: Leave | None = None
         self._notice: Notice | None = None
         self._logged_notice: Notice | None = None
+        self._declined: set[int] = set()
         self._waiting = False
         self._port = MasterPort(self.options.ports)
         self._restarts_left: int | None = None
@@ -333,6 +334,7 @@ class Runtime(ABC):
     def _apply(self, outcome: Outcome) -> None:
         """Pass the outcome of a round to all parts, then carry out its orders."""
         self._log_notice()
+        self._report_declined()
         if self._safe is not None:
             config = self._agent.view.config
             if config is not None and self._agent.ledger.registered:
@@ -389,6 +391,16 @@ class Runtime(ABC):
                 notice.within_ms // 1000,
             )
 
+    def _report_declined(self) -> None:
+        """Report each rehearsal that does not take place, once."""
+        view = self._agent.view
+        for stored, declined in view.under(Declined):
+            if declined.number not in self._declined:
+                self._declined.add(declined.number)
+                if stored.revision > view.revision_of(Member, self.node_id):  # not from before this agent's time
+                    log.warning("no rehearsal, training continues: %s", plain_text(declined.reason))
+                    self.events.emit("rehearsal_declined", view.generation, reason=declined.reason)
+
     def _carry_out(self, order: Order) -> None:
         match order:
             case StopWorkers():
@@ -396,7 +408,7 @@ class Runtime(ABC):
             case ShowSuccess():
                 self._crew.show_success()
             case Pause():
-                self._crew.pause(order.step, generation=order.generation)
+                self._crew.pause(order.step, generation=order.generation, ahead=order.ahead)
             case Look():
                 self._detectors.look(order.generation)
             case _ if self._safe is not None:

@@ -26,43 +26,46 @@ class Standstill:
         self.paused: Paused | None = None
         """The record for the other agents; None while the workers are not asked to stop."""
         self.requested_step: int | None = None
+        self._appointed: int | None = None
+        """The requested step, if it was requested ahead."""
         self._generation = 0
         self._expected = 0
         self._restored_step = 0
 
     def begin(self, generation: int, *, expected: int, restored_step: int) -> None:
         """Forget the last generation. The caller holds the lock."""
-        self.requested_step = self.paused = None
+        self.requested_step = self._appointed = self.paused = None
         self._expected, self._restored_step = expected, restored_step
         self._generation = generation
 
-    def request(self, step: int | None, *, generation: int) -> None:
+    def request(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
         """Ask the workers to stop at the boundary of ``step`` (1: the next boundary), or to continue (None).
 
         Workers of an older generation are not released: they wait until they are stopped. ``Paused.reach`` is computed
-        from the progress that the workers show *after* the request is on their pages.
+        from the progress that the workers show *after* the request is on their pages. With ``ahead`` there is no
+        record until a worker has come to that step, so a pause for another reason does not wait for it.
         """
         with self._lock:
-            if step == self.requested_step or generation != self._generation:
+            is_known = step == self.requested_step and (ahead or step is None or self.paused is not None)
+            if is_known or generation != self._generation:
                 return
-            self.requested_step = step
+            appointed = self._appointed
+            self.requested_step, self._appointed = step, step if ahead else None
             workers = self._monitor.workers(self._generation)
             for worker in workers:
                 worker.progress.pause(step or 0)
-            if step is None:
+            if step is None or ahead:
                 self.paused = None
                 for worker in workers:
                     worker.reported.paused_at = None
             elif self.paused is None:
                 done = max((w.progress.step for w in workers), default=0)
-                me = self._context.me
-                self.paused = Paused(
-                    generation=self._generation,
-                    node_id=me.node_id,
-                    incarnation=me.incarnation,
-                    reach=max(done, self._restored_step, 1) + 1,
-                )
+                self.paused = self._record(done if done == appointed else max(done, self._restored_step, 1) + 1)
         self._update()
+
+    def _record(self, reach: int) -> Paused:
+        me = self._context.me
+        return Paused(generation=self._generation, node_id=me.node_id, incarnation=me.incarnation, reach=reach)
 
     def worker_answered(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
         """Handle a worker's report that it has stopped and saved its state, that it can not, or that it continues."""
@@ -70,8 +73,12 @@ class Standstill:
         if not isinstance(step, int):
             return
         with self._lock:
-            if worker.place.generation != self._generation or self.paused is None:
-                return  # the request was withdrawn in the meantime
+            if worker.place.generation != self._generation:
+                return
+            if self.paused is None:
+                if self._appointed is None or step < self._appointed:
+                    return  # the request was withdrawn in the meantime
+                self.paused = self._record(self._appointed)
             if message.get("kind") == "goes_on":
                 worker.reported.paused_at = None
             elif problem:

@@ -4,48 +4,102 @@ from dataclasses import replace
 
 import pytest
 
-from lmres.rendezvous.blame import FaultWitness
-from lmres.rendezvous.ladder import MAX_FAILURES, NO_WAY_BACK, has_no_progress, next_fallback
+from lmres.errors import ExitCode
+from lmres.rendezvous.ladder import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT, ending_code, has_no_progress, next_rung
 from lmres.rendezvous.plan import Cause, ExceptionInfo, Fallback, Streak
 from tests.golden.story import started
 
-HEAD = started().exits("a", -9, step=30).commits()
+HEAD = replace(started().exits("a", -9, step=30).commits(), recovery_step=30, recovery_origin=1)
+NEW = Streak(signature="new", count=1, after_restore=True)
 
 
-def cause(*, on_way_back: bool, type_name: str = "ValueError") -> FaultWitness:
+def cause(type_name="ValueError", **more):
     raised = ExceptionInfo(type_name=type_name, message="")
     made = Cause(failure_class="user_exception", node_id="a", incarnation="a.1", host="h", detail="", exception=raised)
-    return FaultWitness(weight="primary", revision=1, cause=replace(made, exit_status=1, on_way_back=on_way_back))
+    return replace(made, **{"exit_status": 1, "step": 30, **more})
 
 
-def after(first: FaultWitness | None, *, failures: int, step: int = 30) -> Fallback:
-    head = replace(HEAD, recovery_step=step, fallback=Fallback(failures=failures))
-    return next_fallback(head, first, Streak(count=1), limit=3)
+def after(failure, before=None, *, streak=NEW, state=(30, 1), head=HEAD, **more):
+    return next_rung(replace(head, fallback=before or Fallback()), failure, streak, state, limit=3, **more)
 
 
-def test_a_successful_restore_resets_the_count_of_failures() -> None:
-    assert after(cause(on_way_back=False), failures=1) == Fallback()
-    assert after(cause(on_way_back=True, type_name=NO_WAY_BACK), failures=1).hands_off
-    assert after(cause(on_way_back=True, type_name=NO_WAY_BACK), failures=2).failures == 2, "so it uses up a restart"
+FAILED_WAYS = {
+    "ours": cause(NO_WAY_BACK, on_way_back=True),
+    "exception": cause(on_way_back=True),
+    "memory": cause(failure_class="out_of_memory", exception=None, exit_status=-9, on_way_back=True),
+    "hang": cause(failure_class="hang", exception=None, exit_status=None, on_way_back=True),
+    "crash in the first step": cause(failure_class="process_crash", exception=None, exit_status=-11),
+    "crash before attaching": cause(exception=None, step=None, on_way_back=True),
+}
 
 
-def test_an_older_state_is_used_after_a_damaged_one() -> None:
-    damaged = cause(on_way_back=True, type_name="lmres.errors.StateError")
-    assert after(damaged, failures=0) == Fallback(failures=1)
-    assert after(damaged, failures=1).reason, "the program starts by itself"
+@pytest.mark.parametrize("failure", FAILED_WAYS.values(), ids=FAILED_WAYS)
+def test_a_way_back_is_tried_twice_and_then_directly_without_spending_a_restart(failure):
+    rungs = [after(failure)]
+    for _ in range(2):
+        rungs.append(after(failure, rungs[-1].fallback))
+    assert [(r.fallback.direct, bool(r.fallback.reason)) for r in rungs] == [
+        (False, False),
+        (True, False),
+        (False, True),
+    ]
+    assert not any(r.is_counted for r in rungs)
 
 
-def test_a_start_without_a_restore_keeps_the_count() -> None:
-    assert after(cause(on_way_back=False), failures=1, step=0).failures == 1
+def test_a_new_step_resets_the_count():
+    rung = after(cause(step=31), Fallback(failures=2, direct=True))
+    assert (rung.fallback, rung.is_counted) == (Fallback(), True)
 
 
-@pytest.mark.parametrize("failures", [MAX_FAILURES - 1, MAX_FAILURES])
-def test_a_replacement_without_a_failure_keeps_the_rung(failures: int) -> None:
-    found = after(None, failures=failures)
-    assert (found.failures, found.hands_off) == (failures, failures == MAX_FAILURES)
+@pytest.mark.parametrize("failure", [None, cause(exception=None, exit_status=-9, on_way_back=True)])
+def test_a_replacement_or_a_kill_on_the_way_back_keeps_the_rung(failure):
+    assert after(failure, Fallback(failures=2, direct=True)).fallback == Fallback(failures=2, direct=True)
+
+
+def test_the_programs_own_failure_never_leads_down():
+    own = Streak(signature="own", count=2)
+    assert after(cause(), streak=own).fallback == Fallback(hands_off=True, own_failure="own")
+
+
+def test_an_older_state_gets_all_attempts_after_a_damaged_one():
+    rung = after(cause(DAMAGED), Fallback(failures=2, direct=True), state=(20, 1))
+    assert (rung.fallback, rung.is_counted) == (Fallback(), False)
+
+
+@pytest.mark.parametrize("type_name", [MISMATCH, NOT_EXACT])
+def test_useless_attempts_are_skipped_and_the_reason_has_the_whole_message(type_name):
+    raised = ExceptionInfo(type_name=type_name, message="a has shape (1,)\nnot (2,)")
+    assert "not (2,)" in after(cause(exception=raised)).fallback.reason
+
+
+def test_the_policy_exact_has_no_direct_restore():
+    assert after(cause(NO_WAY_BACK), Fallback(failures=1), exact=True).fallback == Fallback(failures=2)
+
+
+def test_a_replica_that_finds_no_way_to_the_others_comes_to_an_end():
+    head, rung, counted = replace(HEAD, recovery_step=0, recovery_origin=0), None, []
+    for _ in range(5):
+        rung = after(cause(NO_WAY_BACK, step=0), rung and rung.fallback, head=head, state=(0, 0))
+        counted.append(rung.is_counted)
+    assert counted == [False, False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("failure", "exact", "is_new_job", "code"),
+    [
+        (cause(NO_WAY_BACK), False, False, None),
+        (cause(NO_WAY_BACK), True, False, ExitCode.TRAINING_FAILED),
+        (cause(NOT_EXACT), True, True, ExitCode.TRAINING_FAILED),
+        (cause(MISMATCH), True, True, ExitCode.BAD_CONFIGURATION),
+        (None, False, True, ExitCode.BAD_CONFIGURATION),
+        (cause(), False, True, ExitCode.NO_PROGRESS),
+    ],
+)
+def test_which_runs_end_instead_of_giving_up_their_state(failure, exact, is_new_job, code):
+    assert ending_code(failure, exact=exact, is_new_job=is_new_job) == code
 
 
 @pytest.mark.parametrize(("status", "times"), [(1, 3), (-11, 3), (-9, 15), (-15, 15)])
-def test_a_program_that_is_killed_from_outside_gets_more_attempts(status: int, times: int) -> None:
-    found = replace(cause(on_way_back=False).cause, failure_class="process_crash", exit_status=status)
+def test_a_program_that_is_killed_from_outside_gets_more_attempts(status, times):
+    found = cause(failure_class="process_crash", exit_status=status)
     assert [has_no_progress(found, Streak(count=n), limit=3) for n in (times - 1, times)] == [False, True]

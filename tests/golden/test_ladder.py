@@ -1,0 +1,209 @@
+"""Transcripts of decisions about the way back: the ladder, a new job that finds files, rehearsals."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from lmres.rendezvous.ladder import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT
+from tests.golden.story import Story, started
+
+WAY_BACK = (NO_WAY_BACK, "step 7 was reached, but the program does not stand where it stood")
+WIDER = (MISMATCH, "0.weight has the shape (32, 16) in the state and (64, 16) in the program")
+FILES = "0@100/3 1@100/3"
+
+
+def _held(story: Story, key: str = "7/1") -> Story:
+    return story.holds("a", f"0@{key}").holds("b", f"1@{key}")
+
+
+def _restored(**rules: Any) -> Story:
+    """Generation 2 goes on from step 7."""
+    story = started(checkpointing=True, **rules)
+    _held(story.exits("b", -9, step=7)).commits()
+    return story.forms()
+
+
+def _fails(story: Story, times: int, *exception: str, step: int = 7, key: str = "7/1", **more: Any) -> Story:
+    for _ in range(times):
+        if _held(story.raises("b", *exception, step=step, **more), key).commits().action != "stop":
+            story.forms()
+    return story
+
+
+def _new_job() -> Story:
+    return Story(checkpointing=True, directory="/files").joins("a", "b")
+
+
+def _from_files(times: int, *exception: str, **more: Any) -> Story:
+    story = _new_job()
+    story.holds("a", files=FILES).holds("b", files=FILES).commits()
+    for _ in range(times):
+        story.forms().raises("b", *exception, step=100, **more).holds("a", files=FILES).holds("b", files=FILES)
+        story.commits()
+    return story
+
+
+# -- the ladder -------------------------------------------------------------------------------------------------------
+
+
+def way_back_fails_and_the_program_starts_by_itself() -> Story:
+    story = _fails(_restored(), 3, *WAY_BACK)
+    # What is captured from now on is used again, with all attempts; what was captured before is not.
+    story.exits("a", -9, step=4).holds("a", "0@7/1", "0@4/5").holds("b", "1@7/1", "1@4/5").commits()
+    return _fails(story.forms(), 1, *WAY_BACK, step=4, key="4/5")
+
+
+def way_back_has_failed_twice_and_the_group_shrinks() -> Story:
+    story = _fails(_restored(on_no_standby="shrink"), 2, *WAY_BACK)
+    story.goes("a").holds("b", "0@7/1", "1@7/1").commits()
+    return story
+
+
+def way_back_fails_in_the_code_of_the_program() -> Story:
+    return _fails(_restored(), 3, "AttributeError", "'NoneType' object has no attribute 'data'", on_way_back=True)
+
+
+def way_back_is_taken_again_after_a_kill_on_it() -> Story:
+    story = _restored(node_strikes=9)
+    for _ in range(3):
+        _held(story.exits("b", -9, step=7, on_way_back=True)).commits()
+        story.forms()
+    return story
+
+
+def way_back_fails_and_only_exact_is_allowed() -> Story:
+    return _fails(_restored(exact=True, directory="/files"), 3, *WAY_BACK)
+
+
+def way_back_is_not_exact_and_only_exact_is_allowed() -> Story:
+    return _fails(_restored(exact=True), 1, NOT_EXACT, "the order of the data differs")
+
+
+def way_back_meets_another_model() -> Story:
+    return _fails(_restored(), 1, *WIDER)
+
+
+def way_back_finds_a_damaged_state() -> Story:
+    story = _restored()
+    story.bans(7, 1).raises("b", DAMAGED, "a digest is wrong", step=7, on_way_back=True)
+    story.holds("a", "0@7/1", "0@6/1").holds("b", "1@7/1", "1@6/1").commits()
+    return story
+
+
+def failure_of_the_program_is_seen_without_us_before_the_run_ends() -> Story:
+    return _fails(started(checkpointing=True, directory="/files"), 3, "ValueError", "bad sample")
+
+
+def failure_first_seen_after_a_restore_is_not_taken_for_the_program() -> Story:
+    return _fails(_restored(), 4, "ValueError", "bad sample")
+
+
+def failure_at_the_end_follows_each_restore() -> Story:
+    story, missing = _restored(), ("FileNotFoundError", "best.pt")
+    _fails(story, 1, *missing, step=40, key="38/2")
+    _fails(story, 1, *missing, step=40, key="39/3")
+    return _fails(story, 1, *missing, step=79, key="78/4")  # the whole loop has run once more
+
+
+# -- a new job --------------------------------------------------------------------------------------------------------
+
+
+def new_job_has_another_model() -> Story:
+    return _from_files(1, *WIDER)
+
+
+def new_job_finds_no_way_back() -> Story:
+    return _from_files(3, *WAY_BACK)
+
+
+def new_job_fails_in_its_first_step() -> Story:
+    return _from_files(3, "ValueError", "bad sample")
+
+
+def new_job_waits_for_the_directory() -> Story:
+    story = _new_job()
+    story.holds("a", unlisted="no answer for 2 s").waits(holdings_overdue=frozenset("b"))
+    story.holds("a", files=FILES).waits(holdings_overdue=frozenset("b"))
+    story.holds("b", files=FILES).commits()
+    return story
+
+
+def new_job_gets_no_answer_from_the_directory() -> Story:
+    story = _new_job()
+    story.holds("a", unlisted="no answer").holds("b", unlisted="no answer").decides(state_overdue=True)
+    return story
+
+
+def new_job_finds_a_file_from_the_future() -> Story:
+    story = _new_job()
+    story.holds("a", files=FILES, unreadable="rank-000000.json has version 99").holds("b", files=FILES).decides()
+    return story
+
+
+def new_job_finds_only_incomplete_steps() -> Story:
+    story = _new_job()
+    story.holds("a", files="0@100/3 0@200/3").holds("b", files="0@100/3 0@200/3").decides()
+    return story
+
+
+def new_job_follows_one_that_was_killed_in_its_first_write() -> Story:
+    story = _new_job()
+    story.holds("a", files="0@100/1").holds("b", files="0@100/1").commits()
+    return story
+
+
+def only_a_node_that_does_not_report_may_have_the_state() -> Story:
+    story = started(checkpointing=True)
+    story.exits("b", -9, step=7).holds("b").waits(holdings_overdue=frozenset("a"))
+    story.commits(holdings_overdue=frozenset("a"), state_overdue=True)
+    return story
+
+
+# -- rehearsals -------------------------------------------------------------------------------------------------------
+
+
+def rehearsal_by_the_operator() -> Story:
+    story = started(checkpointing=True, standbys="c")
+    story.operator_rehearses().waits()
+    story.waits(step=6)
+    _held(story.stands("a", 7).stands("b", 7)).holds("c").commits(step=7)
+    story.forms().waits(step=9)
+    return story
+
+
+def rehearsal_by_the_policy_comes_once() -> Story:
+    story = started(checkpointing=True, rehearse_at_step=7)
+    story.waits(step=3)
+    story.stands("a", 7).waits(step=3)
+    _held(story.stands("b", 7)).commits(step=7)
+    _fails(story.forms(), 3, *WAY_BACK).waits(step=7)
+    return story
+
+
+def rehearsal_by_the_policy_is_past_for_a_new_job() -> Story:
+    story = Story(checkpointing=True, directory="/files", rehearse_at_step=7).joins("a", "b")
+    story.holds("a", files=FILES).holds("b", files=FILES).commits()
+    story.forms().waits(step=101)
+    return story
+
+
+def rehearsal_is_declined() -> Story:
+    story = started(checkpointing=True)
+    story.operator_rehearses(1).stands("a", 7).waits(step=7, pause_overdue=True)
+    story.waits(step=7)
+    _held(story.operator_rehearses(2).stands("b", 7), "6/1").waits(step=7)
+    story.operator_rehearses(3).stands("b", reach=8, problem="rank 1: its state is not protected").waits(step=7)
+    return story
+
+
+STORIES: tuple[Callable[[], Story], ...] = tuple(
+    value
+    for name, value in list(globals().items())
+    if callable(value) and getattr(value, "__module__", "") == __name__ and not name.startswith("_")
+)
+
+
+@pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
+def test_ladder(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
+    golden(story.__name__, story().transcript())
