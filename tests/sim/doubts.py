@@ -24,11 +24,14 @@ _REASONS = ("disk: 40 MB free", "ECC errors", "the command said: NVLink down")
 
 @dataclass(frozen=True, slots=True)
 class Taint:
-    """States newer than ``trusted`` that were captured up to ``origin`` are not to be restored."""
+    """States newer than ``trusted`` that were captured up to ``origin`` are not to be restored.
+
+    ``given_up_by``: the plan that goes on without them although they are good."""
 
     epoch: int
     trusted: Key
     origin: int
+    given_up_by: Plan | None = None
 
     def covers(self, key: Key) -> bool:
         return key > self.trusted and key.origin <= self.origin
@@ -92,14 +95,15 @@ class Doubts:
         oracle = self.world.oracle
         before = oracle.plan(plan.from_generation)
         if plan.fallback.reason and before is not None:
-            self.taints.append(Taint(oracle.epoch, Key(0, 0), before.origin))
+            self.taints.append(Taint(oracle.epoch, Key(0, 0), before.origin, plan))
         for evidence in oracle.read(plan).evidence if before is not None else ():
             if evidence.reaction == "recover" and evidence.trusted is not None and before is not None:
                 self.taints.append(Taint(oracle.epoch, Key(*evidence.trusted), before.origin))
 
-    def is_distrusted(self, key: Key) -> bool:
-        """Whether this state must not be restored any more."""
-        return any(t.covers(key) for t in self.taints if t.epoch == self.world.oracle.epoch)
+    def is_distrusted(self, key: Key, *, before: Plan | None = None) -> bool:
+        """Whether this state must not be restored any more. ``before``: what this plan gives up does not count."""
+        taints = (t for t in self.taints if before is None or t.given_up_by != before)
+        return any(t.covers(key) for t in taints if t.epoch == self.world.oracle.epoch)
 
     # -- detectors ----------------------------------------------------------------------------------------------------
 

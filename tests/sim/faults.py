@@ -13,7 +13,7 @@ from lmres.ports import Get, Put, Txn
 from lmres.rendezvous.codec import encode
 from lmres.rendezvous.parting import Break, PeerAnswer
 from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Done, Evidence, Formed, Hold, Member, Ready, RunConfig, StopRequest
+from lmres.rendezvous.records import Done, Evidence, Formed, Hold, Member, Ready, Rehearsal, RunConfig, StopRequest
 from tests.sim.cluster import MEMBERS
 from tests.sim.looks import FOR_EVER_MS, Desync
 
@@ -157,6 +157,15 @@ def operator(world: World, kind: str, node_id: str) -> None:
     world.log(f"FAULT operator: {kind} {node_id}")
     hold = Hold(node_id=node_id, kind=kind, generation=generation, reason="maintenance")  # type: ignore[arg-type]
     world.apply(Txn(success=(Put(key=world.keys.of(Hold, node_id), value=encode(hold)),)), None)
+
+
+def operator_rehearse(world: World) -> None:
+    head = world.oracle.head()
+    if head is not None:
+        world.log("FAULT operator: rehearse")
+        request = Rehearsal(number=world.now_ms, generation=head.generation, reason="a try")
+        if not any(r.generation == head.generation for r in world.oracle.of_kind(Rehearsal)):
+            world.apply(Txn(success=(Put(key=world.keys.of(Rehearsal), value=encode(request)),)), None)
 
 
 def operator_stop(world: World) -> None:
@@ -671,6 +680,9 @@ def _schedule_state_faults(world: World) -> None:
         world.after(at_ms, lambda f=fault: f(world))  # type: ignore[misc]
     if world.states.on and world.states.disk.random() < 0.3:
         world.after(world.states.disk.randint(4_000, 12_000), lambda: preempted(world))
+    rehearsals = random.Random(f"rehearsals of {world.seed}")
+    if world.states.on and rehearsals.random() < 0.2:
+        world.after(rehearsals.randint(4_000, 15_000), lambda: operator_rehearse(world))
 
 
 def schedule(world: World) -> None:

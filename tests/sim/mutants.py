@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+from lmres.gemini.edge import durable
 from lmres.gemini.watermark import GroupVerdict
 from lmres.ports import Compare, Get, Put, Txn
 from lmres.rendezvous import blame, departure, ladder, leaving, looking, parting, pausing, planning, vacancies
@@ -30,6 +31,7 @@ from lmres.scout.sighting import Sighting
 Patch = Callable[[], Any]
 _observe, _seen, _choose = LeaseTable.observe, LeaseTable.seen, resuming.choose
 _localize, _witnesses = localize, blame.witnesses
+_run_on = deciding._run_on
 _farewell, _with_files = leaving.farewell, leaving.with_files
 _create, _decide, _observed, _outcome = Ledger.create, deciding.decide, Agent._observed, Agent._outcome
 
@@ -284,6 +286,23 @@ def _writer_forgotten(*args: Any, **settings: Any) -> Any:
     return replace(plan, writers=dict(list(plan.writers.items())[:-1]))
 
 
+# -- the ladder -------------------------------------------------------------------------------------------------------
+
+
+def _nothing_set_aside(plan: Any, state: Any) -> Any:
+    return planning.resumed(replace(plan, set_aside=None), state)
+
+
+def _rehearse_anywhere(rules: Any, head: Any) -> Any:
+    """Restarts from the newest captured step, without a pause."""
+    state = rules.resume(head, head.active)
+    with (
+        mock.patch.object(pausing, "moving", lambda view, head: ()),
+        mock.patch.object(pausing, "target", lambda view, head: state.step if state is not None else 0),
+    ):
+        return _run_on(rules, head)
+
+
 MUTANTS: dict[str, Patch] = {
     "one_ends_the_job": _replaced(leaving, "farewell", _one_ends_the_job),
     "writer_forgotten": _replaced(leaving, "with_files", _writer_forgotten),
@@ -310,6 +329,11 @@ MUTANTS: dict[str, Patch] = {
     "copies_elsewhere_overlooked": _replaced(resuming, "choose", _give_up_at_once),
     "safe_image_overwritten": _replaced(GroupVerdict, "reusable", _own_buffer_only),
     "way_back_taken_for_ever": _replaced(ladder, "way_back_failed", lambda *_, **__: False),
+    "state_given_up_at_once": _replaced(ladder, "MAX_FAILURES", 1),
+    "state_not_set_aside": _replaced(deciding, "resumed", _nothing_set_aside),
+    "silence_means_no_state": _replaced(deciding, "unknown", lambda view, known: {}),
+    "any_history_pruned": _replaced(durable, "_may_remove", lambda *_: True),
+    "rehearsal_without_pause": _replaced(deciding, "_run_on", _rehearse_anywhere),
     "plan_without_compare": _replaced(Ledger, "create", _create_blindly),
     "plan_after_separate_look": _replaced(Ledger, "create", _create_after_look),
     "end_and_plan_not_exclusive": _replaced(Ledger, "create", _create_alone),

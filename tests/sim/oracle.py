@@ -26,32 +26,7 @@ if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
     from tests.sim.world import World
 
-_KINDS = {
-    c.__name__: c
-    for c in (
-        Plan,
-        records.RunConfig,
-        records.Member,
-        records.Lease,
-        records.Gone,
-        records.Hold,
-        records.StopRequest,
-        records.Evidence,
-        records.Ready,
-        records.Formed,
-        records.Done,
-        records.Finished,
-        records.Door,
-        records.Banned,
-        records.Parted,
-        records.Holdings,
-        records.HostHealth,
-        records.Paused,
-        records.Leaving,
-        records.Saved,
-        Sighting,
-    )
-}
+_KINDS = {kind.__name__: kind for kind in (*records.PLACES, records.Lease)}
 
 
 class Violation(AssertionError):
@@ -136,6 +111,9 @@ class Invariant:
     def ends(self, process: Process, end: End) -> None:
         """An agent ends by itself."""
 
+    def removes(self, key: Key, origin: int) -> None:
+        """A vault of this origin removes the files of a step; ``states.files`` still holds them."""
+
     def at_rest(self) -> None:
         """Nothing has failed for ``REST_MS``."""
 
@@ -185,6 +163,11 @@ class Oracle:
     def head(self) -> Plan | None:
         newest = max((g for e, g in self.plans if e == self.epoch), default=0)
         return self.plan(newest)
+
+    def is_new_job(self) -> bool:
+        """Whether every plan so far has restored a state of an earlier run."""
+        starts = [p for (e, _), p in sorted(self.plans.items()) if e == self.epoch and p.action != "stop"]
+        return all(p.recovery_step and p.recovery_origin < starts[0].origin for p in starts)
 
     def of_kind(self, kind: type) -> list[Any]:
         return [r for _, r in sorted(self.records.items()) if isinstance(r, kind)]
@@ -344,6 +327,10 @@ class Oracle:
         self.world.log(f"{process.name} spends a restart for generation {generation}, {process.restarts_left} left")
         for invariant in self.invariants:
             invariant.charged(process, generation)
+
+    def removes(self, key: Key, origin: int) -> None:
+        for invariant in self.invariants:
+            invariant.removes(key, origin)
 
     def succeeded(self, process: Process, workers: Workers) -> None:
         self.world.log(f"{process.name} workers of generation {workers.generation} ended well")

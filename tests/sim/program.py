@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, TypeAlias
 
-from lmres.rendezvous.ladder import NO_WAY_BACK
+from lmres.rendezvous.ladder import MISMATCH, NO_WAY_BACK
+from lmres.rendezvous.plan import Plan
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
 STEP_MS = 250
 Group: TypeAlias = tuple[int, int]
 """The epoch of the records and the generation."""
+FLAWS = ("fails", "fails at first", "works only directly", "does not fit", "hurts the end")
 _BROKEN = (
     ("torch.distributed.DistBackendError", "[1] Connection closed by peer [10.0.0.{n}]:{port}"),
     ("RuntimeError", "Broken pipe while writing to 10.0.0.{n}:{port}"),
@@ -29,8 +31,10 @@ class Program:
         self.step = 0
         self._groups: dict[Group, dict[int, tuple[Process, Workers]]] = {}
         self._begun: dict[Group, int] = {}
-        self.finds_back = random.Random(f"way back of {world.seed}").random() > 0.1
-        """False: it never comes back to a captured step."""
+        chance = random.Random(f"way back of {world.seed}")
+        self.flaw = chance.choice(FLAWS) if chance.random() <= 0.1 else ""
+        """What is wrong with its way back."""
+        self._tried: set[tuple[int, int]] = set()
         self._standing: set[Group] = set()
 
     def joined(self, process: Process, workers: Workers) -> None:
@@ -66,11 +70,20 @@ class Program:
         self._moved(name)
         self.world.oracle.trains(plan, self._groups[name])
         self.world.log(f"generation {name[1]} trains from step {self.step}")
-        if plan.recovery_step and not self.finds_back:
+        failure = self._way_back_failure(plan) if plan.recovery_step else None
+        if failure is not None:
             process, workers = self._groups[name][0]
-            process.worker_failed(workers, exception=(NO_WAY_BACK, "the program does not stand where it stood"))
+            process.worker_failed(workers, exception=failure)
             return
         self.world.after(STEP_MS, lambda: self._tick(name))
+
+    def _way_back_failure(self, plan: Plan) -> tuple[str, str] | None:
+        key = (plan.recovery_step, plan.recovery_origin)
+        is_first, self._tried = key not in self._tried, self._tried | {key}
+        if self.flaw == "does not fit":
+            return MISMATCH, "a parameter has another shape"
+        fails = {"fails": True, "fails at first": is_first, "works only directly": not plan.fallback.direct}
+        return (NO_WAY_BACK, "the program does not stand where it stood") if fails.get(self.flaw) else None
 
     def _tick(self, name: Group) -> None:
         group = self._whole(name)
@@ -80,7 +93,8 @@ class Program:
         world, rng = self.world, self.world.rng
         self.step += 1
         self._moved(name)
-        if self.step == world.scenario.poison_step:
+        is_hurt = self.flaw == "hurts the end" and world.oracle.plans[name].recovery_step > 0
+        if self.step == world.scenario.poison_step or (is_hurt and self.step == world.scenario.total_steps):
             self.step -= 1
             process, workers = group[0]
             process.worker_failed(workers, exception=("ValueError", "this sample can not be read"))

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from lmres.gemini.edge import durable
 from lmres.gemini.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
 from lmres.gemini.placement import PlacedHost, placement
 from lmres.gemini.watermark import GroupVerdict, Hub, VaultReport
@@ -20,6 +21,7 @@ from lmres.rendezvous.plan import Plan
 from lmres.rendezvous.records import Saved
 from lmres.rendezvous.resume import Checkpointing
 from lmres.rendezvous.rounds import Save
+from tests.sim.disk import RUN, removed_by
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -58,6 +60,7 @@ class Vault:
     held: set[tuple[str, Key]] = field(default_factory=set)
     waiting: dict[tuple[int, Key], Vault] = field(default_factory=dict)
     persisted: set[Key] = field(default_factory=set)
+    deleted: set[Key] = field(default_factory=set)
 
     def images(self) -> Iterable[tuple[int, Image]]:
         return ((r, i) for r, pair in sorted(self.buffers.items()) for i in pair if i is not None)
@@ -83,10 +86,11 @@ class Vault:
 
     def begin(self, plan: Plan) -> None:
         """Known images that are newer than the restored one are of no use any more."""
-        self.states.sizes[plan.origin] = len(plan.active)
+        self.states.note(plan)
         start = Key(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
         self.origin, self.frozen, self.rank, self.hub, self.hub_at = plan.origin, False, None, None, None
         self.verdict, self.passed, self.peers = GroupVerdict(safe=start), plan.recovery_step, ()
+        self.persisted = {k for k in self.persisted if self.states.is_kin(k.origin, plan.origin)}
         self.held.clear()
         self.waiting.clear()
         for pair in self.buffers.values():
@@ -201,8 +205,10 @@ class Vault:
             if self.rank is not None and key not in self.persisted and self.find(self.rank, key) is not None:
                 self.persisted.add(key)
                 self.states.files.setdefault(key, set()).add(self.rank)
-        for key in verdict.delete:
-            self.states.files.pop(key, None)
+        if self.rank == 0 and set(verdict.delete) - self.deleted:
+            self.deleted = set(verdict.delete)
+            self.persisted -= self.deleted
+            self.states.prune(self.origin, self.persisted)
         self.hold()
         self.report()
 
@@ -210,7 +216,8 @@ class Vault:
 @dataclass(slots=True)
 class States:
     """All vaults and files of the world. ``lost_at_ms``: when which vault lost its memory. ``sizes``: how many ranks
-    captured as this origin."""
+    captured as this origin. ``histories``: the origin of the start from which it descends. ``aside``: steps in files
+    that are set aside."""
 
     world: World
     on: bool
@@ -222,6 +229,8 @@ class States:
     lost_at_ms: dict[str, int] = field(default_factory=dict)
     corrupted: set[Key] = field(default_factory=set)
     sizes: dict[int, int] = field(default_factory=dict)
+    histories: dict[int, int] = field(default_factory=dict)
+    aside: set[Key] = field(default_factory=set)
     disk: random.Random = field(default_factory=random.Random)
     newest_safe: tuple[Key, dict[int, tuple[Vault, ...]]] | None = None
 
@@ -260,6 +269,26 @@ class States:
             vault.alive = False
             self.lost_at_ms[vault.name] = self.world.now_ms
 
+    def note(self, plan: Plan) -> None:
+        self.sizes[plan.origin] = len(plan.active)
+        self.histories[plan.origin] = self.histories[plan.recovery_origin] if plan.recovery_step else plan.origin
+
+    def is_kin(self, origin: int, other: int) -> bool:
+        return self.histories[origin] == self.histories[other]
+
+    def age(self, key: Key) -> tuple[int, Key]:
+        """Orders states from old to new: a later history comes after an earlier one, whatever its steps."""
+        return self.histories.get(key.origin, 0), key
+
+    def prune(self, origin: int, keep: set[Key]) -> None:
+        self._remove(origin, lambda directory: durable.prune(directory, RUN, keep, history=self.histories[origin]))
+
+    def _remove(self, origin: int, remove: Callable[[str], durable.Pruned]) -> None:
+        files = [self._copy(r, k, PART_NAMES, "durable") for k, ranks in self.files.items() for r in ranks]
+        for key in removed_by(remove, files, self.aside):
+            self.world.oracle.removes(key, origin)
+            del self.files[key]
+
     def safe(self, key: Key, members: dict[str, Vault]) -> None:
         self.world.log(f"{key} is safe")
         holders = {v.rank: (v, *v.peers) for v in members.values() if v.rank is not None}
@@ -284,8 +313,9 @@ class States:
             if missing or (left and not vault.alive):
                 problem = f"{key} of rank {missing} is not here"
             if self.durable_interval is not None:
-                for newer in [k for k in self.files if k > key]:
-                    del self.files[newer]
+                image = self._copy(0, key, PART_NAMES, "durable")
+                if any(k > key for k in self.files):
+                    self._remove(key.origin, lambda directory: durable.discard_after(directory, RUN, image))
                 if not problem:
                     self.files.setdefault(key, set()).update(order.ranks)
             self.world.log(f"{process.name} has saved {key} of ranks {order.ranks}: {problem or 'well'}")
@@ -300,7 +330,15 @@ class States:
         """A new plan is known here; it may know more of it than the vaults of others do."""
         vault = self.vault(process)
         if vault.origin < plan.origin:
+            if plan.set_aside is not None and self.durable_interval is not None:
+                self._set_aside(vault, Key(*plan.set_aside))
             vault.begin(plan)
+
+    def _set_aside(self, vault: Vault, key: Key) -> None:
+        ranks = {rank for rank, image in vault.images() if image.key == key}
+        if ranks or key in self.files:
+            self.files.setdefault(key, set()).update(ranks)
+            self.aside.add(key)
 
     def assign(self, process: Process, plan: Plan, slot: int) -> None:
         by_node = {}
@@ -354,6 +392,7 @@ class States:
             finite=True,
             trust="unverified",
             topology=topology_text(nodes=self.sizes[key.origin], local_world_size=1),
+            history=self.histories[key.origin],
             **digests,
         )
 

@@ -14,12 +14,14 @@ from tests.sim.invariants.names_are_owned import NamesAreOwned
 from tests.sim.invariants.no_false_loss import NoFalseLoss
 from tests.sim.invariants.no_step_lost import NoStepLost
 from tests.sim.invariants.nobody_forgotten import NobodyForgotten
+from tests.sim.invariants.nothing_dropped import NothingDropped
 from tests.sim.invariants.old_workers_gone import OldWorkersGone
 from tests.sim.invariants.one_owner import OneOwner
 from tests.sim.invariants.one_plan import OnePlan
 from tests.sim.invariants.only_the_fit import OnlyTheFit
 from tests.sim.invariants.only_the_stuck import OnlyTheStuck
 from tests.sim.invariants.only_trusted_states import OnlyTrustedStates
+from tests.sim.invariants.other_histories_stay import OtherHistoriesStay
 from tests.sim.invariants.quarantine_holds import QuarantineHolds
 from tests.sim.invariants.quiet_standbys import QuietStandbys
 from tests.sim.invariants.same_state import SameState
@@ -58,5 +60,7 @@ ALL: tuple[type[Invariant], ...] = (
     OnlyTrustedStates,
     NoStepLost,
     WayBackEndsNothing,
+    NothingDropped,
+    OtherHistoriesStay,
     LeavesFiles,
 )

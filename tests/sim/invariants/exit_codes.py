@@ -26,6 +26,8 @@ class ExitCodes(Invariant):
             self._check_lost(process, end)
 
     def _refusable(self, process: Process, end: End) -> bool:
+        if "files under its id" in end.reason:
+            return bool(self.world.states.files)
         if "agents at most" in end.reason:
             return len(self.world.processes) > self.world.scenario.max_nodes
         return sum(p.node_id == process.node_id for p in self.world.processes) > 1

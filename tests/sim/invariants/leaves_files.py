@@ -35,7 +35,8 @@ class LeavesFiles(Invariant):
         read = self.oracle.read(plan)
         banned, vaults = set(read.banned), truth.vaults_of(self.world, read.told)
         banned |= {k for k in states.keys(vaults) if self.world.doubts.is_distrusted(k)}
-        newer = [k for k in states.keys(vaults) - banned if k > key and states.is_whole(k, len(plan.active), vaults)]
+        newer = [k for k in states.keys(vaults) - banned if states.age(k) > states.age(key)]
+        newer = [k for k in newer if states.is_whole(k, len(plan.active), vaults)]
         if not plan.writers:  # files that are there already stay, though not every vault has reported them
             newer = [k for k in newer if len(states.files.get(k, ())) < len(plan.active)]
         if newer and "no host has all parts" not in plan.reason:

@@ -1,6 +1,6 @@
 """A plan that nothing forces (a node is drained, unfit or slow, and a standby is there) waits until all workers stand
 at one step whose state is saved, and resumes there: no completed step is lost. Unless the time for that is over, or it
-is said that somebody can not stand still; or that state was lost or corrupted since."""
+is said that somebody can not stand still; or that state was lost or corrupted since. A rehearsal has no such excuse."""
 
 from lmres.gemini.inventory import Key
 from lmres.rendezvous.pausing import PAUSE_MS
@@ -12,6 +12,8 @@ from tests.sim.oracle import Invariant
 class NoStepLost(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         states = self.world.states
+        if plan.rehearsal and previous is not None:
+            self._check_rehearsal(plan, previous)
         if previous is None or not states.on or plan.action != "replace":
             return
         read, group = self.oracle.read(plan), (self.oracle.epoch, previous.generation)
@@ -34,3 +36,11 @@ class NoStepLost(Invariant):
             self.fail(f"{plan.plan_id} resumes at {plan.recovery_step}, though all stood at {step}")
         if plan.recovery_step != step and not spoilt:
             self.fail(f"{plan.plan_id} resumes at {plan.recovery_step}: {key} was saved, and is not whole")
+
+    def _check_rehearsal(self, plan: Plan, previous: Plan) -> None:
+        paused = self.oracle.read(plan).paused
+        steps = {paused[n.node_id].step if n.node_id in paused else None for n in previous.active}
+        if steps != {plan.recovery_step} or plan.recovery_origin != previous.origin:
+            self.fail(f"{plan.plan_id} rehearses at step {plan.recovery_step}, but the workers stood at {steps}")
+        if plan.charged or plan.strikes != previous.strikes or plan.active != previous.active:
+            self.fail(f"{plan.plan_id} is a rehearsal, but costs a node something")

@@ -1,9 +1,9 @@
 """A plan needs a reason: evidence that asks for one, an alarm, a loss, a drain, a node unfit, late or told to end,
-a stop. A standby's presence is none, nor is what is only reported, nor a doubt about nobody that does not ask for
-recovery."""
+a stop, a request to rehearse. A standby's presence is none, nor is what is only reported, nor a doubt about nobody that
+does not ask for recovery."""
 
 from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Evidence, Hold, StopRequest
+from lmres.rendezvous.records import Declined, Evidence, Hold, Rehearsal, StopRequest
 from tests.sim.oracle import Invariant
 
 
@@ -13,6 +13,13 @@ class QuietStandbys(Invariant):
         if previous is None:
             if plan.action != "start":
                 self.fail(f"{plan.plan_id} is the first plan, but its action is {plan.action}")
+            return
+        if plan.rehearsal:
+            declined = {d.number for d in oracle.of_kind(Declined)}
+            if not any(
+                r.generation == previous.generation and r.number not in declined for r in oracle.of_kind(Rehearsal)
+            ):
+                self.fail(f"{plan.plan_id} is a rehearsal that is not asked for, or was declined")
             return
         asking = [e for e in oracle.of_kind(Evidence) if e.generation == previous.generation]
         if any(e.reaction == "recover" or (e.reaction == "replace" and e.attributed) for e in asking):

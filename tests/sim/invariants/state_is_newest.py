@@ -15,7 +15,7 @@ class StateIsNewest(Invariant):
         states = self.world.states
         if not states.on:
             return
-        lost = "would have kept states on disk" in plan.fallback.reason
+        lost = any(words in plan.fallback.reason for words in ("no state is left", "no node has a copy"))
         if plan.action == "stop" or (plan.fallback.reason and not lost):
             return
         chosen = Key(plan.recovery_step, plan.recovery_origin)
@@ -24,7 +24,7 @@ class StateIsNewest(Invariant):
         ranks = len(plan.active)
         banned |= {k for k in states.keys(vaults) if self.world.doubts.is_distrusted(k)}
         for key in states.keys(vaults) - banned:
-            if (lost or key > chosen) and states.is_whole(key, ranks, vaults):
+            if (lost or states.age(key) > states.age(chosen)) and states.is_whole(key, ranks, vaults):
                 self.fail(f"{plan.plan_id} {'gives up' if lost else f'resumes at {chosen}'}, but {key} is there")
         self._check_safe(plan, chosen, banned, lost)
 

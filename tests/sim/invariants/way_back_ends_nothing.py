@@ -1,6 +1,7 @@
-"""A program that can not be brought back to its step is started by itself: that never ends the run."""
+"""A way back that fails never ends a run that has trained, spends no restart, and is not taken for ever."""
 
-from lmres.rendezvous.ladder import NO_WAY_BACK
+from lmres.errors import ExitCode
+from lmres.rendezvous.ladder import MISMATCH, NO_WAY_BACK
 from lmres.rendezvous.plan import Plan
 from tests.sim.oracle import Invariant
 
@@ -8,9 +9,13 @@ from tests.sim.oracle import Invariant
 class WayBackEndsNothing(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         exception = plan.cause.exception if plan.cause is not None else None
-        if exception is None or exception.type_name != NO_WAY_BACK:
+        if previous is None or exception is None or exception.type_name not in (NO_WAY_BACK, MISMATCH):
             return
-        if plan.action == "stop" and "no standby" not in plan.reason:
+        is_refused = plan.exit_code == ExitCode.BAD_CONFIGURATION and self.oracle.is_new_job()
+        if plan.action == "stop" and "no standby" not in plan.reason and not is_refused:
             self.fail(f"{plan.plan_id} ends the run, because its way back has failed")
-        if plan.recovery_step:
-            self.fail(f"{plan.plan_id} takes the same way again")
+        if plan.charged:
+            self.fail(f"{plan.plan_id} charges {plan.charged} for a way back that has failed")
+        is_hopeless = previous.fallback.direct or exception.type_name == MISMATCH
+        if plan.action != "stop" and plan.recovery_step and is_hopeless:
+            self.fail(f"{plan.plan_id} takes the way back again")

@@ -1,0 +1,38 @@
+"""No plan begins below a restorable state, unless the ladder is exhausted or the group shrinks. Then the newest state
+is set aside, and the plan says so. No plan begins below it either because a live node has not reported."""
+
+from lmres.gemini.inventory import Key
+from lmres.rendezvous.ladder import MISMATCH
+from lmres.rendezvous.plan import Plan
+from tests.sim.invariants import truth
+from tests.sim.oracle import Invariant
+
+
+class NothingDropped(Invariant):
+    def planned(self, plan: Plan, previous: Plan | None) -> None:
+        if not self.world.states.on or plan.action == "stop" or plan.recovery_step:
+            return
+        read, age = self.oracle.read(plan), self.world.states.age
+        newest = self._newest(plan, previous, read.told)
+        if newest is None:
+            unheard = [m.node_id for m in read.members if m.node_id not in read.told]
+            hidden = self._newest(plan, previous, (*read.told, *unheard))
+            if hidden is not None and (previous is None or read.step):
+                self.fail(f"{plan.plan_id} restores nothing without a report from {unheard}, but {hidden} is there")
+        elif previous is None or not (plan.action == "shrink" or _is_exhausted(plan, previous)):
+            self.fail(f"{plan.plan_id} restores nothing, but {newest} is there")
+        elif "set aside" not in plan.reason or age(Key(*plan.set_aside or (0, 0))) < age(newest):
+            self.fail(f"{plan.plan_id} gives up {newest}, and sets aside {plan.set_aside}")
+
+    def _newest(self, plan: Plan, previous: Plan | None, nodes: tuple[str, ...]) -> Key | None:
+        """The newest state that the group before this plan could have restored from these nodes."""
+        states, doubts, vaults = self.world.states, self.world.doubts, truth.vaults_of(self.world, nodes)
+        keys = states.keys(vaults) - self.oracle.read(plan).banned if vaults else set()
+        ranks = len((previous or plan).active)
+        good = (k for k in keys if not doubts.is_distrusted(k, before=plan) and states.is_whole(k, ranks, vaults))
+        return max(good, key=states.age, default=None)
+
+
+def _is_exhausted(plan: Plan, previous: Plan) -> bool:
+    exception = plan.cause.exception if plan.cause is not None else None
+    return previous.fallback.direct or (exception is not None and exception.type_name == MISMATCH)
