@@ -1,0 +1,54 @@
+"""Trains with DDP, and fails where ``STUMBLE=KIND:GENERATIONS`` says. With ``--width`` the model is another one.
+
+``raises``, ``memory``, ``hangs``: rank 1 does so in its third iteration, which is on the way back. ``end``: it fails
+at its end if it was restored. ``sample``: it fails in step 15.
+"""
+
+import argparse
+import os
+import time
+
+import torch
+import torch.distributed as dist
+from common import CLASSES, FEATURES, finish, net, pace
+from torch.nn.parallel import DistributedDataParallel
+
+
+def stumble(place):
+    kind, _, generations = os.environ.get("STUMBLE", "").partition(":")
+    if dist.get_rank() != 1 or (generations and os.environ["LMRES_GENERATION"] not in generations.split(",")):
+        return
+    if (kind, place) in (("raises", 2), ("sample", 14)):
+        raise ValueError("planted")
+    if (kind, place) == ("memory", 2):
+        raise torch.OutOfMemoryError("CUDA out of memory (planted)")
+    if (kind, place) == ("hangs", 2):
+        time.sleep(3600)
+    if kind == place == "end" and os.environ["LMRES_RESUME_STEP"] != "0":
+        raise FileNotFoundError("best.pt")
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--width", type=int, default=32)
+    options = parser.parse_args()
+    dist.init_process_group("gloo")
+    torch.manual_seed(7)
+    model = DistributedDataParallel(net(options.width, dropout=0.0))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    for step in range(options.steps):
+        stumble(step)
+        drawn = torch.Generator().manual_seed(1000 * step + dist.get_rank())
+        x, y = torch.randn(16, FEATURES, generator=drawn), torch.randint(CLASSES, (16,), generator=drawn)
+        torch.nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        pace(step + 1)
+    stumble("end")
+    finish(model, optimizer)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

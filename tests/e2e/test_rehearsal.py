@@ -1,0 +1,55 @@
+"""A rehearsal restarts the workers once, and costs no step and no restart."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.running import running
+from tests.e2e.test_cli import lmres
+
+pytestmark = pytest.mark.e2e
+
+SELDOM = "checkpoint: {interval_steps: 1000}\n"
+
+
+def steps_of_rank_0(run):
+    lines = [line.split() for node in run.cluster.nodes.values() for line in node.log_lines()]
+    return [int(words[3]) for words in lines if words[:3] == ["rank", "0", "step"]]
+
+
+def test_the_policy_rehearses_once_at_its_step(tmp_path: Path) -> None:
+    policy = SELDOM + "recovery: {rehearse_at_step: 7}\n"
+    with running(tmp_path, "stumbles.py", nnodes="2:2", max_restarts=0, policy=policy, env={"STEP_S": "0"}) as run:
+        a, _ = run.cluster.form("a", "b")
+        run.assert_bitwise()
+        assert [(e["recovery_step"], e["charged"]) for e in a.events("plan_committed")] == [(0, []), (7, [])]
+        assert [(e["exact"], e["steps_lost"]) for e in a.events("recovery_completed")] == [(True, 0)]
+        assert sorted(set(steps_of_rank_0(run))) == list(range(1, 21))
+        assert run.cluster.all_events("fault_detected") == []
+
+
+def test_the_command_reports_the_level_and_the_time(tmp_path: Path) -> None:
+    with running(tmp_path, "stumbles.py", "--steps", "9000", nnodes="2:2", max_restarts=0, policy=SELDOM) as run:
+        a, _ = run.cluster.form("a", "b")
+        run.wait_step(3)
+        for generation in (2, 3):
+            result = json.loads(lmres(run.cluster, "rehearse", "--json"))
+            assert (result["level"], result["steps_lost"], result["generation"]) == ("exact", 0, generation)
+            assert result["total_s"] > 0
+            assert a.wait_event("training_resumed", generation=generation)["step"] == result["step"] + 1
+        assert "exact" in lmres(run.cluster, "status")
+        lmres(run.cluster, "incidents")
+
+
+@pytest.mark.parametrize(
+    ("program", "policy"), [("stumbles.py", "checkpoint: {enabled: false}\n"), ("unknown_version.py", "")]
+)
+def test_nothing_restarts_if_the_state_is_not_protected(tmp_path: Path, program: str, policy: str) -> None:
+    with running(tmp_path, program, "--steps", "9000", nnodes="2:2", policy=policy) as run:
+        run.cluster.form("a", "b")
+        run.wait_step(3)
+        result = json.loads(lmres(run.cluster, "rehearse", "--json", code=1))
+        assert (result["restarted"], result["level"]) == (False, None) and "not protected" in result["reason"]
+        run.wait_steps(5)
+        assert run.generation() == 1
