@@ -26,7 +26,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Literal
@@ -51,6 +51,13 @@ class Life:
     err: list[str]
     last_words: list[str]
     notes: list[list[list[Any]]]
+
+    @property
+    def level(self) -> tuple[str, str]:
+        """The level of the restore and its reason, which every rank must have reported alike."""
+        last = [[note for note in rank if note[0] == "returned"][-1:] for rank in self.notes]
+        assert last[0] and all(each == last[0] for each in last), (last, self.noted("failure"), self.err)
+        return last[0][0][1], last[0][0][3]
 
     def noted(self, kind: str) -> list[list[Any]]:
         return [note for rank in self.notes for note in rank if note[0] == kind]
@@ -78,8 +85,11 @@ class Nursery:
         resume: str = "auto",
         adapter: str | None = None,
         env: Mapping[str, str] | None = None,
+        settings: Mapping[str, Any] | None = None,
+        later: int = 0,
     ) -> Life:
-        """Run a program in ``folder``. ``keep``: the steps to save in ``images``; ``step``: the step to resume."""
+        """Run a program in ``folder``. ``keep``: the steps to save in ``images``; ``step``: the step to resume.
+        ``settings``: fields of ``ResumeSettings``. ``later``: a saved step up to which the vault still has the log."""
         for rank in range(ranks):
             (folder / f"r{rank}").mkdir(parents=True, exist_ok=True)
         job = {
@@ -94,6 +104,8 @@ class Nursery:
             "resume": resume,
             "adapter": adapter,
             "env": dict(env or {}),
+            "settings": dict(settings or {}),
+            "later": later,
         }
         try:
             line = self._ask(json.dumps(job))
@@ -170,7 +182,8 @@ class Trial:
     def live(self, mode: Mode, where: str, **given: Any) -> Life:
         generation = {"LMRES_GENERATION": "2"} if mode == "resume" else {}
         given["env"] = {**self._env, **generation, **given.get("env", {})}
-        return self._nursery.life(mode, self._program, self._arguments, self._folder / where, ranks=self.ranks, **given)
+        arguments = given.pop("arguments", self._arguments)
+        return self._nursery.life(mode, self._program, arguments, self._folder / where, ranks=self.ranks, **given)
 
     def clean(self) -> Life:
         life = self.live("clean", "clean")
@@ -200,6 +213,7 @@ class Trial:
             resumed = self.resumed(step, **given)
             assert resumed.codes == [0] * self.ranks, (resumed.noted("failure"), resumed.err)
             assert len(resumed.noted("restored")) == self.ranks, resumed.err
+            assert resumed.level == ("exact", "")
             _compare(clean, resumed, again)
             for rank in range(self.ranks):
                 at = next(note[2] for note in recorded.notes[rank] if note[:2] == ["at", step])
@@ -209,6 +223,16 @@ class Trial:
                 assert clean.out[rank].startswith(begun), begun
             lives.append(resumed)
         return lives
+
+    def is_state(self, step: int, *says: str, **given: Any) -> Life:
+        """Check that the resumed run goes on from its step at the level ``state``, and names these texts."""
+        self.recorded(step)
+        resumed = self.resumed(step, **given)
+        assert resumed.codes == [0] * self.ranks, (resumed.noted("failure"), resumed.err)
+        assert [note[1] for note in resumed.noted("restored")] == [step] * self.ranks
+        level, reason = resumed.level
+        assert level == "state" and all(text in reason for text in says), (level, reason)
+        return resumed
 
     def is_stopped(self, step: int, *says: str, **given: Any) -> Life:
         """Check that the resumed run ends with an error whose message contains these texts."""
@@ -361,11 +385,11 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
     vault = FileVault(rank, job["keep"], Path(job["images"]), note("at"))
     resumes = job["mode"] == "resume"
-    restored = vault.restored(job["step"]) if resumes else None
+    restored = vault.restored(job["step"], job["later"]) if resumes else None
     report = SimpleNamespace(
         captured=note("captured"),
         restored=note("restored"),
-        elsewhere=note("elsewhere"),
+        returned=note("returned"),
         nonfinite=note("nonfinite"),
         off=note("off"),
         armed=note("armed"),
@@ -384,6 +408,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         replay_every=REPLAY_EVERY,
         adapter=job["adapter"],
     )
+    settings = replace(settings, **job["settings"])
     watched = os.environ.pop("KIT_WATCHED", "")
     if watched == "first":
         _watch(note("watch"))
@@ -392,7 +417,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         _watch(note("watch"))
 
     def fail(error: Exception) -> None:
-        note("failure")(str(error))
+        note("failure")(str(error), type(error).__name__)
         os._exit(1)
 
     attachment.engine.on_failure = fail
@@ -471,11 +496,12 @@ class FileVault:
     def replayed(self, **_: Any) -> None:
         """Ignore the results. The test only checks that replays do not change the program."""
 
-    def restored(self, step: int) -> Any:
+    def restored(self, step: int, later: int) -> Any:
         shared, own, log = (
             (self._images / f"{step}-{name}{self._rank}").read_bytes() for name in ("shared", "own", "log")
         )
-        self.log[: len(log)] = log
+        whole = (self._images / f"{later}-log{self._rank}").read_bytes() if later else log
+        self.log[: len(whole)] = whole
         return SimpleNamespace(
             step=step,
             source="local",

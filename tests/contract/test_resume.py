@@ -47,10 +47,6 @@ def test_a_program_that_reads_its_resume_step(nursery: Nursery, tmp_path: Path, 
     Trial(nursery, tmp_path, "env_step.py", how, ranks=2, env={"KIT_SESSION": "1"}).is_exact(9)
 
 
-def test_a_program_that_takes_another_path_is_stopped(program: Start) -> None:
-    program("other_way.py").is_stopped(9, "weight was 0.5, is 1.0 (", "other_way.py, line 17", "add_state")
-
-
 @pytest.mark.parametrize("where", ["before", "after", "end", "zeros", "never"])
 def test_where_gradients_are_cleared(program: Start, where: str) -> None:
     program("zero_grad.py", where).is_exact(5)
@@ -143,23 +139,6 @@ def test_without_training_nothing_is_captured(program: Start) -> None:
     assert recorded.noted("captured") == []
 
 
-STOPS = [
-    ("shape", "parameter '0.weight'"),
-    ("optimizer", "SGD"),
-    ("counter", "restarts was 0, is 1"),
-    ("entropy", "values[0]"),
-    ("draws", "values["),
-    ("one_read_more", "stops.py, line 33"),
-    ("one_read_less", "after step 4"),
-    ("text", "numbers['name'] was 'first', is 'second'"),
-    ("tensor", "numbers['tensor']"),
-    ("batch", "longer[0]"),
-    ("shorter", "ended after step 5"),
-    ("loss_scale", "longer.len was 0, is 1"),
-    ("memory", "memory was [4, "),
-]
-
-
 OWN_ADAPTERS = [
     ("nowhere:Adapter", "No module named 'nowhere'"),
     ("own_adapters:Adapter", "has no attribute 'Adapter'"),
@@ -178,12 +157,13 @@ def test_with_an_adapter_that_fails_the_program_trains_on_unprotected(program: S
     assert life.noted("captured") == []
 
 
-def test_a_state_is_not_restored_without_the_adapter(program: Start) -> None:
-    program("zero_grad.py", "before").is_stopped(5, "No module named 'nowhere'", adapter="nowhere:Adapter")
+def test_a_state_is_restored_without_the_adapter_and_then_protection_ends(program: Start) -> None:
+    resumed = program("zero_grad.py", "before").is_state(5, "nowhere", adapter="nowhere:Adapter")
+    assert ["nowhere" in why for _, why in resumed.noted("off")] == [True]
 
 
 def test_an_adapter_that_fails_during_fast_forward_ends_the_worker(program: Start) -> None:
-    """The next plan lets the program start by itself."""
+    """The next plans try again, and then restore the state without fast-forward."""
     trial = program("zero_grad.py", "before")
     trial.recorded(5)
     resumed = trial.resumed(5, adapter="own_adapters:FailsLater")
@@ -195,11 +175,6 @@ def test_a_communication_hook_with_a_state_is_reported_as_unprotected(program: S
     assert recorded.codes == [0, 0], recorded.err
     assert "PowerSGDState" in recorded.noted("off")[0][1]
     assert not recorded.noted("captured")
-
-
-@pytest.mark.parametrize(("kind", "says"), STOPS)
-def test_real_differences_stop_the_program(program: Start, kind: str, says: str) -> None:
-    program("stops.py", kind).is_stopped(8, says, "LMRES_RESUME_STEP")
 
 
 def test_variables_in_many_places(program: Start) -> None:
@@ -261,7 +236,7 @@ def test_a_newer_checkpoint_that_only_rank_0_loads(program: Start) -> None:
     resumed = trial.resumed(7, files=12)
     assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
     assert resumed.last_words == recorded.last_words
-    assert len(resumed.noted("elsewhere")) == 2
+    assert resumed.level[0] == "own_checkpoint"
 
 
 @pytest.mark.parametrize("kind", ["averages", "cached", "deep", "features", "inference", "rows"])
@@ -271,7 +246,7 @@ def test_tensors_in_unusual_places(program: Start, kind: str) -> None:
 
 @pytest.mark.parametrize(("kind", "says"), [("made", "data.x"), ("table", "values.sample")])
 def test_what_cannot_be_restored_is_compared(program: Start, kind: str, says: str) -> None:
-    program("keeps.py", kind).is_stopped(6, says)
+    program("keeps.py", kind).is_state(6, says)
 
 
 def test_an_exception_from_a_signal_handler_reaches_the_program(program: Start) -> None:

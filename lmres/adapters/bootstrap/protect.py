@@ -51,7 +51,7 @@ def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter
 
     vault, restored = open_vault(settings, int(os.environ["RANK"]))
     attachment = build(settings, vault, restored, reporter, counter.reached)
-    attachment.engine.on_failure = lambda error: end_worker(session, "lmres.errors.ResumeError", str(error))
+    attachment.engine.on_failure = lambda error: end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
     session.attachment = attachment
     counter.follow(settings.resume_step)
     if settings.hands_off:
@@ -106,11 +106,9 @@ class Reporter:
             }
         )
 
-    def elsewhere(self, step: int, captured: int) -> None:
-        say(
-            f"lmres: the program continues from its own checkpoint (step {step}), which is newer than the state in"
-            f" memory (step {captured})"
-        )
+    def returned(self, level: str, step: int, reason: str) -> None:
+        """Report the level that the way back has reached, once a new step is made. ``reason``: what differs."""
+        self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000]})
 
     def began(self, step: int, *, loaded: bool, reason: str) -> None:
         """Report where the program begins by itself. ``reason``: why it has no state, if the worker knows that."""

@@ -133,8 +133,8 @@ def _read(own: memoryview, shared: memoryview) -> Loaded:
     length = int.from_bytes(own[:8], "little") + 8
     header = json.loads(bytes(own[8:length]))
     meta = json.loads(header.pop("__metadata__")[META])
-    if meta["format"] != FORMAT:
-        raise CaptureError(f"the saved state has format {meta['format']!r}; this version reads format {FORMAT}")
+    if meta["format"] not in range(1, FORMAT + 1):
+        raise CaptureError(f"the saved state has format {meta['format']!r}; this version reads 1 to {FORMAT}")
     typed = meta.pop("types")
     header.pop(PADDING, None)
     own_tensor, shared_tensor = _as_tensor(own[length:]), _as_tensor(shared)

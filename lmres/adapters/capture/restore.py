@@ -10,7 +10,9 @@ If an optimizer has a setting that was not captured (from a newer torch), it kee
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -27,38 +29,44 @@ from lmres.adapters.frameworks import framework_of
 from lmres.adapters.rng import set_rng, unpack
 from lmres.errors import CaptureError
 
-__all__ = ["Loaded", "apply", "read"]
+__all__ = ["Loaded", "Misfit", "apply", "read"]
 
 MAX_DIFFERENCES = 4
+_WRAPPERS = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
 
 
-def apply(state: State, loaded: Loaded) -> tuple[str, ...]:
+class Misfit(CaptureError):
+    """The state does not fit the program. Nothing was changed."""
+
+
+def apply(state: State, loaded: Loaded, left_out: list[str] | None = None) -> tuple[str, ...]:
     """Replace this program's state by the loaded one. Return notes about what could not be restored exactly.
 
-    Raises CaptureError with the first differences, before anything has changed. It is also raised later, if an object
-    of the program rejects its own state; then the program must not continue.
+    Raises Misfit with the first differences. Raises CaptureError if an object of the program rejects its own state;
+    then the program must not continue. With ``left_out`` only the parameters must fit: any other part that does not is
+    left as it is, and a sentence about it is added to that list.
     """
     with quiet():
-        work = _Restore(state, loaded)
+        work = _Restore(state, loaded, left_out)
         work.prepare()
         if work.differences:
             more = len(work.differences) - MAX_DIFFERENCES
-            raise CaptureError(
+            raise Misfit(
                 "the captured state does not fit this program: "
                 + "; ".join(work.differences[:MAX_DIFFERENCES])
                 + (f"; and {more} more" if more > 0 else "")
             )
         work.copy()
     # These are methods of the program and of torch, so they do not run in ``quiet``.
-    try:
-        with torch.no_grad():
-            for act in work.then:
+    for act in (*work.then, work.set_rng):
+        try:
+            with torch.no_grad():
                 act()
-        work.set_rng()
-    except CaptureError:
-        raise
-    except Exception as problem:
-        raise CaptureError(f"the state is restored only in part: {type(problem).__name__}: {problem}") from problem
+        except Exception as problem:
+            text = f"the state is restored only in part: {type(problem).__name__}: {problem}"
+            if left_out is None:
+                raise CaptureError(text) from problem
+            left_out.append(text)
     return tuple(work.notes)
 
 
@@ -73,7 +81,8 @@ def with_code(state: Any, current: Any) -> Any:
 
 
 class _Restore:
-    def __init__(self, state: State, loaded: Loaded) -> None:
+    def __init__(self, state: State, loaded: Loaded, left_out: list[str] | None) -> None:
+        self._left_out = left_out
         self._state = state
         self._loaded = loaded
         self._meta = loaded.meta
@@ -104,19 +113,40 @@ class _Restore:
         for index, root in enumerate(state.roots):
             self._root(index, root, meta["roots"][index], shards)
         for index, scheduler in enumerate(state.schedulers):
-            self._scheduler(index, scheduler, meta["schedulers"][index])
+            with self._optional():
+                self._scheduler(index, scheduler, meta["schedulers"][index])
         for index, optimizer in enumerate(state.optimizers):
-            self._optimizer(index, optimizer)
+            # It may hold parameters of higher precision, which would replace those of the model at the next step.
+            holds_more = any(
+                item not in self._parameters for group in meta["optimizers"][index]["groups"] for item in group
+            )
+            with contextlib.nullcontext() if holds_more else self._optional():
+                self._optimizer(index, optimizer)
         self._gradients()
         for index, scaler in enumerate(state.scalers):
-            self._scaler(index, scaler, meta["scalers"][index])
+            with self._optional():
+                self._scaler(index, scaler, meta["scalers"][index])
         for index, generator in enumerate(state.generators):
-            self._generator(index, generator, meta["generators"][index])
+            with self._optional():
+                self._generator(index, generator, meta["generators"][index])
         self._match("extra tensors", "extra tensor", dict(meta["extra_tensors"]), state.extra_tensors)
         self._states()
         devices = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if any(index >= devices for index, _ in meta["rng"]["cuda"]):
-            self.differences.append(f"generators of more CUDA devices were captured than the {devices} here")
+            self._differs(f"generators of more CUDA devices were captured than the {devices} here")
+
+    @contextlib.contextmanager
+    def _optional(self) -> Iterator[None]:
+        """Leave out the part that is prepared meanwhile if it does not fit, where that is allowed."""
+        found, copies, acts = len(self.differences), len(self._into), len(self.then)
+        yield
+        if self._left_out is not None and len(self.differences) > found:
+            self._left_out.append(f"{self.differences[found]}, so it is not restored")
+            del self.differences[found:], self._into[copies:], self._from[copies:], self.then[acts:]
+
+    def _differs(self, text: str) -> None:
+        """Note a difference in a part that may be left out."""
+        (self.differences if self._left_out is None else self._left_out).append(text)
 
     def copy(self) -> None:
         inference = [index for index, into in enumerate(self._into) if into.is_inference()]
@@ -134,9 +164,9 @@ class _Restore:
     def set_rng(self) -> None:
         """Restore the random generators of the process."""
         tensors, captured = self._loaded.tensors, self._meta["rng"]
+        set_rng(unpack(as_bytes(tensors[captured["cpu"]])))
         for index, item in captured["cuda"]:
             torch.cuda.default_generators[index].set_state(tensors[item].clone())
-        set_rng(unpack(as_bytes(tensors[captured["cpu"]])))
 
     # ---- tensors
 
@@ -175,15 +205,17 @@ class _Restore:
 
     def _match(self, plural: str, what: str, captured: Mapping[str, str], here: Mapping[str, torch.Tensor]) -> None:
         """Pair captured items with the tensors of the same name, and note names that only one side has."""
+        differs = self.differences.append if what == "parameter" else self._differs
         missing = [name for name in captured if name not in here]
         added = [name for name in here if name not in captured]
         if missing:
-            self.differences.append(f"{plural} that were captured, but are missing here: {_list_names(missing)}")
+            differs(f"{plural} that were captured, but are missing here: {_list_names(missing)}")
         if added:
-            self.differences.append(f"{plural} that are here, but were not captured: {_list_names(added)}")
+            differs(f"{plural} that are here, but were not captured: {_list_names(added)}")
         for name, item in captured.items():
             if name in here:
-                self._pair(item, here[name], f"{what} '{name}'")
+                with contextlib.nullcontext() if what == "parameter" else self._optional():
+                    self._pair(item, here[name], f"{what} '{name}'")
 
     def _make(self, item: str, near: torch.Tensor | None) -> torch.Tensor:
         """Return a new tensor with an item's values and strides, on the device of ``near`` if it came from one."""
@@ -258,9 +290,11 @@ class _Restore:
             for key, tensor in module._buffers.items():
                 if tensor is not None:
                     buffers[prefix + key] = tensor
-        items = dict(captured["parameters"])
+        items, buffer_items = dict(captured["parameters"]), dict(captured["buffers"])
+        if self._left_out is not None and items.keys() != parameters.keys():  # the model may be wrapped in another way
+            items, buffer_items = _renamed(items, parameters), _renamed(buffer_items, buffers)
         self._match(f"parameters of root {index}", "parameter", items, parameters)
-        self._match(f"buffers of root {index}", "buffer", dict(captured["buffers"]), buffers)
+        self._match(f"buffers of root {index}", "buffer", buffer_items, buffers)
         for name, tensor in parameters.items():
             self._remember(items.get(name), tensor)
 
@@ -378,18 +412,24 @@ class _Restore:
     def _states(self) -> None:
         captured, here = dict(self._meta["states"]), self._state.states
         if set(captured) != set(here):
-            self.differences.append(f"added states captured: {_list_names(captured)}; here: {_list_names(here)}")
-            return
-        for name, added in here.items():
-            value = captured[name]
-            single = isinstance(value, dict) and "tensor" in value
-            if single and isinstance(added, torch.Tensor):
-                self._pair(value["tensor"], added, f"state '{name}'")
-            elif isinstance(added, torch.Tensor) or not callable(getattr(added, "load_state_dict", None)):
-                self.differences.append(f"state '{name}' was captured from another kind of object: {class_name(added)}")
-            else:
-                restored = decode(value, self._getter(None, in_place=False))
-                self.then.append(partial(added.load_state_dict, restored))
+            self._differs(f"added states captured: {_list_names(captured)}; here: {_list_names(here)}")
+        for name in filter(captured.__contains__, here):
+            with self._optional():
+                self._added(name, here[name], captured[name])
+
+    def _added(self, name: str, added: Any, value: Any) -> None:
+        if isinstance(value, dict) and "tensor" in value and isinstance(added, torch.Tensor):
+            self._pair(value["tensor"], added, f"state '{name}'")
+        elif isinstance(added, torch.Tensor) or not callable(getattr(added, "load_state_dict", None)):
+            self.differences.append(f"state '{name}' was captured from another kind of object: {class_name(added)}")
+        else:
+            self.then.append(partial(added.load_state_dict, decode(value, self._getter(None, in_place=False))))
+
+
+def _renamed(items: Mapping[str, str], here: Mapping[str, Any]) -> dict[str, str]:
+    """Return the items by the names that they have here, if those differ only in the names of wrappers."""
+    names = {_WRAPPERS.sub("", name): name for name in here}
+    return {names.get(_WRAPPERS.sub("", name), name): item for name, item in items.items()}
 
 
 def _memory(tensor: torch.Tensor) -> tuple[Any, ...]:

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-FORMAT = 1
+FORMAT = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

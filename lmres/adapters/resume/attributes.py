@@ -1,25 +1,24 @@
-"""Restore plain values that forwards, hooks and the program's own optimizers change: counters, temperatures, histories.
+"""Write captured plain values back into the program's variables and attributes.
 
-This code does not run during fast-forward, so these values would be wrong. The captured values are written back to
-attributes of modules and optimizers, and to variables that hooks or forwards change according to the source
-(``passed_over``). Only values that had changed since the loop began are written.
-
-Only plain values and lists or dictionaries of them can be restored. The certificate reports any other difference.
+Plain values can be written, also inside lists and dictionaries. Texts and lists that were too long to be captured whole
+cannot, nor can an object that the program does not have now.
 """
 
 from __future__ import annotations
 
 import ast
+import contextlib
 import ctypes
 import sys
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Iterable, Mapping
 from inspect import CO_OPTIMIZED
+from pathlib import PurePath
 from typing import Any
 
-from lmres.adapters.resume.certificate import same
-
-_MISSING = object()
+MAX_WALKED_ITEMS = 256
+"""Of a longer list only the last items are captured."""
 _UNSHARED = 3
 """References to a dictionary that only its frame has, and the function that counts them."""
 
@@ -60,72 +59,55 @@ def variables_of(frame: Any) -> dict[str, Any]:
     return found
 
 
-def put_back(
-    attributes: Mapping[str, tuple[Any, str]],
-    then: Mapping[str, Any],
-    now: Mapping[str, Any],
-    *,
-    settled: Collection[str],
-    tensors: Collection[str],
-) -> bool:
-    """Write the captured values back. Return whether any value was written.
-
-    ``attributes``: path to owner (an object, or ``Variables``) and name. ``settled``: paths whose values had not
-    changed before the capture. ``tensors``: paths of captured tensors.
-    """
-    changed = False
-    differing = [p for p in {*then, *now} if p not in settled and not same(then.get(p, _MISSING), now.get(p, _MISSING))]
-    for path, (owner, name) in attributes.items():
-        if not any(_is_below(p, path) for p in differing) or any(_is_below(p, path) for p in tensors):
-            continue
-        try:
-            _put(owner, name, path, then)
-        except _NotRestorable:
-            continue
-        changed = True
-    return changed
+def put_back(owners: Mapping[str, tuple[Any, str]], then: Mapping[str, Any], paths: Iterable[str]) -> None:
+    """Write the captured values of these paths, as far as possible. ``owners``: path to an object (or ``Variables``)
+    and the name of its attribute."""
+    wanted = sorted(paths)
+    for path, (owner, name) in owners.items():
+        if _below(wanted, path):
+            value = owner[name] if isinstance(owner, Variables) else getattr(owner, name)
+            with contextlib.suppress(_NotRestorable, AttributeError):  # the certificate reports what still differs
+                new = _written(value, path, then, wanted)
+                if new is not value:
+                    owner.set(name, new) if isinstance(owner, Variables) else setattr(owner, name, new)
 
 
-def _is_below(path: str, top: str) -> bool:
-    return path.startswith(top) and path[len(top) : len(top) + 1] in ("", "[", ".")
+def _below(paths: list[str], top: str) -> list[str]:
+    """Return those of the sorted paths that are this one, or lie inside it."""
+    near = paths[bisect_left(paths, top) : bisect_left(paths, top + "\\")]  # "." and "[" come before this letter
+    return [path for path in near if path[len(top) : len(top) + 1] in ("", "[", ".")]
 
 
-def _put(owner: Any, name: str, path: str, then: Mapping[str, Any]) -> None:
-    value = owner[name] if isinstance(owner, Variables) else vars(owner)[name]
-    if path in then:
-        _set(owner, name, _plain(value, then[path]))
-    elif isinstance(value, (list, deque, tuple)):
-        items = [_plain(None, _find(then, f"{path}[{i}]")) for i in range(_find(then, f"{path}.len"))]
+def _written(value: Any, path: str, then: Mapping[str, Any], wanted: list[str]) -> Any:
+    """Return the value as it was. Lists and dictionaries are changed in place."""
+    below = _below(wanted, path)
+    if path in below:
+        return _plain(value, then, path)
+    if below and isinstance(value, dict):
+        items = {key: _written(item, f"{path}[{key!r}]", then, below) for key, item in value.items()}
+        for each in below:
+            with contextlib.suppress(_NotRestorable):  # it lies deeper
+                items.setdefault(_key(each[len(path) :]), _plain(None, then, each))
+        for key, item in items.items():
+            if key not in value or value[key] is not item:
+                value[key] = item
+    elif below and (isinstance(value, (list, deque)) or type(value) is tuple):
+        count, present = then.get(f"{path}.len", len(value)), list(value)
+        if count > MAX_WALKED_ITEMS:
+            raise _NotRestorable
+        parts = [_written(item, f"{path}[{i}]", then, below) for i, item in enumerate(present[:count])]
+        parts += [_plain(None, then, f"{path}[{i}]") for i in range(len(present), count)]
         if isinstance(value, tuple):
-            _set(owner, name, tuple(items))
-        else:
-            value.clear()
-            value.extend(items)
-    elif isinstance(value, dict):
-        items_by_key = {_key(p[len(path) :]): _plain(None, v) for p, v in then.items() if _is_below(p, path)}
+            return tuple(parts)
         value.clear()
-        value.update(items_by_key)
-    else:
+        value.extend(parts)
+    return value
+
+
+def _plain(value: Any, then: Mapping[str, Any], path: str) -> Any:
+    if path not in then or isinstance(then[path], (list, tuple)):  # only the hash of a long text was captured
         raise _NotRestorable
-
-
-def _set(owner: Any, name: str, value: Any) -> None:
-    if isinstance(owner, Variables):
-        owner.set(name, value)
-    else:
-        setattr(owner, name, value)
-
-
-def _find(then: Mapping[str, Any], path: str) -> Any:
-    if path not in then:
-        raise _NotRestorable
-    return then[path]
-
-
-def _plain(value: Any, captured: Any) -> Any:
-    if isinstance(captured, (list, tuple)):  # only the hash of a long text was captured
-        raise _NotRestorable
-    return type(value)(captured) if type(value).__module__ == "numpy" else captured
+    return type(value)(then[path]) if type(value).__module__ == "numpy" or isinstance(value, PurePath) else then[path]
 
 
 def _key(text: str) -> Any:
@@ -134,6 +116,6 @@ def _key(text: str) -> Any:
         key = ast.literal_eval(text[1:-1])
     except (SyntaxError, ValueError):
         raise _NotRestorable from None
-    if f"[{key!r}]" != text:
+    if f"[{key!r}]" != text or isinstance(key, list):
         raise _NotRestorable
     return key

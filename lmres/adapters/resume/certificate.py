@@ -1,107 +1,141 @@
 """Compare the program's Python values after fast-forward with the values from before the restart.
 
-Some values differ in every process and are ignored: those whose names may come from a clock (``clocks``), and those
-that identify the process itself, such as its process id, its master port, or its generation.
+Values that differ in every process are ignored: those whose names may come from a clock (``clocks``), and those that
+identify the process itself, such as its process id, its master port, or its generation. So are values that only this
+process has, variables that it has not assigned, and the parameter groups, which belong to the optimizers' state.
 
-A program that loaded its own checkpoint began at a later step than before. Then three more kinds may differ:
+Every other difference has one of these kinds:
 
-- values that had not changed since the loop began, before the restart and now (such as the first step);
-- values that only this process's set-up made (such as the checkpoint that it read);
-- variables that this process has not assigned yet (such as what it will save).
+=========== ======================================================================= ==================================
+kind        value                                                                   at the restore
+=========== ======================================================================= ==================================
+``loop``    the variable of a running ``for`` loop                                  stays: its iterator is elsewhere
+``name``    a path; a text or a count of files that the set-up has made             stays, and is no training state
+``setting`` any other value that the loop has not changed in either process         stays: the user may have changed it
+``derived`` a value that differed already when the loop began                       stays: it follows from a setting
+``listed``  it comes from a listing of files                                        written back; no training state
+``value``   any other                                                               written back
+=========== ======================================================================= ==================================
+
+A program that has loaded its own checkpoint has another set-up than before (its first step, its best loss). There only
+numbers of the command line count as settings.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _VARIABLE = re.compile(r"[^.]*\.[A-Za-z_0-9]*")
-_MISSING = "(absent)"
-WAYS_OUT = (
-    "What you can do: let the program read LMRES_RESUME_STEP and start its loop there (workers.resume: env); let it"
-    " save and load its own checkpoints; register its state with lmres.session().add_state(name, object); or switch"
-    " fast-forward off with workers.resume: none"
-)
-MAX_SHOWN = 6
+_KEYS = re.compile(r"\[[^]]*\]")
+_GROUP = "['params'].len"
+MISSING = "(absent)"
 MIN_TELLING = 4
 """Shorter texts, such as a generation, look like any counter and identify no process."""
+
+Kind = Literal["loop", "name", "setting", "derived", "listed", "value"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Difference:
-    """One value that differs. ``where`` is the file and line that last changes it."""
-
     path: str
     then: Any
     now: Any
-    where: str = ""
+    kind: Kind = "value"
 
     def __str__(self) -> str:
-        where = f" ({self.where})" if self.where else ""
-        return f"{_readable(self.path)} was {_short(self.then)}, is {_short(self.now)}{where}"
+        verb = "but the repeated loop gave" if self.kind == "value" else "is"
+        return f"{readable(self.path)} was {_short(self.then)}, {verb} {_short(self.now)}"
 
-    @property
-    def names(self) -> list[str]:
-        """Return the names of variables and attributes in the path, innermost first."""
-        return _NAME.findall(re.sub(r"'[^']*'", "", self.path.partition(".")[2]))[::-1]
+
+class Values(NamedTuple):
+    """The plain values of one process by path, when its loop began and at the step to restore. ``life``: the texts that
+    identify the process, by label. ``numbers``: those of its command line."""
+
+    first: Mapping[str, Any]
+    last: Mapping[str, Any]
+    life: Mapping[str, str] = {}
+    numbers: Collection[float] = ()
+
+    def is_settled(self, path: str) -> bool:
+        return path in self.first and same(self.first[path], self.last.get(path, MISSING))
+
+
+class Origins(NamedTuple):
+    """The names that the source assigns from a clock, from a listing of files, and from the environment variables that
+    identify a process."""
+
+    clock: Collection[str] = ()
+    listing: Collection[str] = ()
+    life: Collection[str] = ()
+
+
+def unequal(then: Values, now: Values, assigned: Collection[str]) -> list[str]:
+    """Return the paths whose values differ. ``assigned``: the variables that this process has."""
+    paths = [path for path, value in then.last.items() if not same(value, now.last.get(path, MISSING))]
+    if not paths:
+        return []
+    groups = tuple(path.removesuffix(_GROUP) + "[" for path in then.last if path.endswith(_GROUP))
+    return sorted(
+        path
+        for path in paths
+        if not path.startswith(groups)
+        and (path in now.last or (variable(path) in assigned and not then.is_settled(path)))
+    )
 
 
 def differences(
-    then: Mapping[str, Any],
-    now: Mapping[str, Any],
-    *,
-    volatile: frozenset[str],
-    life_then: Mapping[str, str],
-    life_now: Mapping[str, str],
-    named_after_life: frozenset[str] = frozenset(),
-    own_start: OwnStart | None = None,
+    paths: Sequence[str], then: Values, now: Values, origins: Origins, *, loops: Collection[str], has_own_start: bool
 ) -> list[Difference]:
-    """Return all paths whose values differ.
-
-    ``life_then`` and ``life_now`` map labels to texts that identify each process. ``named_after_life``: variables that
-    the program has assigned from such a text. In other variables only long texts are recognised.
-    """
-    differing = []
-    lives = [(life_then[label], life_now[label]) for label in sorted(life_then.keys() & life_now.keys())]
-    for path in sorted(then.keys() | now.keys()):
-        a, b = then.get(path, _MISSING), now.get(path, _MISSING)
-        if same(a, b) or is_volatile(path, volatile):
+    """Return those of the unequal ``paths`` that may matter. ``loops``: the paths of running loops' variables."""
+    found = []
+    lives = [(then.life[label], now.life[label]) for label in sorted(then.life.keys() & now.life.keys())]
+    typed = set(then.numbers) ^ set(now.numbers)
+    for path in paths:
+        a, b = then.last[path], now.last.get(path, MISSING)
+        is_setting = then.is_settled(path) and now.is_settled(path)
+        least = 1 if has_name(path, origins.life, in_keys=True) else MIN_TELLING
+        kind: Kind
+        if _differ_by_process(a, b, [pair for pair in lives if min(map(len, pair)) >= least]):
             continue
-        least = 1 if not named_after_life.isdisjoint(_NAME.findall(path)) else MIN_TELLING
-        if _differ_by_process(a, b, [pair for pair in lives if len(pair[0]) >= least and len(pair[1]) >= least]):
+        if path in loops and type(a) is type(b) is int:
+            kind = "loop"
+        elif is_setting and any(type(each) in (int, float) and each in typed for each in (a, b)):
+            kind = "setting"
+        elif has_name(path, origins.clock, in_keys=True):
             continue
-        if own_start is not None and own_start.explains(path, a, b):
+        elif path in loops:
+            kind = "loop"
+        elif any(isinstance(each, (str, list, tuple)) and (is_setting or "/" in each) for each in (a, b)):
+            kind = "name"  # a long text is a pair of its length and its hash
+        elif has_name(path, origins.listing):
+            kind = "name" if is_setting else "listed"
+        elif has_own_start and is_setting:
             continue
-        differing.append(Difference(path=path, then=a, now=b))
-    return differing
+        elif has_own_start or same(then.first.get(path), now.first.get(path)):
+            kind = "value"
+        else:
+            kind = "setting" if is_setting else "derived"
+        found.append(Difference(path=path, then=a, now=b, kind=kind))
+    return sorted(found, key=lambda each: each.kind != "loop")
 
 
-def is_volatile(path: str, names: Collection[str]) -> bool:
-    """Return whether a path has one of the names that may hold a time."""
-    return any(name in names for name in _NAME.findall(path))
+def one_of_each(found: Iterable[Difference]) -> list[Difference]:
+    """Return only the first difference within each list or dictionary."""
+    firsts: dict[str, Difference] = {}
+    for each in found:
+        firsts.setdefault(_KEYS.sub("", each.path).removesuffix(".len"), each)
+    return list(firsts.values())
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OwnStart:
-    """Describes a program that started from its own checkpoint.
-
-    ``settled_then``: paths whose values had not changed since the loop began, before the restart. ``first_now``: the
-    values when this process's loop began. ``variables_now``: the variables that this process has assigned.
-    """
-
-    settled_then: frozenset[str]
-    first_now: Mapping[str, Any]
-    variables_now: frozenset[str]
-
-    def explains(self, path: str, then: Any, now: Any) -> bool:
-        if now is _MISSING:  # the set-up may have assigned a checkpoint to it, whose values are compared one by one
-            return path in self.settled_then or variable(path) not in self.variables_now
-        settled_now = path in self.first_now and same(self.first_now[path], now)
-        return settled_now and (then is _MISSING or path in self.settled_then)
+def has_name(path: str, names: Collection[str], *, in_keys: bool = False) -> bool:
+    """Return whether a variable or an attribute in this path has one of the names, or with ``in_keys`` a key."""
+    below = path.partition(".")[2]
+    return any(name in names for name in _NAME.findall(below if in_keys else _KEYS.sub("", below)))
 
 
 def variable(path: str) -> str:
@@ -121,19 +155,13 @@ def same(a: Any, b: Any) -> bool:
     return bool(a == b)
 
 
-def summary(differing: Sequence[Difference]) -> str:
-    shown = "; ".join(str(d) for d in differing[:MAX_SHOWN])
-    more = len(differing) - MAX_SHOWN
-    return shown + (f"; and {more} more" if more > 0 else "")
-
-
 def _differ_by_process(a: Any, b: Any, lives: Sequence[tuple[str, str]]) -> bool:
     """Return whether two values differ only in texts that identify their processes."""
     if type(a) is not type(b) or not isinstance(a, (int, str)) or isinstance(a, bool):
         return False
     if (str(a), str(b)) in lives:
         return True
-    if not isinstance(a, str) or a is _MISSING or b is _MISSING:
+    if not isinstance(a, str) or b is MISSING:
         return False
     pieces = re.compile("|".join(re.escape(text) for pair in lives for text in pair) or "(?!)")
     known = [set(pair) for pair in lives]
@@ -145,10 +173,10 @@ def _differ_by_process(a: Any, b: Any, lives: Sequence[tuple[str, str]]) -> bool
     )
 
 
-def _readable(path: str) -> str:
-    return re.sub(r"^\d+:", "", path)
+def readable(path: str) -> str:
+    return re.sub(r"^(\d+:|__main__\.)", "", path)
 
 
 def _short(value: Any) -> str:
-    text = repr(value) if value is not _MISSING else _MISSING
+    text = repr(value) if value is not MISSING else MISSING
     return text if len(text) <= 80 else text[:77] + "..."

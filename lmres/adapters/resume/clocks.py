@@ -1,4 +1,4 @@
-"""Find the names of a program that may hold values which differ in every process: times, process ids, temporary names.
+"""Find the names of a program that may hold values which differ in every process: times, process ids, listings.
 
 The certificate compares the program's Python values with those from before the restart. A value from a clock always
 differs, and that means nothing. The source shows where such values go: a name is volatile if it is assigned from an
@@ -12,82 +12,33 @@ import ast
 import functools
 from collections.abc import Collection
 
-VOLATILE_CALLS = frozenset(
-    [
-        "time",
-        "time_ns",
-        "perf_counter",
-        "perf_counter_ns",
-        "monotonic",
-        "monotonic_ns",
-        "process_time",
-        "process_time_ns",
-        "thread_time",
-        "now",
-        "utcnow",
-        "today",
-        "ctime",
-        "strftime",
-        "asctime",
-        "localtime",
-        "gmtime",
-        "timer",
-        "default_timer",
-        "elapsed_time",
-        "getpid",
-        "getppid",
-        "gethostname",
-        "mkdtemp",
-        "mkstemp",
-        "mktemp",
-        "gettempdir",
-        "TemporaryDirectory",
-        "NamedTemporaryFile",
-        "uuid1",
-        "uuid4",
-        "urandom",
-        "token_hex",
-        "id",
-        "data_ptr",
-        "seed",
-        "memory_allocated",
-        "max_memory_allocated",
-        "memory_reserved",
-        "max_memory_reserved",
-        "memory_info",
-        "cpu_percent",
-    ]
-)
+# fmt: off
+VOLATILE_CALLS = frozenset([
+    "time", "time_ns", "perf_counter", "perf_counter_ns", "monotonic", "monotonic_ns", "process_time",
+    "process_time_ns", "thread_time", "now", "utcnow", "today", "ctime", "strftime", "asctime", "localtime", "gmtime",
+    "timer", "default_timer", "elapsed_time", "getpid", "getppid", "gethostname", "mkdtemp", "mkstemp", "mktemp",
+    "gettempdir", "TemporaryDirectory", "NamedTemporaryFile", "uuid1", "uuid4", "urandom", "token_hex", "id",
+    "data_ptr", "seed", "memory_allocated", "max_memory_allocated", "memory_reserved", "max_memory_reserved",
+    "memory_info", "cpu_percent",
+])
+LISTING_CALLS = frozenset([
+    "listdir", "scandir", "walk", "glob", "iglob", "rglob", "iterdir", "exists", "isfile", "isdir", "is_file", "is_dir",
+    "stat", "getmtime", "getsize", "disk_usage",
+])
+# fmt: on
 MUTATORS = frozenset(["append", "appendleft", "extend", "insert", "add", "update", "record", "put", "setdefault"])
 MAX_ROUNDS = 8
 _CALL = "()"
-"""Marks the name of a program's function that returns the time."""
+"""Marks the name of a function that returns such a value."""
 
 
-def volatile_names(source: str) -> frozenset[str]:
-    """Return the variables and attributes of one file that may come from a clock, none if it cannot be parsed."""
-    return frozenset(name for name in _volatile(source) if not name.endswith(_CALL))
-
-
-def callee(call: ast.Call) -> str:
-    return call.func.id if isinstance(call.func, ast.Name) else str(getattr(call.func, "attr", ""))
-
-
-def parse(source: str) -> ast.Module | None:
-    try:
-        return ast.parse(source)
-    except (SyntaxError, ValueError, RecursionError):
-        return None
-
-
-@functools.lru_cache(maxsize=1024)  # both functions above ask for the same files, and this takes long
-def _volatile(source: str) -> frozenset[str]:
+def names_from_calls(source: str, calls: frozenset[str]) -> frozenset[str]:
+    """Return the variables and attributes of one file that may come from these calls, none if it cannot be parsed."""
     tree = parse(source)
     if tree is None:
         return frozenset()
-    flows = list(_flows(tree))
-    parameters = _parameters(tree)
-    names = _own_clocks(tree)
+    flows, parameters = _flows(tree), _parameters(tree)
+    names = {name + _CALL for name in calls | _own_clocks(tree, calls)}
     for _ in range(MAX_ROUNDS):
         before = len(names)
         for targets, value in flows:
@@ -98,17 +49,29 @@ def _volatile(source: str) -> frozenset[str]:
                 names.update(_into_parameters(node, parameters, names))
         if len(names) == before:
             break
-    return frozenset(names)
+    return frozenset(name for name in names if not name.endswith(_CALL))
 
 
-def _own_clocks(tree: ast.Module) -> set[str]:
+def callee(call: ast.Call) -> str:
+    return call.func.id if isinstance(call.func, ast.Name) else str(getattr(call.func, "attr", ""))
+
+
+@functools.lru_cache(maxsize=64)
+def parse(source: str) -> ast.Module | None:
+    try:
+        return ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError):
+        return None
+
+
+def _own_clocks(tree: ast.Module, calls: frozenset[str]) -> set[str]:
     """Return the functions that return nothing but the result of a clock."""
     names = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef):
             returned = [inner.value for inner in ast.walk(node) if isinstance(inner, ast.Return)]
-            if returned and all(isinstance(value, ast.Call) and callee(value) in VOLATILE_CALLS for value in returned):
-                names.add(node.name + _CALL)
+            if returned and all(isinstance(value, ast.Call) and callee(value) in calls for value in returned):
+                names.add(node.name)
     return names
 
 
@@ -121,25 +84,6 @@ def names_from(source: str, constants: Collection[str]) -> frozenset[str]:
         if any(isinstance(node, ast.Constant) and node.value in constants for node in ast.walk(value)):
             names.update(targets)
     return frozenset(names)
-
-
-def last_change(source: str, name: str) -> int:
-    """Return the last line of one file that assigns to a variable or attribute of this name, 0 if none does."""
-    tree = parse(source)
-    lines = [0]
-    for node in ast.walk(tree) if tree is not None else ():
-        match node:
-            case ast.Assign(targets=targets):
-                pass
-            case ast.AnnAssign(target=target) | ast.AugAssign(target=target) | ast.For(target=target):
-                targets = [target]
-            case ast.NamedExpr(target=target) | ast.Call(func=ast.Attribute(value=target, attr="append" | "update")):
-                targets = [target]
-            case _:
-                continue
-        if any(name in targets_of(target) for target in targets):
-            lines.append(node.lineno)
-    return max(lines)
 
 
 def _flows(tree: ast.AST) -> list[tuple[list[str], ast.expr]]:
@@ -195,9 +139,7 @@ def targets_of(target: ast.expr) -> list[str]:
 def _is_volatile(value: ast.expr, names: set[str]) -> bool:
     for node in ast.walk(value):
         match node:
-            case ast.Call(func=ast.Name(id=name)) | ast.Call(func=ast.Attribute(attr=name)) if (
-                name in VOLATILE_CALLS or name + _CALL in names
-            ):
+            case ast.Call(func=ast.Name(id=name)) | ast.Call(func=ast.Attribute(attr=name)) if name + _CALL in names:
                 return True
             case ast.Name(id=name, ctx=ast.Load()) | ast.Attribute(attr=name, ctx=ast.Load()) if name in names:
                 return True

@@ -6,12 +6,13 @@ the data loaders, and the plain values for the certificate.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
+import sys
 import time
 import weakref
-from collections.abc import Collection
 from typing import Any
 
 import msgspec
@@ -21,7 +22,7 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture.fingerprint import Late, Sample
 from lmres.adapters.capture.state import State
 from lmres.adapters.frameworks import framework_of
-from lmres.adapters.resume import frames, generators
+from lmres.adapters.resume import frames, generators, tuning
 from lmres.adapters.resume.bundles import Bundles, bundle
 from lmres.adapters.resume.certificate import same
 from lmres.adapters.resume.constants import Constants
@@ -34,6 +35,8 @@ from lmres.errors import CaptureError
 RNG_NOTES = "states of the generators"
 FIRST_NOTES = "values when the loop began"
 FIRST_SAMPLES = "samples of tensors when the loop began"
+SETUP_NOTES = "settings of the set-up"
+KINDS = ("roots", "optimizers", "schedulers", "scalers")
 LIFE_VARIABLES = (
     "MASTER_ADDR",
     "MASTER_PORT",
@@ -59,6 +62,8 @@ class ProgramContents:
         self.first_generators: dict[str, str] = {}
         """A digest of each random generator when the loop began."""
         self.first_samples: dict[str, str] = {}
+        self.built: dict[str, Any] = {}
+        """The settings of the optimizers and schedulers that the set-up has built."""
         self._engine = engine
         self._loaders = loaders
         self._constants = Constants()
@@ -72,7 +77,9 @@ class ProgramContents:
         self._bundles.begin(held.long)
         self.first_values = held.values
         self.first_generators = generators.digests(generators.states(held.generators))
-        notes = {FIRST_NOTES: held.values, FIRST_SAMPLES: self.first_samples}
+        self.built = tuning.built_settings(self._engine)
+        setup = {"built": self.built, "numbers": command_numbers()}
+        notes = {FIRST_NOTES: held.values, FIRST_SAMPLES: self.first_samples, SETUP_NOTES: setup}
         self._first_notes = {
             name: torch.frombuffer(bytearray(to_json(note).encode()), dtype=torch.uint8) for name, note in notes.items()
         }
@@ -92,7 +99,9 @@ class ProgramContents:
         return sample.read() if sample is not None else 0
 
     def _sampled(self) -> Sample | None:
-        root = next(iter(self._engine.roots))
+        root = next(iter(self._engine.roots), None)
+        if root is None:
+            return None
         sample = self._sample
         if sample is None or sample[0]() is not root or not sample[1].holds():
             try:
@@ -103,13 +112,7 @@ class ProgramContents:
 
     @property
     def living(self) -> dict[str, Living]:
-        engine = self._engine
-        return {
-            "roots": engine.roots,
-            "optimizers": engine.optimizers,
-            "schedulers": engine.schedulers,
-            "scalers": engine.scalers,
-        }
+        return {kind: getattr(self._engine, kind) for kind in KINDS}
 
     def forget(self) -> None:
         self._sample = None
@@ -119,8 +122,8 @@ class ProgramContents:
         """Return all modules in the roots."""
         return list({id(module): module for root in self._engine.roots for module in root.modules()}.values())
 
-    def walk(self, changed: Collection[str] = frozenset()) -> frames.FrameContents:
-        """Walk the program's variables. ``changed``: names that forwards and hooks change."""
+    def walk(self, *, restores: bool = False) -> frames.FrameContents:
+        """Walk the program's variables (``frames.walk``)."""
         modules = self.modules
         tensors = [t for m in modules for own in (m._parameters, m._buffers) for t in own.values()]
         tensors += [p for o in self._engine.optimizers for group in o.param_groups for p in group["params"]]
@@ -129,7 +132,8 @@ class ProgramContents:
         # An added object restores its own memory.
         held_by_added = pytree.tree_leaves([getattr(added, "__dict__", {}) for added in self.added.values()])
         memories = [value for value in held_by_added if isinstance(value, bytearray)]
-        held = frames.walk(set(map(id, [*tensors, *states, *memories])), set(map(id, modules)), changed, scratch)
+        known = set(map(id, [*tensors, *states, *memories]))
+        held = frames.walk(known, set(map(id, modules)), scratch, restores=restores)
         held.bundled, samples = self._bundles.collect(held.long, held.seen)
         held.tensors |= {path: bundle(parts) for path, parts in held.bundled.items()}
         held.values |= samples
@@ -211,6 +215,15 @@ def to_json(values: Any) -> str:
 def from_json(text: str | bytes) -> Any:
     """Return the values that ``to_json`` has written."""
     return json.loads(text, object_hook=lambda found: complex(**found) if found.keys() == {"real", "imag"} else found)
+
+
+def command_numbers() -> list[float]:
+    """Return the numbers in the command line. The rest of it is not captured, since it may hold secrets."""
+    numbers = []
+    for word in sys.argv[1:]:
+        with contextlib.suppress(ValueError):
+            numbers.append(float(word.rpartition("=")[2]))
+    return numbers
 
 
 def life() -> dict[str, str]:

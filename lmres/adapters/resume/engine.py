@@ -4,7 +4,8 @@ Only the program's own loop knows its position. After a failure the loop therefo
 backwards, optimizer steps, collectives and batch fetches are skipped, and nothing is written. When the program reads a
 scalar from a tensor, it gets the value from the log that was recorded before the restart. When the wanted step is
 reached, the state is restored, the program's variables are compared with the recorded ones (the certificate), and
-training continues.
+training continues. The loop gets there by counting its steps, whatever path it takes. What differs lowers the level of
+the restore (``verdict``), and does not end it.
 
 Phases of one process:
 
@@ -26,6 +27,7 @@ from __future__ import annotations
 
 import os
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
@@ -35,7 +37,6 @@ from lmres.adapters.bootstrap.steps import Rounds
 from lmres.adapters.frameworks import managed
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, Boundaries
-from lmres.adapters.resume.certificate import WAYS_OUT
 from lmres.adapters.resume.journal import JournalError, Mark, Replay, ResumeJournal, Unread, has_room
 from lmres.adapters.resume.living import Living, Roots
 from lmres.adapters.resume.ours import Ours
@@ -86,6 +87,11 @@ class ResumeEngine:
         self.optimizers = Living()
         self.schedulers = Living()
         self.scalers = Living()
+        self.built: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
+        """The settings with which each optimizer and scheduler was built."""
+        self.differences: list[str] = []
+        """Why the run will differ from the one before the restart."""
+        self.after_step: list[Callable[[], None]] = []  # called once, after the next step
         self.keeper: StateKeeper | None = None
         self.journal: ResumeJournal | None = None
         self.replay: Replay | None = None
@@ -117,7 +123,7 @@ class ResumeEngine:
         self.is_followed = False  # other processes may repeat this one's steps alone, with its log
         self.fetches = False  # fetch real batches during fast-forward, because its end is near
         self.on_aside: Callable[[], None] | None = None
-        """If set, protection ends once the program is back at its step, and this is called."""
+        """If set, protection ends with the first step after the restore, and this is called."""
         self._main = threading.get_ident()
         self._on_step = on_step
         self._on_problem = on_problem
@@ -188,15 +194,25 @@ class ResumeEngine:
                 " inside a compiled or transformed function. Compile the module instead, or let the program start its"
                 " loop at LMRES_RESUME_STEP"
             )
+        if self.after_step:
+            self._call_after_step()
         if self.phase in ("live", "setup"):
             self._on_step(self.steps)
+            if self.on_aside is not None and self.resume_step and self.phase == "live":
+                self.step_aside()
+                self.on_aside()
         elif self.on_skipped is not None and self.skipping:
             self.on_skipped(self.steps)
+
+    def _call_after_step(self) -> None:
+        calls, self.after_step = self.after_step, []
+        for call in calls:
+            self._tried(f"step {self.steps} cannot be recorded", call)
 
     def stale_backward(self) -> None:
         """Fail if a backward reaches a forward that was skipped, because its gradients would be wrong."""
         if self.phase == "live":
-            self._fail(f"after step {self.steps} a backward needs a forward from before that step. {WAYS_OUT}")
+            self._fail(f"after step {self.steps} a backward needs a forward from before that step")
 
     def before_step(self, optimizer: Any = None) -> None:
         if self.on_change is not None and self.phase == "live":
@@ -263,9 +279,7 @@ class ResumeEngine:
     def _begin(self, arguments: tuple[Any, Any]) -> None:
         """Handle the first training forward, which ends the program's set-up."""
         self._rounds, self._stepped_by = Rounds(), 0
-        if self.keeper is not None and self._refused is not None:
-            if self.resume_step:
-                raise self._fail(f"{self._refused}. {WAYS_OUT}")
+        if self.keeper is not None and self._refused is not None and not self.resume_step:
             self.give_up(self._refused)
         keeper = self.keeper
         if keeper is None:
@@ -277,33 +291,53 @@ class ResumeEngine:
             self._report_boundary(arguments)
             self.started_at = self.steps
             try:
-                self.started_at += self.guarded(keeper.own_start)
+                self.started_at += self._unlimited(keeper.own_start)
                 self.steps = self.started_at
-                self.guarded(keeper.begun, None)
+                self.guarded(keeper.begun)
             except Exception as error:
                 pass_on(error)
                 self.give_up(f"the program's variables cannot be inspected: {error!r}")
             self.phase = "live"
             self._mark()
             return
+        try:
+            self._return(keeper, arguments)
+        except ResumeError as error:
+            raise self.fail(error) from error.__cause__
+
+    def _return(self, keeper: StateKeeper, arguments: tuple[Any, Any]) -> None:
+        """Choose the way back, at the first training forward. Raises ResumeError."""
         if self.is_jump_guessed and self.guarded(keeper.is_at_beginning):
             self.jump = False
-        if self.jump:
+        mark = None
+        if not self.jump:
+            if self.replay is not None:
+                self.replay.open()
+            mark = self._unlimited(keeper.find_start)
+        if mark is None:  # the loop goes on from where it is
+            self.jump = True
             self.started_at = self.steps = self.resume_step
-            with self.ours:
-                keeper.begun(None)
-            self._arrive(arguments, None)
-            return
-        if self.replay is not None:
-            self.replay.open()
-        try:
-            mark = self.guarded(keeper.find_start, self.replay, self.iterators)
-        except ResumeError as error:
-            raise self._fail_with(error) from None
-        if mark is None:
-            self._use_own_checkpoint()
+            self._tried("the program's variables cannot be inspected", keeper.begun)
+            self._arrive(arguments)
+        elif mark.step > self.resume_step:
+            self._use_own_checkpoint(mark.step)
         else:
             self._return_from(mark, arguments)
+
+    def _unlimited(self, call: Callable[[], Any]) -> Any:
+        """Run internal code that may wait for another rank or for batches. The agent notices if it hangs."""
+        with self.ours:
+            return call()
+
+    def _tried(self, problem: str, call: Callable[..., None], *arguments: Any) -> None:
+        """Run internal code. If it fails, protection ends."""
+        try:
+            self.guarded(call, *arguments)
+        except ResumeError:
+            raise
+        except Exception as error:
+            pass_on(error)
+            self.give_up(str(error) if isinstance(error, JournalError) else f"{problem}: {error!r}")
 
     def go_to(self, mark: Mark) -> None:
         """Continue fast-forward at this place in the log."""
@@ -317,15 +351,9 @@ class ResumeEngine:
         self.started_at = mark.step
         self.go_to(mark)
         assert self.keeper is not None
-        with self.ours:
-            self.keeper.begun(mark)
+        self._tried("the program's variables cannot be inspected", self.keeper.begun)
         if mark.step == self.resume_step and self._is_back():
-            self._arrive(arguments, mark)
-        elif mark.step > self.resume_step:
-            raise self._fail(
-                f"the program starts from its own checkpoint of step {mark.step}, but the newest state that every rank"
-                f" can restore is step {self.resume_step}"
-            )
+            self._arrive(arguments)
         else:
             self.phase = "real"
             self._real_since = self.steps
@@ -334,16 +362,15 @@ class ResumeEngine:
                 call()
             self._skip_if_due()
 
-    def _use_own_checkpoint(self) -> None:
+    def _use_own_checkpoint(self, step: int) -> None:
         """Continue from the program's own checkpoint, which is newer than the captured state."""
         self.phase, self.replay = "live", None
         assert self.keeper is not None
-        with self.ours:
-            self.started_at = self.steps = max(self.keeper.step_of_optimizers() or 0, self.resume_step + 1)
-            self.keeper.go_on(self.steps)
-            self.keeper.begun(None)
+        self.started_at = self.steps = step
+        self._tried("the program's variables cannot be inspected", self.keeper.go_on, step)
         self._mark()
-        self._step_aside_if_due()
+        if self._refused is not None:
+            self.give_up(self._refused)
 
     def _boundary(self, arguments: tuple[Any, Any]) -> None:
         after, self._stepped_by = self._stepped_by, 0
@@ -362,8 +389,7 @@ class ResumeEngine:
         if self.replay is not None:
             self.replay.pass_mark(self.steps)
         if self._is_back():
-            started_at = self.started_at or 0
-            self._arrive(arguments, self.replay.find(started_at) if self.replay is not None and started_at else None)
+            self._arrive(arguments)
         else:
             self._skip_if_due()
 
@@ -398,33 +424,29 @@ class ResumeEngine:
             for call in self.on_skipping:
                 call(on)
 
-    def _arrive(self, arguments: tuple[Any, Any], mark: Mark | None) -> None:
+    def _arrive(self, arguments: tuple[Any, Any]) -> None:
         assert self.keeper is not None
         self.end_return()
-        own_start = mark if mark is not None and mark.step > 0 else None
+        if self._refused is not None:
+            if self.is_followed:  # replicas must be equal
+                raise self._fail(self._refused)
+            self.differences.append(self._refused)
         try:
-            if own_start is not None:
-                with self.ours:
-                    self.keeper.put_loaders_back()
-            self.guarded(self.keeper.arrive, self.steps, arguments, own_start)
+            self._unlimited(self.keeper.put_loaders_back)
+            self.guarded(self.keeper.arrive, self.steps, arguments)
         except ResumeError as error:
-            raise self._fail_with(error) from error.__cause__
+            raise self.fail(error) from error.__cause__
         except Exception as error:
             raise self._fail(f"the state of step {self.steps} could not be restored: {error!r}") from error
-        with self.ours:
-            for call in self.on_restored:
-                call()
+        for call in self.on_restored:
+            self._unlimited(call)
         is_marked = self.replay is None or not self.replay.marks or self.replay.marks[-1].step >= self.steps
         self.phase = "live"
         self.replay = None
         if not is_marked:  # another replica hands its log on before it marks the present step
             self._mark()
-        self._step_aside_if_due()
-
-    def _step_aside_if_due(self) -> None:
-        if self.on_aside is not None:
-            self.step_aside()
-            self.on_aside()
+        if self._refused is not None:
+            self.give_up(self._refused)
 
     def step_aside(self) -> None:
         """Switch all patches off for the rest of this process."""
@@ -440,25 +462,20 @@ class ResumeEngine:
                 call()
 
     def _mark(self) -> None:
-        if self.journal is None or self.keeper is None:
-            return
-        try:
-            self.guarded(self.keeper.mark, self.steps, self.iterators)
-        except JournalError as error:
-            self.give_up(str(error))
-        except Exception as error:
-            pass_on(error)
-            self.give_up(f"step {self.steps} cannot be recorded in the log: {error!r}")
+        if self.journal is not None and self.keeper is not None:
+            self._tried(
+                f"step {self.steps} cannot be recorded in the log", self.keeper.mark, self.steps, self.iterators
+            )
 
     def _fail(self, message: str) -> ResumeError:
-        return self._fail_with(ResumeError(message))
+        return self.fail(ResumeError(message))
 
-    def _fail_with(self, error: ResumeError) -> ResumeError:
+    def fail(self, error: ResumeError) -> ResumeError:
         """End fast-forward with an error. ``on_failure`` usually ends the process. If not, each later forward raises
         the error again, in case the program catches it."""
         self.end_return()
-        self._error = error
-        if self.on_failure is not None:
+        is_new, self._error = error is not self._error, error
+        if is_new and self.on_failure is not None:
             self.on_failure(error)
         return error
 
@@ -468,7 +485,7 @@ class ResumeEngine:
         if self._returning:
             self._fail(
                 f"the program ended after step {self.steps}, before it was back at step {self.resume_step}: its loop"
-                f" is shorter than before the restart, or ends by the clock. {WAYS_OUT}"
+                f" is shorter than before the restart, or ends by the clock"
             )
 
     def refuse(self, reason: str) -> None:
@@ -479,9 +496,9 @@ class ResumeEngine:
             self.give_up(reason)
 
     def give_up(self, reason: str) -> None:
-        """Continue training without protection. During fast-forward the program cannot continue, so that fails."""
-        if self.phase in ("real", "skip"):
-            self._fail(reason)
+        """Continue training without protection, after the state is restored if the program is on its way back."""
+        if self.is_returning or (self.phase == "setup" and self.started_at is not None and self.resume_step):
+            self._refused = reason
             return
         self.keeper = None
         self.journal = None

@@ -25,17 +25,18 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from inspect import CO_OPTIMIZED
+from pathlib import PurePath
 from typing import Any
 
 import torch
 
 from lmres.adapters.resume import package_tensors
-from lmres.adapters.resume.attributes import Variables, variables_of
+from lmres.adapters.resume.attributes import MAX_WALKED_ITEMS, Variables, variables_of
+from lmres.adapters.resume.bytecode import loop_variables
 from lmres.adapters.rng import is_generator
 
 MAX_DEPTH = 12
 MAX_ITEMS = 4096
-MAX_WALKED_ITEMS = 256
 LAST_ITEMS = 8
 MAX_VALUES = 50_000
 MAX_TEXT = 500
@@ -74,16 +75,19 @@ def leave_out(package: types.ModuleType) -> None:
 
 @dataclass(slots=True)
 class FrameContents:
-    """What was found, by path. ``files``: sources whose code or classes were met. ``attributes``: owner and name of
-    each value that skipped code may have changed. ``long``: containers that are too long to be walked. ``seen``: ids of
-    everything that was met. ``bundled``: the tensors of each bundle in ``tensors``."""
+    """What was found, by path. ``files``: sources whose code or classes were met. ``long``: containers that are too
+    long to be walked. ``seen``: ids of everything that was met. ``bundled``: the tensors of each bundle in ``tensors``.
+
+    Only for a restore: ``owners`` has the owner and the name of each variable and attribute, ``loops`` the variables of
+    running loops."""
 
     tensors: dict[str, Any] = field(default_factory=dict)
     arrays: dict[str, Any] = field(default_factory=dict)
     generators: dict[str, Any] = field(default_factory=dict)
     values: dict[str, Any] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
-    attributes: dict[str, tuple[Any, str]] = field(default_factory=dict)
+    owners: dict[str, tuple[Any, str]] = field(default_factory=dict)
+    loops: set[str] = field(default_factory=set)
     long: dict[str, Any] = field(default_factory=dict)
     seen: set[int] = field(default_factory=set)
     bundled: dict[str, list[Any]] = field(default_factory=dict)
@@ -92,18 +96,18 @@ class FrameContents:
 def walk(
     known: Collection[int],
     modules: Collection[int] = (),
-    changed: Collection[str] = frozenset(),
     scratch: Iterable[Any] = (),
     *,
     packages: bool = True,
+    restores: bool = False,
 ) -> FrameContents:
     """Walk the program's frames, innermost first, and then its modules.
 
     ``known``: ids of tensors that are captured elsewhere. ``modules``: ids of modules whose parameters and buffers are
-    all among them. ``changed``: names that forwards and hooks change. ``scratch``: tensors whose memory is left out.
-    ``packages``: take the tensors of a framework that runs the loop too.
+    all among them. ``scratch``: tensors whose memory is left out. ``packages``: take the tensors of a framework that
+    runs the loop too. ``restores``: find what a restore needs too.
     """
-    walker = _Walker(known, modules, changed)
+    walker = _Walker(known, modules, restores=restores)
     files = walker.held.files
     frame: Any = sys._getframe(1)
     done: set[int] = set()
@@ -113,8 +117,9 @@ def walk(
         if is_program(code.co_filename):
             files.add(code.co_filename)
             if code.co_flags & CO_OPTIMIZED or frame.f_locals is not frame.f_globals:
-                names = variables_of(frame)
-                walker.variables(f"{number}:{code.co_name}", Variables(names, frame), list(names))
+                walker.frame(f"{number}:{code.co_name}", frame, MAX_DEPTH)
+            else:
+                walker.note_loops(_module_name(frame.f_globals), frame)
             number += 1
             _walk_globals(walker, frame.f_globals, done)
         frame = frame.f_back
@@ -128,7 +133,7 @@ def walk(
 
 def walk_values(values: dict[str, Any], known: Collection[int]) -> FrameContents:
     """Walk these values as if they were variables. ``known``: ids of objects to leave out."""
-    walker = _Walker(known, (), frozenset())
+    walker = _Walker(known, (), restores=False)
     for name, value in values.items():
         walker.visit(name, value, MAX_DEPTH)
     return walker.held
@@ -156,8 +161,12 @@ def _walk_globals(walker: _Walker, names: dict[str, Any], done: set[int]) -> Non
     """Walk the globals of one module, except those that cannot hold state."""
     if id(names) not in done:
         done.add(id(names))
-        where = str(names.get("__name__", "?")).replace(".", "/")
-        walker.variables(where, Variables(names), [name for name, value in list(names.items()) if not _is_inert(value)])
+        held = {name: value for name, value in list(names.items()) if not _is_inert(value)}
+        walker.attributes(_module_name(names), Variables(names), held, MAX_DEPTH)
+
+
+def _module_name(names: dict[str, Any]) -> str:
+    return str(names.get("__name__", "?")).replace(".", "/")
 
 
 def _is_inert(value: Any) -> bool:
@@ -174,19 +183,28 @@ def _is_program_class(kind: type) -> bool:
 
 
 class _Walker:
-    def __init__(self, known: Collection[int], modules: Collection[int], changed: Collection[str]) -> None:
+    def __init__(self, known: Collection[int], modules: Collection[int], *, restores: bool) -> None:
         self.seen = set(known)
         self.held = FrameContents(seen=self.seen)
-        self._changed = changed
+        self._restores = restores
         self._captured = modules
         self._left = MAX_VALUES
 
-    def variables(self, path: str, owner: Variables, names: Iterable[str]) -> None:
-        for name in names:
+    def frame(self, path: str, frame: types.FrameType, depth: int) -> None:
+        names = variables_of(frame)
+        self.note_loops(path, frame)
+        self.attributes(path, Variables(names, frame), names, depth)
+
+    def note_loops(self, path: str, frame: types.FrameType) -> None:
+        if self._restores:
+            self.held.loops.update(f"{path}.{name}" for name in loop_variables(frame))
+
+    def attributes(self, path: str, owner: Any, attributes: dict[str, Any], depth: int) -> None:
+        for name, item in list(attributes.items()):
             if not name.startswith("__"):
-                if name in self._changed:
-                    self.held.attributes[f"{path}.{name}"] = owner, name
-                self.visit(f"{path}.{name}", owner[name], MAX_DEPTH)
+                if self._restores:
+                    self.held.owners[f"{path}.{name}"] = owner, name
+                self.visit(f"{path}.{name}", item, depth)
 
     def visit(self, path: str, value: Any, depth: int) -> None:
         kind = type(value)
@@ -195,6 +213,9 @@ class _Walker:
             return
         if kind is str:
             self.held.values[path] = value if len(value) <= MAX_TEXT else (len(value), hash_text(value))
+            return
+        if isinstance(value, PurePath):
+            self.held.values[path] = str(value)
             return
         key = id(value)
         if key in self.seen or self._left <= 0 or isinstance(value, _INERT):
@@ -241,15 +262,12 @@ class _Walker:
         elif isinstance(value, types.GeneratorType):
             frame = value.gi_frame
             if frame is not None and is_program(frame.f_code.co_filename):
-                for name, item in variables_of(frame).items():
-                    self.visit(f"{path}<{frame.f_code.co_name}>.{name}", item, depth)
+                self.frame(f"{path}<{frame.f_code.co_name}>", frame, depth)
         elif isinstance(value, (types.FunctionType, types.MethodType, functools.partial)):
             self._function(path, value, depth)
         elif isinstance(value, type):
             if _is_program_class(value):
-                own = dict(vars(value))
-                self.held.attributes.update({f"{path}.{name}": (value, name) for name in self._changed & own.keys()})
-                self._attributes(path, own, depth)
+                self.attributes(path, value, dict(vars(value)), depth)
         elif hasattr(value, "item") and type(value).__module__ == "numpy":
             self.held.values[path] = value.item()
         else:
@@ -260,19 +278,10 @@ class _Walker:
         own = getattr(value, "__dict__", None)
         if self._is_program_type(kind):
             if isinstance(own, dict):
-                names = own if isinstance(value, torch.optim.Optimizer) else self._changed
-                self.held.attributes.update({f"{path}.{name}": (value, name) for name in names if name in own})
-                self._attributes(path, own, depth)
-            for name in _slots_of(kind):
-                if hasattr(value, name):
-                    self.visit(f"{path}.{name}", getattr(value, name), depth)
+                self.attributes(path, value, own, depth)
+            self.attributes(path, value, {n: getattr(value, n) for n in _slots_of(kind) if hasattr(value, n)}, depth)
         elif isinstance(own, dict) and not kind.__module__.startswith("torch."):
             self._package_object(path, own)
-
-    def _attributes(self, path: str, attributes: dict[str, Any], depth: int) -> None:
-        for name, item in list(attributes.items()):
-            if not name.startswith("__"):
-                self.visit(f"{path}.{name}", item, depth)
 
     def _package_object(self, path: str, attributes: dict[str, Any]) -> None:
         """Take the tensors and generators that an object of an installed package holds, directly or in a list."""
@@ -343,10 +352,8 @@ class _Walker:
                             self.visit(f"{where}.{key}", tensor, 0)
             kind = type(module)
             if self._is_program_type(kind):
-                for key, item in list(vars(module).items()):
-                    if not key.startswith("_") and key != "training":
-                        self.held.attributes[f"{where}.{key}"] = (module, key)
-                        self.visit(f"{where}.{key}", item, min(depth, 2))
+                public = {k: v for k, v in vars(module).items() if not k.startswith("_") and k != "training"}
+                self.attributes(where, module, public, min(depth, 2))
             elif not kind.__module__.startswith("torch."):
                 self._package_object(where, {k: v for k, v in vars(module).items() if not k.startswith("_")})
 

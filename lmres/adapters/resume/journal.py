@@ -167,7 +167,7 @@ class ResumeJournal:
         self._put(b"e", call & 0xFFFF, packed)
 
     def result(self, fingerprint: int) -> None:
-        """Write the fingerprint of the parameters right after a step."""
+        """Write the fingerprint of the parameters right after a step; 0 if they are not finite."""
         self._put(b"p", 0, _encode(fingerprint))
 
     def _put(self, tag: bytes, site: int, text: bytes) -> None:
@@ -302,13 +302,19 @@ def marks_left(memory: Any, at: int = 0) -> list[Mark]:
     return marks
 
 
-def result_after(memory: Any, at: int) -> int:
-    """Return the fingerprint after the step that begins at this offset of a log of unknown length, 0 if it has none."""
-    with contextlib.suppress(JournalError, msgspec.MsgspecError):  # the process died while it wrote the entry
+def results_after(memory: Any, at: int) -> tuple[int, dict[int, int]]:
+    """Return the fingerprints after this offset of a log of unknown length: that right after the next step (0 if there
+    is none), and that of each step's first mark. There are none if the parameters did not stay finite."""
+    first, by_step = 0, dict[int, int]()
+    with contextlib.suppress(JournalError, msgspec.MsgspecError):  # the process died while it wrote an entry
         for tag, _, start, end in _entries(memory, at, len(memory)):
-            if tag in (b"p", b"S"):
-                return int(_value(bytes(memory[start:end]))) if tag == b"p" else 0
-    return 0
+            if tag == b"S":
+                by_step.setdefault(*_mark(memory, start, end)[:2])
+            elif tag == b"Z" or (tag == b"p" and not (result := _value(bytes(memory[start:end])))):
+                return 0, {}
+            elif tag == b"p" and not by_step:
+                first = first or result
+    return first, by_step
 
 
 def _entries(memory: Any, at: int, end: int) -> Iterator[tuple[bytes, int, int, int]]:

@@ -23,18 +23,19 @@ from lmres.adapters.frameworks import PLAIN, framework_of, remarks, version_prob
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
-from lmres.adapters.resume import first_rank
+from lmres.adapters.resume import ranks
 from lmres.adapters.resume.arrival import Arrival
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.journal import Mark, Replay, ResumeJournal, marks_left
+from lmres.adapters.resume.journal import Mark, ResumeJournal, marks_left
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
-from lmres.adapters.resume.position import Counted
+from lmres.adapters.resume.position import Counted, is_at_beginning, start_of
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.standing import CanNotSave, WorkerPause
-from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
+from lmres.adapters.resume.verdict import Verdict
+from lmres.errors import LmresError, VaultAway, VaultError
 
 if TYPE_CHECKING:
     from lmres.adapters.bootstrap.protect import Reporter
@@ -45,6 +46,8 @@ MAX_SEALED = 16
 """Sealed steps that a later backward may still show to be not restorable."""
 MAX_LATE = 8
 """Steps that the program may be ahead of its device before a log mark waits for the device."""
+UNKNOWN = -1
+"""What rank 0 tells if it does not know where the program begins."""
 GROWS_AFTER = 3
 """After so many requests for memory, the state is assumed to grow with each step."""
 
@@ -111,7 +114,8 @@ class StateKeeper:
         self._late: deque[tuple[ResumeJournal, int, Late]] = deque()
         self._armed = False
         self._contents = ProgramContents(engine, loaders, rng.pack(rng.get_rng()))
-        self._arrival = Arrival(engine, self._contents, restored)
+        self._verdict = Verdict(engine, self._contents, settings, report)
+        self._arrival = Arrival(engine, self._contents, loaders, settings, self._verdict)
         engine.roots.on_drop = engine.optimizers.on_drop = self._release
 
     # -- the start of a process ----------------------------------------------------------------------------------------
@@ -126,30 +130,63 @@ class StateKeeper:
         if self._restored is None:
             self._engine.journal = ResumeJournal(self._vault.log)
         else:
-            self._arrival.prepare(self._vault.log, self._loaders)
+            self._arrival.prepare(self._restored, self._vault.log)
+            self._verdict.expect(self._vault.log, self._restored.log_length)
 
-    def begun(self, mark: Mark | None) -> None:
-        """Handle the start of the program's loop. ``mark`` is its place in the log, if one was found."""
+    def begun(self) -> None:
+        """Handle the start of the program's loop."""
         self._contents.begin(self._contents.walk())
+        self._verdict.begun()
 
     def is_at_beginning(self) -> bool:
         """Return whether the program's loop begins where it began before the restart."""
-        replay = self._engine.replay
-        return replay is not None and self._arrival.is_at_beginning(replay.marks)
+        replay, then = self._engine.replay, self._arrival.captured.values
+        now = self._contents.walk().values
+        return replay is not None and is_at_beginning(replay.marks, first=then.first, then=then.last, now=now)
 
-    def find_start(self, replay: Replay | None, iterators: int) -> Mark | None:
-        """Return the mark where the program begins, None if it has loaded a checkpoint that is newer than the log.
-        Raises ResumeError."""
+    def find_start(self) -> Mark | None:
+        """Return where the program begins, which may be later than the log. None: its loop is not repeated. Raises
+        ResumeError."""
+        engine, replay = self._engine, self._engine.replay
+        assert replay is not None
         if problem := self._version_problem():
-            raise ResumeError(problem)
-        if replay is None or not replay.marks:
-            return Mark(0, 0, iterators, 0, 0)
-        if self.start_step:
-            mark = replay.find(self.start_step)
-            if mark is None:
-                raise ResumeError(f"the framework begins at step {self.start_step}, which is not in the log")
-            return mark
-        return replay.choose_start(self._arrival.find_start(replay.marks, self.step_of_optimizers()))
+            engine.refuse(problem)
+        if self._settings.direct and not engine.is_followed:
+            engine.differences.append("the program's loop could not be repeated, so it goes on from where it begins")
+            return None
+        step = self.start_step or self._step_of_program(replay.marks)
+        if self._restored is not None:  # else the log is that of another replica
+            ranks.tell(step)
+        found = [mark for mark in replay.marks if mark.step == step]
+        mark = replay.choose_start(found[-1 if engine.has_loaded or self.start_step else 0] if found else None)
+        if mark is None and step == UNKNOWN:
+            engine.differences.append("the loop goes on from a checkpoint of the program whose step is not known")
+            return None
+        return mark or Mark(step, 0, engine.iterators, replay.start, replay.start)
+
+    def _step_of_program(self, marks: Sequence[Mark]) -> int:
+        engine, fingerprint = self._engine, self._contents.fingerprint()
+        has_stepped = any(optimizer.state for optimizer in engine.optimizers)
+        is_loaded = engine.has_loaded or has_stepped
+        known = [*((mark.step, mark.fingerprint) for mark in marks), *self._verdict.expected.items()]
+        alike = sorted({step for step, each in known if each == fingerprint})
+        if len(alike) == 1 or (alike and not is_loaded):
+            return alike[0]
+        if self._restored is not None and not ranks.decides():
+            return ranks.ask()
+        if engine.is_followed and is_loaded and not alike:  # the counters of a replica that trains know better
+            return UNKNOWN
+        beginning = min(engine.steps, marks[0].step) if marks else 0
+        if not is_loaded:
+            return beginning
+        then = Counted(0, {}, {})
+        if self._restored is not None:
+            is_counted = any(framework_of(root).steps_made(root) is not None for root in engine.roots)
+            made = None if is_counted else self._arrival.captured.step_of_optimizers()
+            then = self._arrival.captured.counted._replace(made=made)
+        now = self.counted()._replace(made=self.step_of_optimizers())
+        step = start_of(marks, alike, then, now, engine.resume_step)
+        return step if step is not None else UNKNOWN if has_stepped or alike else beginning
 
     def mark(self, step: int, iterators: int) -> None:
         """Record in the log that a training forward begins after ``step``. Raises JournalError."""
@@ -159,6 +196,8 @@ class StateKeeper:
         at = journal.mark(step, fingerprint if isinstance(fingerprint, int) else 0, iterators)
         if not isinstance(fingerprint, int):
             self._late.append((journal, at, fingerprint))
+        elif self._verdict.expected:
+            self._verdict.compare(step, fingerprint)
         self.log_late(MAX_LATE)
 
     def log_late(self, most: int) -> None:
@@ -201,7 +240,8 @@ class StateKeeper:
         restored = self._restored
         journal = self._engine.journal = ResumeJournal(self._vault.log, restored.log_length)
         journal.void()
-        self._report.elsewhere(step, restored.step)
+        self._verdict.elsewhere(step, restored.step)
+        self.begun()
 
     def own_start(self) -> int:
         """Return the step whose parameters the program has now, 0 if it has loaded none. If the previous process ran on
@@ -212,8 +252,8 @@ class StateKeeper:
             self._engine.give_up(problem)
         if not self._settings.steps_made:
             return 0
-        if not first_rank.decides():
-            step = first_rank.ask()
+        if not ranks.decides():
+            step = ranks.ask()
             self._report.began(step, loaded=step > 0, reason=problem)
             return step
         step, loaded = 0, False
@@ -222,7 +262,7 @@ class StateKeeper:
             loaded = not marks or marks[0].fingerprint != fingerprint
             steps = (m.step for m in reversed(marks) if m.fingerprint == fingerprint)
             step = next(steps, self.step_of_optimizers() or 0) if loaded else 0
-        first_rank.tell(step)
+        ranks.tell(step)
         self._report.began(step, loaded=loaded, reason=problem)
         return step
 
@@ -383,6 +423,7 @@ class StateKeeper:
             copy=self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own),
             blocked_s=blocked_s,
         )
+        self._engine.after_step.append(self._verdict.log_result)
         if self._copier.blocking:  # the program changes parameters before its optimizer steps
             self._seal()
 
@@ -408,6 +449,8 @@ class StateKeeper:
             self._vault.discard(pending.grant)
             if not copied.finite:
                 self._nonfinite_step = pending.step
+                if self._engine.journal is not None:
+                    self._engine.journal.result(0)
                 self._vault.spoilt(pending.step, layout=pending.equals)
                 self._report.nonfinite(pending.step)
             return
@@ -451,7 +494,7 @@ class StateKeeper:
 
     def counted_before(self) -> Counted | None:
         """Return the counters in the state to restore, None if there is none."""
-        return self._arrival.counted if self._restored is not None else None
+        return self._arrival.captured.counted if self._restored is not None else None
 
     def snapshot(self, arguments: tuple[Any, Any] = ((), {})) -> ProgramSnapshot:
         """Return the present state, without a copy. ``arguments``: those of the forward that begins."""
@@ -469,14 +512,13 @@ class StateKeeper:
         self._arrival.take(restored, equal)
 
     def put_loaders_back(self) -> None:
-        """Set the data loaders to the captured place, after a start from the program's own checkpoint. This may fetch
-        many batches. Raises ResumeError."""
-        self._loaders.put_back()
+        """See ``Arrival.put_loaders_back``."""
+        self._arrival.put_loaders_back()
 
-    def arrive(self, step: int, arguments: tuple[Any, Any], mark: Mark | None) -> None:
+    def arrive(self, step: int, arguments: tuple[Any, Any]) -> None:
         """Restore the state of ``step`` and check the program against it. Raises ResumeError."""
         began = time.perf_counter()
-        self._arrival.put(step, arguments, mark)
+        self._arrival.put(arguments)
         restored, replay = self._restored, self._engine.replay
         self._restored = None
         start = replay.start if replay is not None else 0
@@ -485,3 +527,5 @@ class StateKeeper:
             if not self._lacks_tensors:  # early, so that the next step can be captured
                 self._reserve(len(restored.shared), len(restored.own))
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)
+        self._verdict.restored(step)
+        self._engine.after_step.append(self._verdict.log_result)

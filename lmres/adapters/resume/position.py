@@ -1,24 +1,18 @@
 """Find the step at which a program begins that may have loaded its own checkpoint.
 
-The fingerprint of its parameters identifies the step, if no other step had the same. Steps that change nothing (no
-gradient, a learning rate of zero) look alike. Then the program's own counters decide: numbers that grew before the
-restart with the steps, or with the iterators of its data loaders (epochs). A counter that restarts, such as the batch
-number in an epoch, can only show a step that is too low, so the highest step wins.
-
-Often only rank 0 loads the checkpoint, and the other ranks get the parameters from it.
+The fingerprint of its parameters identifies the step, if exactly one step had it. Steps that change nothing (no
+gradient, a learning rate of zero) look alike, and rounded weights look like no step. Then counters decide: those of the
+optimizers, and numbers of the program that grew before the restart with the steps, or with the iterators of its data
+loaders (epochs). A counter that restarts, such as the batch number in an epoch, can only show a step that is too low,
+so the highest step wins.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from lmres.adapters.resume.journal import Mark
-
-
-class Unknown(Exception):
-    """The step cannot be determined."""
 
 
 class Counted(NamedTuple):
@@ -31,10 +25,10 @@ class Counted(NamedTuple):
     made: int | None = None
 
 
-def counted_step(marks: Sequence[Mark], other: Counted | None, last: Counted | None, mine: Counted) -> float | None:
+def counted_step(marks: Sequence[Mark], other: Counted | None, last: Counted | None, mine: Counted) -> int | None:
     """Return the step at which this program is, None if its counters do not tell. ``other``: those of any rank at the
     last mark. ``last``: those of an earlier process of this rank."""
-    if other is None:
+    if other is None or not marks:
         return None
     by_optimizers = marks[-1].step - other.made + mine.made if other.made and mine.made else None
     base = next((mark for mark in marks if mark.step == last.start), None) if last is not None else None
@@ -47,34 +41,21 @@ def counted_step(marks: Sequence[Mark], other: Counted | None, last: Counted | N
     return by_optimizers if step is None or is_of_process else step
 
 
-def start_of(
-    marks: Sequence[Mark],
-    fingerprint: int,
-    *,
-    loaded: bool,
-    first: Mapping[str, Any],
-    then: Mapping[str, Any],
-    now: Mapping[str, Any],
-    made: int | None,
-    alone: bool = True,
-) -> Mark | None:
-    """Return the mark where the program begins, None if that is later than the last mark. Raises Unknown.
+def start_of(marks: Sequence[Mark], alike: Collection[int], then: Counted, now: Counted, step: int) -> int | None:
+    """Return the step of the checkpoint that the program has loaded, None if nothing shows it.
 
-    ``loaded``: the program has read a file that may be a checkpoint, or its optimizers have a state. ``first``,
-    ``then``: its plain values before the restart, when the loop began and at the last mark. ``made``: the step count in
-    the optimizers' own state. ``alone``: no other rank can have sent the parameters.
+    ``alike``: the steps that had the present fingerprint. ``then``: the counters at ``step``, the one to restore. A
+    checkpoint is newer than that only if one of these shows it: an unknown fingerprint proves nothing, because
+    checkpoints may be rounded, or hold averaged weights.
     """
-    alike = {mark.step: mark for mark in marks if mark.fingerprint == fingerprint}
-    if not loaded:
-        if not alike and not alone and fingerprint and marks[0].fingerprint:
-            raise Unknown
-        return next(iter(alike.values()), marks[0])
-    if len(alike) < 2:
-        return next(iter(alike.values()), None)
-    step = max(_steps_by_counters(marks, _counters(first, then, now, first), marks[0], marks[0]), default=made)
-    if step is None or (step not in alike and step <= marks[-1].step):
-        raise Unknown
-    return alike.get(int(step)) if step < math.inf else None
+    if len(alike) == 1:
+        return next(iter(alike))
+    counted = counted_step(marks, then._replace(made=None), then, now)
+    if now.made:  # the optimizers have not counted the steps that a gradient scaler skipped
+        highest = now.made + step - (then.made or step)
+        if counted is None or not (counted in alike or min(now.made, highest) <= counted <= highest):
+            counted = max(0, highest)
+    return counted
 
 
 def is_at_beginning(
@@ -101,11 +82,11 @@ def _counters(
 
 def _steps_by_counters(
     marks: Sequence[Mark], counters: Iterable[tuple[int, int]], start: Mark, base: Mark
-) -> Iterator[float]:
+) -> Iterator[int]:
     steps, epochs = marks[-1].step - start.step, marks[-1].iterators - start.iterators
     for rose, risen in counters:
         if steps and rose % steps == 0:
             yield base.step + risen * steps // rose
         elif epochs and epochs % rose == 0:
             iterators = base.iterators + risen * epochs // rose
-            yield next((m.step for m in marks if m.iterators == iterators), math.inf)
+            yield next((m.step for m in marks if m.iterators == iterators), marks[-1].step + 1)

@@ -121,7 +121,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     engine, log_handler.say = attachment.engine, attachment.effects.say
     if stored is None:  # else it does so already
         loads.watch(engine)
-    engine.on_failure = lambda error: end_worker(session, "lmres.errors.ResumeError", str(error))
+    engine.on_failure = lambda error: end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
     replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
     loop_start = LoopStart(engine, program, rank, replicas.first_results)
     before = [loop_start.at_boundary]

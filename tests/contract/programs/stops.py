@@ -1,4 +1,4 @@
-"""Programs that cannot be restored exactly, selected by name. They must be stopped, not continued."""
+"""Programs that do not repeat what they did before the restart, selected by name."""
 
 import os
 import random
@@ -10,17 +10,21 @@ from common import Rows, finish, net, pace
 
 kind = sys.argv[1]
 life = int(os.environ["LMRES_GENERATION"])
+if kind == "rank":
+    torch.distributed.init_process_group("gloo")
 torch.manual_seed(1)
 data, model = Rows(), net(width=32 if kind != "shape" or life == 1 else 24)
 optimizer = (torch.optim.SGD if kind == "optimizer" and life == 2 else torch.optim.Adam)(model.parameters(), lr=1e-2)
 restarts = 0
-if kind == "counter" and life == 2:
+if life == 2 and (kind == "counter" or (kind == "rank" and os.environ["RANK"] == "1")):
     restarts = 1
 entropy = random.SystemRandom()
 values, numbers, longer, memory = [], {}, [], bytearray(4)
-for step in range(1, 13 if kind != "shorter" or life == 1 else 6):
+for step in range(3 if kind == "later" and life == 2 else 1, 13 if kind != "shorter" or life == 1 else 6):
     rows = [(step * 5 + i) % len(data) for i in range(8)]
     loss = F.cross_entropy(model(data.x[rows]), data.y[rows])
+    if life == 2 and step == {"hidden_now": 9, "hidden_later": 10}.get(kind):
+        loss = loss * 2
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
@@ -44,4 +48,6 @@ for step in range(1, 13 if kind != "shorter" or life == 1 else 6):
     if kind == "loss_scale" and life == 2 and step == 5:
         longer.append(restarts)
     pace(step)
+if kind == "rank":
+    torch.distributed.barrier()
 finish(model, optimizer, step)

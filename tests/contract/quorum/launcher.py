@@ -54,7 +54,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     place = RankPlace(slot=slot, rank=0, ranks=1, meeting=None)
     membership, replicas = join_replicas(place, store, "/lmres/test/", "127.0.0.1", size=slots, timeout_s=30.0)
     memory = LogMemory()
-    report = SimpleNamespace(off=print, restored=print, captured=print, armed=print, pause_at=lambda: 0)
+    report = SimpleNamespace(off=print, restored=print, returned=print, captured=print, armed=print, pause_at=lambda: 0)
     attachment = build(WITHOUT_VAULT, memory, None, report, lambda step: None)
     engine, set_up_log("info").say = attachment.engine, attachment.effects.say
     trouble.install(out, slot)

@@ -19,25 +19,27 @@ def module(**attributes: Any) -> Any:
     return made
 
 
-def back(made: Any, then: dict[str, Any], now: dict[str, Any], **given: Any) -> bool:
-    attributes = {f"m.{name}": (made, name) for name in vars(made) if not name.startswith("_")}
-    return put_back(attributes, then, now, settled=given.get("settled", ()), tensors=given.get("tensors", ()))
+def back(made: Any, then: dict[str, Any], *paths: str) -> None:
+    owners = {f"m.{name}": (made, name) for name in vars(made) if not name.startswith("_")}
+    put_back(owners, then, paths or then)
 
 
 def test_a_counter_is_restored() -> None:
     made = module(calls=1)
-    assert back(made, {"m.calls": 9}, {"m.calls": 1})
+    back(made, {"m.calls": 9})
     assert made.calls == 9
 
 
-def test_values_unchanged_before_the_capture_are_not_written() -> None:
-    made = module(width=16)
-    assert not back(made, {"m.width": 32}, {"m.width": 16}, settled={"m.width"})
-    assert made.width == 16
+def test_only_the_wanted_values_are_written() -> None:
+    made = module(width=16, seen={"n": 1, "time": 5.0})
+    back(made, {"m.width": 32, "m.seen['n']": 2, "m.seen['time']": 3.0}, "m.seen['n']")
+    assert (made.width, made.seen) == (16, {"n": 2, "time": 5.0})
 
 
-def test_equal_values_are_not_written() -> None:
-    assert not back(module(calls=9), {"m.calls": 9}, {"m.calls": 9})
+def test_values_are_written_inside_nested_containers() -> None:
+    made = module(history={"loss": [1.0]})
+    back(made, {"m.history['loss'].len": 2, "m.history['loss'][0]": 0.5, "m.history['loss'][1]": 0.25})
+    assert made.history == {"loss": [0.5, 0.25]}
 
 
 def test_lists_are_restored_in_place() -> None:
@@ -48,7 +50,7 @@ def test_lists_are_restored_in_place() -> None:
         "m.recent.len": 2, "m.recent[0]": 3, "m.recent[1]": 4,
         "m.pair.len": 2, "m.pair[0]": 5, "m.pair[1]": 6,
     }  # fmt: skip
-    assert back(made, then, {})
+    back(made, then)
     assert made.past is past
     assert past == [1, 2]
     assert made.recent == deque([3, 4], maxlen=2)
@@ -58,31 +60,33 @@ def test_lists_are_restored_in_place() -> None:
 
 def test_dictionaries_are_restored_with_their_keys() -> None:
     made = module(seen={"a": 1})
-    assert back(made, {"m.seen['a']": 2, "m.seen[3]": 4}, {"m.seen['a']": 1})
+    back(made, {"m.seen['a']": 2, "m.seen[3]": 4})
     assert made.seen == {"a": 2, 3: 4}
 
 
 def test_a_partly_captured_list_is_not_restored() -> None:
     made = module(past=[1])
-    assert not back(made, {"m.past.len": 300, "m.past[299]": 1}, {"m.past.len": 1, "m.past[0]": 1})
+    back(made, {"m.past.len": 300, "m.past[299]": 1})
     assert made.past == [1]
 
 
-def test_tensors_are_not_restored_here() -> None:
-    made = module(cache={"n": 1})
-    assert not back(made, {"m.cache['n']": 2}, {"m.cache['n']": 1}, tensors={"m.cache['t']"})
+def test_other_objects_in_a_container_stay() -> None:
+    kept = object()
+    made = module(cache={"n": 1, "t": kept}, pair=[kept, 1])
+    back(made, {"m.cache['n']": 2, "m.pair[1]": 2})
+    assert (made.cache, made.pair) == ({"n": 2, "t": kept}, [kept, 2])
 
 
 def test_numpy_scalars_keep_their_type() -> None:
     made = module(mean=np.float32(1))
-    assert back(made, {"m.mean": 2.5}, {"m.mean": 1.0})
+    back(made, {"m.mean": 2.5})
     assert type(made.mean) is np.float32
     assert made.mean == 2.5
 
 
 def test_an_attribute_with_a_similar_name_is_not_changed() -> None:
     made = module(call=1, calls=1)
-    assert back(made, {"m.calls": 2, "m.call": 1}, {"m.calls": 1, "m.call": 1})
+    back(made, {"m.calls": 2, "m.call": 5}, "m.calls")
     assert (made.call, made.calls) == (1, 2)
 
 
@@ -95,5 +99,5 @@ def test_variables_of_a_running_function_are_restored() -> None:
     owner = Variables((frame := sys._getframe()).f_locals, frame)
     attributes = {f"0:f.{name}": (owner, name) for name in ("count", "past")}
     then = {"0:f.count": 3, "0:f.past.len": 2, "0:f.past[0]": 1, "0:f.past[1]": 2}
-    assert put_back(attributes, then, {"0:f.count": 1}, settled=(), tensors=())
+    put_back(attributes, then, then)
     assert (count, hook(), past) == (3, 3, [1, 2])

@@ -68,7 +68,7 @@ def test_both_parts_are_one_safetensors_file(tmp_path: Any) -> None:
     snapshot = collect(program.state())
     with safe_open(path, "pt") as file:
         assert set(file.metadata()) == {META}
-        assert json.loads(file.metadata()[META])["format"] == 1
+        assert json.loads(file.metadata()[META])["format"] == 2
         for item in (*snapshot.shared, *snapshot.own):
             assert torch.equal(bits(file.get_tensor(item.name)), bits(item.tensor)), item.name
     assert len(own) % 64 == 0
@@ -135,8 +135,8 @@ def changed(own: bytes, change: Any) -> bytes:
 
 def test_another_format_is_refused() -> None:
     own, shared = image()
-    with pytest.raises(CaptureError, match="format 2"):
-        read(memoryview(changed(own, lambda header, meta: meta.update(format=2))), memoryview(shared))
+    with pytest.raises(CaptureError, match="format 3"):
+        read(memoryview(changed(own, lambda header, meta: meta.update(format=3))), memoryview(shared))
 
 
 @pytest.mark.parametrize("cut", [0, 4, 8, 100, 5000])

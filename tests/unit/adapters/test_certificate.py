@@ -7,12 +7,29 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.resume.certificate import OwnStart, differences, same, summary, variable
+from lmres.adapters.resume.certificate import Origins, Values, differences, one_of_each, same, unequal, variable
 
 
-def compare(then: dict[str, Any], now: dict[str, Any], **given: Any) -> list[str]:
-    settings: dict[str, Any] = {"volatile": frozenset(), "life_then": {}, "life_now": {}, **given}
-    return [d.path for d in differences(then, now, **settings)]
+def found(then: Values, now: Values, origins: Origins = Origins(), **given: Any) -> list[Any]:  # noqa: B008
+    paths = unequal(then, now, set(map(variable, now.last)))
+    return differences(paths, then, now, origins, **{"loops": (), "has_own_start": False, **given})
+
+
+def kinds(then: Values, now: Values, **given: Any) -> list[str]:
+    return [each.kind for each in found(then, now, **given)]
+
+
+def compare(then: Any, now: Any, life_then: Any = (), life_now: Any = (), **origins: Any) -> list[str]:
+    both = Values({}, then, dict(life_then)), Values({}, now, dict(life_now))
+    return [each.path for each in found(*both, Origins(**origins))]
+
+
+def settled(value: Any, *numbers: float) -> Values:
+    return Values({"0:f.x": value}, {"0:f.x": value}, numbers=numbers)
+
+
+def changed(first: Any, last: Any) -> Values:
+    return Values({"0:f.x": first}, {"0:f.x": last})
 
 
 def test_equal_values_have_no_differences() -> None:
@@ -25,15 +42,32 @@ def test_differences_are_exact_in_type_and_value(a: Any, b: Any) -> None:
     assert compare({"0:f.x": a}, {"0:f.x": b}) == ["0:f.x"]
 
 
-def test_a_value_that_is_missing_differs() -> None:
-    assert compare({"0:f.x": 1}, {}) == ["0:f.x"]
-    assert compare({}, {"0:f.x": 1}) == ["0:f.x"]
+def test_only_a_part_that_is_missing_from_a_variable_differs() -> None:
+    assert compare({"0:f.x": 1}, {}) == compare({}, {"0:f.x": 1}) == []
+    assert compare({"0:f.x['a']": 1}, {"0:f.x['b']": 1}) == ["0:f.x['a']"]
+
+
+def test_parameter_groups_belong_to_the_optimizer() -> None:
+    then = {"0:f.groups[0]['params'].len": 2, "0:f.groups[0]['lr']": 0.1, "0:f.groups.len": 1}
+    assert compare(then, {**then, "0:f.groups[0]['lr']": 0.2}) == []
+
+
+def test_each_difference_has_its_kind() -> None:
+    listing = Origins(listing={"x"})
+    assert kinds(settled(1), settled(2)) == ["setting"]
+    assert kinds(settled("a"), settled("b")) == kinds(changed(None, "a/1"), changed(None, "b/1")) == ["name"]
+    assert kinds(settled(1), settled(2), origins=listing) == ["name"]
+    assert kinds(settled(1, 1), settled(2, 2), origins=listing) == ["setting"], "the user has typed it"
+    assert kinds(changed(0, 1), changed(0, 2), origins=listing) == ["listed"]
+    assert kinds(changed(0, 1), changed(0, 2)) == kinds(settled(0), changed(0, 2)) == ["value"]
+    assert kinds(changed(0, 1), changed(5, 6)) == ["derived"]
+    assert kinds(changed(0, 1), changed(0, 2), origins=Origins(clock={"x"}), loops={"0:f.x"}) == ["loop"]
 
 
 def test_values_from_a_clock_may_differ() -> None:
     volatile = frozenset({"t0"})
-    assert compare({"0:f.t0": 1.0, "0:f.a.t0.x": 2}, {"0:f.t0": 3.0, "0:f.a.t0.x": 4}, volatile=volatile) == []
-    assert compare({"0:f.t01": 1.0}, {"0:f.t01": 3.0}, volatile=volatile) == ["0:f.t01"]
+    assert compare({"0:f.t0": 1.0, "0:f.a.t0.x": 2}, {"0:f.t0": 3.0, "0:f.a.t0.x": 4}, clock=volatile) == []
+    assert compare({"0:f.t01": 1.0}, {"0:f.t01": 3.0}, clock=volatile) == ["0:f.t01"]
 
 
 def test_values_that_identify_the_process_may_differ() -> None:
@@ -43,32 +77,15 @@ def test_values_that_identify_the_process_may_differ() -> None:
     assert compare({"0:f.p": 4001}, {"0:f.p": 18}, **lives) == ["0:f.p"]
 
 
-def own_start(**given: Any) -> OwnStart:
-    settings: dict[str, Any] = {"settled_then": frozenset(), "first_now": {}, "variables_now": frozenset(), **given}
-    return OwnStart(**settings)
-
-
-def test_the_first_step_may_differ_after_an_own_checkpoint() -> None:
-    start = own_start(settled_then=frozenset({"0:f.start"}), first_now={"0:f.start": 20})
-    assert compare({"0:f.start": 0}, {"0:f.start": 20}, own_start=start) == []
-
-
-def test_a_counter_must_not_differ_after_an_own_checkpoint() -> None:
-    start = own_start(first_now={"0:f.step": 20}, variables_now=frozenset({"0:f.step"}))
-    assert compare({"0:f.step": 27}, {"0:f.step": 26}, own_start=start) == ["0:f.step"]
-
-
-def test_set_up_values_and_unassigned_variables_may_differ_after_an_own_checkpoint() -> None:
-    start = own_start(first_now={"0:f.saved['step']": 20}, variables_now=frozenset({"0:f.saved"}))
-    assert compare({}, {"0:f.saved['step']": 20}, own_start=start) == []
-    assert compare({"0:f.state['step']": 20}, {}, own_start=start) == []
-    assert compare({"0:f.saved['more']": 20}, {}, own_start=start) == ["0:f.saved['more']"]
+def test_after_an_own_checkpoint_only_typed_numbers_are_settings() -> None:
+    assert kinds(settled(0), settled(20), has_own_start=True) == []
+    assert kinds(settled(10, 10), settled(20, 20), has_own_start=True) == ["setting"]
+    assert kinds(changed(0, 27), changed(20, 26), has_own_start=True) == ["value"]
 
 
 def test_a_variable_may_have_become_the_loaded_checkpoint() -> None:
-    then, now = {"0:f.saved": None}, {"0:f.saved['step']": 20}
-    start = own_start(settled_then=frozenset(then), first_now=now, variables_now=frozenset({"0:f.saved"}))
-    assert compare(then, now, own_start=start) == []
+    now = {"0:f.x['step']": 20}
+    assert kinds(settled(None), Values(now, now), has_own_start=True) == []
 
 
 def test_a_path_begins_with_its_variable() -> None:
@@ -76,10 +93,9 @@ def test_a_path_begins_with_its_variable() -> None:
     assert variable("trainer.best.value") == "trainer.best"
 
 
-def test_a_summary_is_short() -> None:
-    found = differences({f"0:f.v{i}": i for i in range(20)}, {}, volatile=frozenset(), life_then={}, life_now={})
-    text = summary(found)
-    assert "f.v0 was 0, is (absent)" in text and text.endswith("and 14 more")
+def test_a_list_is_named_once() -> None:
+    then, now = (Values({}, {"0:f.b": n, "0:f.a.len": n, **{f"0:f.a[{i}]": n for i in range(9)}}) for n in (1, 2))
+    assert [each.path for each in one_of_each(found(then, now))] == ["0:f.a.len", "0:f.b"]
 
 
 def test_sequences_are_compared_item_by_item() -> None:
@@ -93,7 +109,7 @@ def test_a_short_process_id_is_recognised_only_through_the_source() -> None:
         "0:f.bad",
         "0:f.restarts",
     ]
-    named = {**lives, "named_after_life": frozenset({"restarts"})}
+    named = {**lives, "life": frozenset({"restarts"})}
     assert compare({"0:f.bad": 0, "0:f.restarts": 0}, {"0:f.bad": 1, "0:f.restarts": 1}, **named) == ["0:f.bad"]
 
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.adapters.resume.clocks import clocked_lines, names_from, volatile_names
+from lmres.adapters.resume.clocks import LISTING_CALLS, VOLATILE_CALLS, names_from, names_from_calls
+
+
+def volatile_names(source: str) -> frozenset[str]:
+    return names_from_calls(source, VOLATILE_CALLS)
 
 
 @pytest.mark.parametrize(
@@ -54,36 +58,9 @@ def test_keywords_are_followed_too() -> None:
     assert "seconds" in volatile_names("def log(step, seconds): pass\nlog(1, seconds=time.time())")
 
 
-def test_lines_that_run_depending_on_the_time() -> None:
-    source = """
-import time
-last = time.time()
-for step in range(9):
-    if step % 2 and time.time() - last > 5:
-        print(loss.item())
-        last = time.time()
-    total += loss.item()
-    due = time.time() > last + 1
-    if due:
-        tell(loss)
-    text = loss.item() if due else None
-
-def tell(loss):
-    print(loss.item())
-
-def maybe(loss):
-    if time.time() < last:
-        return
-    print(loss.item())
-
-def other(loss):
-    print(loss.item())
-"""
-    lines = source.splitlines()
-    found = clocked_lines(source)
-    reads = {i for i, line in enumerate(lines, 1) if "item()" in line}
-    steady = {i for i, line in enumerate(lines, 1) if line.startswith("    total")} | {len(lines)}
-    assert reads - found == steady
+def test_listings_are_followed_like_clocks() -> None:
+    source = "kept = sorted(os.listdir(out))\ntoo_many = len(kept) - 3\nstep += 1"
+    assert names_from_calls(source, LISTING_CALLS) == {"kept", "too_many"}
 
 
 def test_values_that_grow_depending_on_the_time_are_volatile() -> None:

@@ -22,7 +22,7 @@ NOTHING: set[int] = set()
 
 
 def held(known: set[int] = NOTHING) -> frames.FrameContents:
-    return frames.walk(known)
+    return frames.walk(known, restores=True)
 
 
 def mine(found: dict[str, Any], function: str) -> dict[str, Any]:
@@ -218,8 +218,8 @@ def test_modules_by_their_parameters_and_own_attributes() -> None:
     found = program()
     assert {"model.layer.weight", "model.layer.bias", "model.plain"} == set(mine(found.tensors, "program"))
     assert mine(found.values, "program")["model.calls"] == 3
-    path = next(p for p in found.attributes if p.endswith("program.model.calls"))
-    assert found.attributes[path][1] == "calls"
+    path = next(p for p in found.owners if p.endswith("program.model.calls"))
+    assert found.owners[path][1] == "calls"
 
 
 def test_captured_modules_are_not_walked_again() -> None:

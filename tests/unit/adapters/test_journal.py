@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import math
+import struct
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.adapters.resume.journal import ARRAYS_AT_MOST, Desync, JournalError, Replay, ResumeJournal, Unread, has_room
+from lmres.adapters.resume.journal import (
+    ARRAYS_AT_MOST,
+    JournalError,
+    Replay,
+    ResumeJournal,
+    Unread,
+    has_room,
+    results_after,
+)
 
 NUMBERS = st.one_of(st.booleans(), st.integers(-(1 << 63), (1 << 64) - 1), st.floats(), st.complex_numbers())
 VALUES = st.one_of(NUMBERS, st.binary(max_size=5), st.lists(NUMBERS, max_size=5))
@@ -19,7 +29,7 @@ def same(a: Any, b: Any) -> bool:
     return type(a) is type(b) and repr(a) == repr(b)
 
 
-@given(st.lists(st.tuples(VALUES, st.integers(0, 100_000)), max_size=20))
+@given(st.lists(st.tuples(VALUES, st.integers(0, 0xFFFF)), max_size=20))
 def test_values_are_replayed_as_they_were_logged(values: list[tuple[Any, int]]) -> None:
     journal = ResumeJournal(bytearray(1 << 16))
     journal.mark(3, 99, 1)
@@ -76,34 +86,54 @@ def two_steps() -> Replay:
     return replay
 
 
-def test_a_read_in_another_line_is_an_error() -> None:
-    with pytest.raises(Desync, match="line 12 reads a value from a tensor where line 10 did before the restart"):
-        two_steps().scalar(12)
+def test_a_read_in_another_line_is_not_answered() -> None:
+    replay = two_steps()
+    with pytest.raises(Unread):
+        replay.scalar(12)
+    assert [replay.scalar(11), replay.scalar(10)] == [True, 0.5]
 
 
-def test_an_additional_read_is_an_error() -> None:
+def test_a_value_is_given_once_and_only_in_its_step() -> None:
     replay = two_steps()
     replay.scalar(10)
-    replay.scalar(11)
-    with pytest.raises(
-        Desync, match="line 11 reads a value from a tensor that was not read in this step before the restart"
-    ):
+    with pytest.raises(Unread):
+        replay.scalar(10)
+    replay.pass_mark(1)
+    with pytest.raises(Unread):
         replay.scalar(11)
 
 
-def test_a_missing_read_is_an_error() -> None:
+@pytest.mark.parametrize(("step", "is_over"), [(0, False), (1, True), (2, True)])
+def test_the_steps_count_and_not_the_forwards(step: int, is_over: bool) -> None:
     replay = two_steps()
-    replay.scalar(10)
-    with pytest.raises(Desync, match="fewer values are read before a forward than before the restart"):
-        replay.pass_mark(1)
+    replay.pass_mark(step)
+    assert replay.is_over is is_over
 
 
-def test_a_forward_after_another_step_is_an_error() -> None:
-    replay = two_steps()
-    replay.scalar(10)
-    replay.scalar(11)
-    with pytest.raises(Desync, match="after step 2, but before the restart after step 1"):
-        replay.pass_mark(2)
+def test_values_of_format_1_are_given_in_their_order() -> None:
+    listed = json.dumps([{"float": (0.1).hex()}, 2]).encode()
+    log = struct.pack("<cQQI", b"S", 0, 0, 0) + struct.pack("<cHd", b"f", 3, 0.5) + struct.pack("<cHq", b"i", 4, -7)
+    log += struct.pack("<cHB", b"b", 5, 1) + struct.pack("<cHI", b"j", 6, len(listed)) + listed
+    log += struct.pack("<cHIB", b"v", 7, 1, 9)
+    replay = Replay(log, len(log))
+    replay.go_to(replay.marks[0])
+    assert repr([replay.scalar(99) for _ in range(5)]) == "[0.5, -7, True, [0.1, 2], 9]"
+
+
+def test_the_results_after_a_capture_are_those_of_the_last_process() -> None:
+    memory = bytearray(1 << 12)
+    journal = ResumeJournal(memory)
+    journal.mark(4, 40, 0)
+    captured = journal.length
+    journal.result(49)
+    journal.mark(5, 50, 0)
+    journal.mark(6, 60, 0)
+    assert results_after(memory, captured) == (49, {5: 50, 6: 60})
+    again = ResumeJournal(memory, captured)
+    again.result(48)
+    assert results_after(memory, captured) == (48, {})
+    again.result(0)
+    assert results_after(memory, captured) == (0, {}), "the parameters were not finite"
 
 
 def test_generator_states_are_replayed_at_their_place() -> None:
@@ -113,9 +143,9 @@ def test_generator_states_are_replayed_at_their_place() -> None:
     journal.generators(b"state")
     replay = Replay(journal.memory, journal.length)
     replay.go_to(replay.marks[0])
-    assert replay.generators() is None
     assert replay.scalar(5) == 1
     assert replay.generators() == b"state"
+    assert replay.generators() is None
 
 
 def test_void_entries_are_not_replayed() -> None:
@@ -149,7 +179,7 @@ def test_numbers_that_are_written_together_keep_their_order_and_fill_the_log_lik
     replay = Replay(journal.memory, journal.length)
     replay.go_to(replay.marks[0])
     read = 0
-    while not replay.is_over:
+    while replay.position < journal.length:
         assert replay.scalar(read) == values[read % len(values)]
         read += 1
     assert journal.length > size - 50
@@ -187,7 +217,6 @@ def by_the_clock() -> Replay:
     journal.scalar(9.5, 9)
     journal.mark(1, 2, 0)
     replay = Replay(journal.memory, journal.length)
-    replay.loose = frozenset({9})
     replay.go_to(replay.marks[0])
     return replay
 
@@ -207,18 +236,8 @@ def test_a_time_dependent_read_that_was_logged_is_replayed() -> None:
 def test_a_time_dependent_read_that_was_not_logged_is_unread() -> None:
     replay = by_the_clock()
     with pytest.raises(Unread):
-        replay.scalar(9)
+        replay.scalar(8)
     assert [replay.scalar(5), replay.scalar(5)] == [0.5, 0.25]
-
-
-def test_other_lines_must_still_match() -> None:
-    replay = by_the_clock()
-    with pytest.raises(Desync):
-        replay.scalar(6)
-    replay = by_the_clock()
-    replay.scalar(5)
-    with pytest.raises(Desync):
-        replay.pass_mark(1)
 
 
 def test_an_error_is_repeated_by_the_call_that_had_it() -> None:
@@ -229,7 +248,6 @@ def test_an_error_is_repeated_by_the_call_that_had_it() -> None:
     journal.mark(1, 0, 0)
     replay = Replay(journal.memory, journal.length)
     replay.go_to(replay.marks[0])
-    replay.loose = frozenset({10})
     assert replay.error(1) is replay.error(2) is None
     assert replay.scalar(10) == 0.5, "a value that may be left out is still there"
     assert replay.error(3) == b"an error"

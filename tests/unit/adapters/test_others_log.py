@@ -22,10 +22,11 @@ def test_the_step_of_the_arrival_has_one_mark(last_mark: int) -> None:
         journal.mark(step, 1000 + step, 0)
     engine.replay, engine.journal = Replay(journal.memory, journal.length), journal
     engine.keeper = SimpleNamespace(  # type: ignore[assignment]
-        arrive=lambda step, arguments, mark: None,
+        put_loaders_back=lambda: None,
+        arrive=lambda step, arguments: None,
         mark=lambda step, iterators: journal.mark(step, 1000 + step, iterators),
     )
-    engine._arrive(((), {}), None)
+    engine._arrive(((), {}))
     assert [mark.step for mark in Replay(journal.memory, journal.length).marks] == [0, 1, 2, 3]
 
 

@@ -7,15 +7,14 @@ from typing import Any
 import pytest
 
 from lmres.adapters.resume.journal import Mark
-from lmres.adapters.resume.position import Counted, Unknown, counted_step, is_at_beginning, start_of
+from lmres.adapters.resume.position import Counted, counted_step, is_at_beginning, start_of
 
 FLAT = [Mark(step, 7, 2 + 2 * (step // 4), step, step + 1) for step in range(11)]
 """Eleven boundaries with equal parameters. An epoch has four steps and two iterators."""
 
 
-def start(fingerprint: int = 7, *, marks: list[Mark] = FLAT, loaded: bool = True, **given: Any) -> Mark | None:
-    values = {"first": {}, "then": {}, "now": {}, "made": None, **given}
-    return start_of(marks, fingerprint, loaded=loaded, **values)
+def start(first: Any, then: Any, now: Any, *, alike: Any = range(11), made: Any = (None, None)) -> int | None:
+    return start_of(FLAT, alike, Counted(0, first, then, made[0]), Counted(0, {}, now, made[1]), 10)
 
 
 def test_the_counters_of_another_replica_identify_the_step() -> None:
@@ -29,14 +28,7 @@ def test_the_counters_of_another_replica_identify_the_step() -> None:
 
 
 def test_the_fingerprint_identifies_the_step() -> None:
-    marks = [Mark(step, 100 + step, 1, step, step + 1) for step in range(5)]
-    assert start(103, marks=marks) == marks[3]
-    assert start(9, marks=marks) is None, "a checkpoint that is newer than the log"
-    assert start(9, marks=marks, loaded=False) == marks[0]
-    with pytest.raises(Unknown):  # another rank may have loaded a newer checkpoint
-        start(9, marks=marks, loaded=False, alone=False)
-    again = [*marks, Mark(4, 104, 1, 5, 6)]
-    assert start(104, marks=again) == again[5], "all optimizers have stepped"
+    assert start({"step": 0}, {"step": 10}, {"step": 6}, alike=[3]) == 3
 
 
 @pytest.mark.parametrize(
@@ -47,24 +39,30 @@ def test_the_fingerprint_identifies_the_step() -> None:
         ({"samples": 8}, {"samples": 88}, {"samples": 32}, 3),
         ({"epoch": 0, "lr": 3}, {"epoch": 2, "lr": 3}, {"epoch": 1, "lr": 3}, 4),
         ({"epoch": 0}, {"epoch": 2}, {"epoch": 0}, 0),
-        ({"step": 0}, {"step": 10}, {"step": 20}, None),
-        ({"epoch": 0}, {"epoch": 2}, {"epoch": 5}, None),
+        ({"step": 0}, {"step": 10}, {"step": 20}, 20),
+        ({"epoch": 0}, {"epoch": 2}, {"epoch": 5}, 11),
     ],
 )
-def test_the_programs_counters_identify_the_step(first: Any, then: Any, now: Any, found: int | None) -> None:
-    mark = start(first=first, then=then, now=now)
-    assert (mark.step if mark is not None else None) == found
+@pytest.mark.parametrize("alike", [range(11), ()], ids=["unchanged", "rounded"])
+def test_the_programs_counters_identify_the_step(first: Any, then: Any, now: Any, found: int, alike: Any) -> None:
+    assert start(first, then, now, alike=alike) == found
 
 
-def test_the_optimizers_identify_the_step() -> None:
-    assert start(made=8) == FLAT[8]
-    assert start(made=30) is None
+@pytest.mark.parametrize(
+    ("made", "found"), [((10, 8), 8), ((None, 8), 8), ((10, 30), 30), ((5010, 5008), 8), ((7, 5), 8), ((7, 9), 12)]
+)
+def test_the_optimizers_identify_the_step(made: Any, found: int) -> None:
+    assert start({}, {}, {}, alike=(), made=made) == found
 
 
-def test_the_step_cannot_be_determined() -> None:
-    with pytest.raises(Unknown):
-        start()
-    assert start(loaded=False) == FLAT[0]
+def test_the_optimizers_correct_a_counter_that_cannot_be_right() -> None:
+    assert start({"epoch": 0}, {"epoch": 2}, {"epoch": 1}, alike=(), made=(10, 6)) == 6
+    assert start({"seconds": 0}, {"seconds": 10}, {"seconds": 900}, alike=(), made=(10, 6)) == 6
+    assert start({"step": 0}, {"step": 10}, {"step": 6}, alike=(), made=(7, 5)) == 6, "a scaler has skipped steps"
+
+
+def test_an_unknown_fingerprint_is_no_evidence_of_a_newer_checkpoint() -> None:
+    assert start({}, {}, {}, alike=()) is None
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ def test_forwards_without_a_step_end_the_protection_with_a_reason() -> None:
     problems: list[str] = []
     engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=problems.append)
     engine.keeper = SimpleNamespace(  # type: ignore[assignment]
-        begun=lambda mark: None, own_start=lambda: 0, forget=lambda: None
+        begun=lambda: None, own_start=lambda: 0, forget=lambda: None
     )
     model = Model()
     for _ in range(STEPLESS_FORWARDS):

@@ -10,10 +10,10 @@ right size. These batches are still fetched for real:
 - every batch of an iterable dataset, which keeps its own position;
 - every batch of an iterator that ``itertools.cycle`` stores (``cycles``), because it repeats these batches;
 - every batch when the program starts from its own checkpoint, because its iterators differ from the noted ones. They
-  begin with other states of the generators, so in another order. At the wanted step they are set to the noted place and
-  order (``put_back``), unless the program has done so itself.
+  begin with other states of the generators, so in another order.
 
-The states of the process's generators are noted when an iterator is created and at its last deliveries.
+At the wanted step, iterators that are elsewhere are set to the noted place and order (``put_back``). The states of
+the process's generators are noted when an iterator is created and at its last deliveries.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from lmres.adapters import frameworks
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.living import Living
 from lmres.adapters.rng import Noted, is_generator, kept_rng, set_rng, unpack
-from lmres.errors import ResumeError
 
 REAL_DELIVERIES = 4
 KEPT_ITERATORS = 64
@@ -62,6 +61,13 @@ class LiveIterator:
         """Return a number for the last indices that the sampler gave, 0 if there are none."""
         indices = getattr(self.iterator(), "_lmres_indices", None) if self.iterator is not None else None
         return zlib.crc32(repr(indices).encode()) if indices is not None else 0
+
+    def is_at(self, known: dict[str, Any]) -> bool:
+        """Return whether it is at the captured place. That is not known if another thread takes its batches."""
+        iterator = self.iterator() if self.iterator is not None else None
+        if not self.kept and getattr(iterator, "_num_yielded", 0) > self.delivered:
+            return True
+        return self.delivered == known["delivered"] and known["place"] in (0, self.place)
 
     def deliver(self) -> None:
         """Note that a batch is about to be delivered."""
@@ -182,35 +188,39 @@ class Loaders:
                 "place": place,
             }
 
-    def put_back(self) -> None:
-        """Set the program's iterators to the place and the order of the captured ones. Raises ResumeError.
-
-        This is for a program that started from its own checkpoint. Captured iterators without a counterpart are
-        ignored: they may have been garbage.
-        """
+    @property
+    def is_misplaced(self) -> bool:
+        """Whether fast-forward has brought an iterator to another place than the captured one."""
         here = {number: live for number, live in self.live.items() if not live.is_gone}
-        left = dict(self.wanted)
-        are_single = len(here) == len(left) == 1
-        placed = {}
+        both = here.keys() & self.wanted.keys()
+        return (
+            not all(here[number].is_at(self.wanted[number]) for number in both) if both else bool(here and self.wanted)
+        )
+
+    def put_back(self) -> str:
+        """Set the program's iterators to the place and the order of the captured ones. Return why that is not possible,
+        or an empty text. Captured iterators without a counterpart are ignored: they may have been garbage."""
+        here = {number: live for number, live in self.live.items() if not live.is_gone}
+        left, pairs = dict(self.wanted), {}
         for live in [here[number] for number in sorted(here, reverse=True)]:
-            alike = [number for number, known in left.items() if are_single or known["loader"] == live.loader]
+            is_single = len(here) == len(self.wanted) == 1
+            alike = [number for number, known in left.items() if is_single or known["loader"] == live.loader]
             if not alike:
-                raise ResumeError("a data loader is in use that was not in use before the restart")
-            number = max(alike)
-            known, placed[number] = left.pop(number), live
+                return "a data loader is in use that was not in use before the restart"
+            known = left.pop(max(alike))
             iterator: Any = live.iterator() if live.iterator is not None else None
-            loader: Any = iterator._lmres[2] if iterator is not None else None
-            reason = _why_not_again(live, iterator, loader, known["batches"])
-            if reason is None:
-                self._place(live, iterator, loader, known)
-            elif known["place"] and live.place == known["place"]:  # the program itself has continued there
+            reason = _why_not_again(live, iterator, known["batches"])
+            if reason is not None and not (known["place"] and live.place == known["place"]):
+                return f"a data loader cannot be set to its place: {reason}"
+            pairs[max(alike)] = live, known, iterator, reason is None
+        for number, (live, known, iterator, can_begin_again) in pairs.items():
+            if can_begin_again:
+                self._place(live, iterator, iterator._lmres[2], known)
+            else:  # the program itself has continued there
                 live.take_over(known)
-            else:
-                raise ResumeError(
-                    f"the order of a data loader cannot be restored after a checkpoint of the program: {reason}"
-                )
-            iterator._lmres = number, None, loader
-        self.live = placed
+            iterator._lmres = number, None, iterator._lmres[2]
+        self.live = {number: pair[0] for number, pair in pairs.items()}
+        return "a data loader gives other samples at the same place" if self.is_misplaced else ""
 
     def _place(self, live: LiveIterator, iterator: Any, loader: Any, known: dict[str, Any]) -> None:
         set_rng(known["rng_made"])
@@ -232,8 +242,7 @@ class Loaders:
                     iterator._next_index()
                     iterator._num_yielded += 1
             except StopIteration:
-                if count < known["delivered"]:  # the last attempt may have ended it before the restart, too
-                    raise ResumeError(f"a data loader ends after {count - 1} batches, but had delivered more") from None
+                return  # the last attempt may have ended it before the restart, too
 
 
 def _length(loader: Any) -> int:
@@ -243,7 +252,7 @@ def _length(loader: Any) -> int:
         return 0
 
 
-def _why_not_again(live: LiveIterator, iterator: Any, loader: Any, batches: int) -> str | None:
+def _why_not_again(live: LiveIterator, iterator: Any, batches: int) -> str | None:
     """Return why an iterator cannot begin again in the order that it had before the restart. None: it can. ``batches``:
     how many it had then."""
     from torch.utils.data import dataloader
@@ -252,6 +261,7 @@ def _why_not_again(live: LiveIterator, iterator: Any, loader: Any, batches: int)
         return f"it has iterators of its own ({type(iterator).__name__})"
     if live.kept:
         return "itertools.cycle stores its batches"
+    loader = iterator._lmres[2]
     if loader is None:
         return "it keeps its workers"
     if iterator._num_yielded > live.delivered:

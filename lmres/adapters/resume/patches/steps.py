@@ -20,6 +20,7 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.frames import is_program
 from lmres.adapters.resume.living import Living
 from lmres.adapters.resume.patches.wrap import is_layer, layer, stand_in
+from lmres.adapters.resume.tuning import settings_of
 
 
 def install(engine: ResumeEngine) -> None:
@@ -37,6 +38,8 @@ def _register(engine: ResumeEngine, kind: Any, living: Living) -> None:
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         make(self, *args, **kwargs)
         living.use(self, engine.steps)
+        if living is not engine.scalers:
+            engine.built[self] = settings_of(self)
 
     kind.__init__ = __init__
 

@@ -1,0 +1,64 @@
+"""Agree with the other ranks through torch's store, without a collective.
+
+Often only rank 0 loads the program's checkpoint, and the other ranks get the parameters from rank 0. A worker on a new
+host has no log that identifies the step. All ranks must count their steps from the same one, so rank 0 decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+
+from lmres.errors import ResumeError
+
+BEGINS, LEVEL = "lmres/begins", "lmres/level"
+WAIT = timedelta(seconds=20)
+
+
+def decides() -> bool:
+    """Return whether this process decides for itself: it is rank 0, or has not joined a process group."""
+    return _rank() in (0, None)
+
+
+def tell(step: int) -> None:
+    """Tell the other ranks where the program begins. Only rank 0 does so, and it does not wait."""
+    if _rank() == 0:
+        _store().set(BEGINS, str(step))
+
+
+def ask() -> int:
+    """Return what rank 0 has told. Its first batch may take minutes, so this waits as long as a collective would.
+    Raises ResumeError."""
+    try:
+        return int(_store().get(BEGINS))
+    except RuntimeError as error:
+        raise ResumeError(f"rank 0 did not say at which step the program begins: {error}") from error
+
+
+def first_texts(texts: Sequence[str]) -> list[str]:
+    """Return for each place the first text that any rank gives there, or an empty one. All ranks call this, once.
+    Raises RuntimeError if a rank does not do so in time."""
+    if _rank() is None or torch.distributed.get_world_size() == 1:
+        return list(texts)
+    store, keys = _store(), [f"{LEVEL}/{at}" for at in range(len(texts))]
+    for key, text in zip(keys, texts, strict=True):
+        if text:
+            store.compare_set(key, "", text)
+    if store.add(f"{LEVEL}/ranks", 1) == torch.distributed.get_world_size():
+        store.set(LEVEL, "\0".join(store.get(key).decode() if store.check([key]) else "" for key in keys))
+    store.wait([LEVEL], WAIT)
+    return list(store.get(LEVEL).decode().split("\0", len(texts) - 1))
+
+
+def _rank() -> int | None:
+    distributed = torch.distributed
+    return distributed.get_rank() if distributed.is_available() and distributed.is_initialized() else None
+
+
+def _store() -> Any:
+    from torch.distributed.distributed_c10d import _get_default_store
+
+    return _get_default_store()

@@ -1,0 +1,205 @@
+"""A program that does not repeat itself still continues from its step, and the level of the restore says how."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.contract.resume_kit import PROGRAMS, Life, Nursery, Trial
+
+Start = Callable[..., Trial]
+NEW_JOB = {"generation": 1}
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    found = Nursery()
+    yield found
+    found.close()
+
+
+@pytest.fixture
+def program(nursery: Nursery, tmp_path: Path) -> Start:
+    return lambda name, *arguments, ranks=1: Trial(nursery, tmp_path, name, *arguments, ranks=ranks)
+
+
+def rates(life: Life) -> dict[int, list[float]]:
+    lines = [line.split() for line in life.out[0].splitlines() if line.startswith("rate ")]
+    return {int(step): list(map(float, values)) for _, step, *values in lines}
+
+
+EDITS = {
+    "comment": ("import os\n", "import os\n# a comment\n\n"),
+    "print": ("        step += 1\n", "        print(loss.item())\n        step += 1\n"),
+    "variable": ("        step += 1\n", "        step += 1\n        last = float(loss.detach())\n"),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_an_edit_that_does_not_change_the_training_is_exact(program: Start, tmp_path: Path, edit: str) -> None:
+    script = Path(shutil.copy(PROGRAMS / "changes.py", tmp_path))
+    trial = program(str(script))
+    recorded = trial.recorded(9)
+    script.write_text(script.read_text().replace(*EDITS[edit]))
+    resumed = trial.resumed(9)
+    assert resumed.level == ("exact", "")
+    assert resumed.last_words == recorded.last_words
+
+
+def test_an_edit_of_the_loss_is_noticed(program: Start, tmp_path: Path) -> None:
+    script = Path(shutil.copy(PROGRAMS / "changes.py", tmp_path))
+    trial = program(str(script))
+    trial.recorded(9)
+    script.write_text(script.read_text().replace("model(x), y)", "model(x), y, label_smoothing=0.5)"))
+    assert trial.resumed(9).level[0] == "state"
+
+
+def test_a_new_job_with_another_output_folder_is_exact(program: Start) -> None:
+    trial = program("changes.py")
+    recorded = trial.recorded(9)
+    resumed = trial.resumed(9, arguments=["--out", "second"], settings=NEW_JOB)
+    assert resumed.level == ("exact", "")
+    assert resumed.last_words == recorded.last_words
+    assert "'second'" in resumed.err[0]
+
+
+@pytest.mark.parametrize("schedule", ["none", "cosine", "onecycle"])
+@pytest.mark.parametrize(("flag", "value"), [("lr", "0.002"), ("epochs", "5")])
+def test_a_new_setting_takes_effect_and_is_named(program: Start, schedule: str, flag: str, value: str) -> None:
+    arguments = ["--schedule", schedule, f"--{flag}", value]
+    trial = program("changes.py", *arguments[:2])
+    resumed = trial.is_state(9, f"args.{flag}", value, arguments=arguments, settings=NEW_JOB)
+    wanted = rates(trial.live("clean", "clean", arguments=arguments))
+    assert rates(resumed) == {step: rate for step, rate in wanted.items() if step > 9}
+
+
+def test_a_new_setting_is_named_beside_an_own_checkpoint(program: Start) -> None:
+    arguments = ["--saves", "full", "--epochs", "4"]
+    resumed = program("changes.py", *arguments[:2]).is_state(9, "args.epochs", arguments=arguments, settings=NEW_JOB)
+    assert "first" not in resumed.level[1]
+    assert sorted(rates(resumed)) == list(range(10, 25))
+
+
+def test_another_batch_size_names_the_data_order(program: Start) -> None:
+    resumed = program("changes.py").is_state(9, "data order", arguments=["--batch", "4"], settings=NEW_JOB)
+    assert sorted(rates(resumed)) == list(range(10, 37))
+
+
+def test_parameters_are_found_inside_a_new_wrapper(program: Start) -> None:
+    trial = program("changes.py")
+    recorded = trial.recorded(9, 10)
+    resumed = trial.resumed(9, arguments=["--compiled"], later=10)
+    assert resumed.level == ("exact", "")
+    assert rates(resumed).keys() == {step for step in rates(recorded) if step > 9}
+
+
+@pytest.mark.parametrize("saves", ["full", "half", "weights"])
+def test_an_older_checkpoint_of_the_program_does_not_replace_the_state(program: Start, saves: str) -> None:
+    """It keeps its parameter groups in a variable, lists its checkpoints, and may round its weights."""
+    trial = program("changes.py", "--saves", saves)
+    recorded = trial.recorded(9, 15)
+    for step in (9, 15):
+        resumed = trial.resumed(step)
+        assert resumed.level == ("exact", "")
+        assert resumed.last_words == recorded.last_words
+
+
+@pytest.mark.parametrize("saves", ["full", "half", "weights"])
+def test_a_newer_checkpoint_of_the_program_is_used_and_is_not_called_exact(program: Start, saves: str) -> None:
+    trial = program("changes.py", "--saves", saves)
+    trial.recorded(9, 15)
+    resumed = trial.resumed(9, files=15)
+    assert resumed.noted("returned")[0][1:3] == ["own_checkpoint", 12]
+    assert min(rates(resumed)) == 13
+
+
+def test_all_ranks_report_the_difference_of_one(program: Start) -> None:
+    program("stops.py", "rank", ranks=2).is_state(8, "restarts was 0, is 1")
+
+
+def test_a_setting_that_changes_the_loss_is_named(program: Start) -> None:
+    program("other_way.py").is_state(9, "weight was 0.5, is 1.0")
+
+
+DIFFERENT = [
+    ("optimizer", "SGD"),
+    ("counter", "restarts was 0, is 1"),
+    ("entropy", "values[0]"),
+    ("draws", "values["),
+    ("text", "numbers['name']"),
+    ("tensor", "numbers['tensor']"),
+    ("batch", "longer[0]"),
+    ("loss_scale", "longer.len"),
+    ("memory", "memory was [4, "),
+    ("later", "step was 9, is 11"),
+]
+
+
+@pytest.mark.parametrize(("kind", "says"), DIFFERENT)
+def test_what_differs_is_named(program: Start, kind: str, says: str) -> None:
+    program("stops.py", kind).is_state(8, says)
+
+
+@pytest.mark.parametrize("kind", ["counter", "text", "batch", "loss_scale"])
+def test_a_repeated_step_with_the_same_result_removes_doubts(program: Start, kind: str) -> None:
+    trial = program("stops.py", kind)
+    recorded = trial.recorded(8, 9)
+    resumed = trial.resumed(8, later=9)
+    assert resumed.level == ("exact", "")
+    assert resumed.last_words == recorded.last_words
+
+
+@pytest.mark.parametrize(("kind", "levels"), [("hidden_now", ["state"]), ("hidden_later", ["exact", "state"])])
+def test_a_repeated_step_with_another_result_shows_hidden_state(program: Start, kind: str, levels: list[str]) -> None:
+    trial = program("stops.py", kind)
+    trial.recorded(8, 11)
+    assert [note[1] for note in trial.resumed(8, later=11).noted("returned")] == levels
+
+
+def test_steps_that_were_computed_wrongly_are_no_evidence(program: Start) -> None:
+    trial = program("stops.py", "hidden_now")
+    trial.recorded(8, 11)
+    assert trial.resumed(8, later=11, settings={"distrusts_log": True}).level == ("exact", "")
+
+
+@pytest.mark.parametrize("kind", ["one_read_more", "one_read_less"])
+def test_other_reads_do_not_matter(program: Start, kind: str) -> None:
+    program("stops.py", kind).is_exact(8)
+
+
+@pytest.mark.parametrize(("kind", "says"), [("counter", "restarts"), ("later", "step was 9")])
+def test_a_run_that_must_be_exact_ends_instead(program: Start, kind: str, says: str) -> None:
+    resumed = program("stops.py", kind).is_stopped(8, says, settings={"exact_only": True})
+    assert resumed.noted("failure")[0][2] == "NotExact"
+
+
+def test_a_state_of_another_model_is_refused_with_both_shapes(program: Start) -> None:
+    resumed = program("stops.py", "shape").is_stopped(8, "'0.weight'", "[32, ", "[24, ")
+    assert resumed.noted("failure")[0][2] == "StateMismatch"
+
+
+def test_a_loop_that_ends_too_early_fails(program: Start) -> None:
+    assert program("stops.py", "shorter").is_stopped(8, "step 5").noted("failure")[0][2] == "ResumeError"
+
+
+def test_without_the_loop_the_state_is_restored_at_the_first_forward(program: Start) -> None:
+    """A schedule that ends with an error stays with the loop, which begins again."""
+    trial = program("changes.py", "--schedule", "onecycle")
+    resumed = trial.is_state(9, "loop", settings={"direct": True})
+    assert len(rates(resumed)) == 18
+    assert resumed.noted("captured")[0][1] == 10
+
+
+@pytest.mark.parametrize("part", ["log", "own"])
+def test_damaged_notes_cost_only_exactness(program: Start, tmp_path: Path, part: str) -> None:
+    trial = program("zero_grad.py", "before")
+    recorded = trial.recorded(5)
+    file = tmp_path / "images" / f"5-{part}0"
+    data = file.read_bytes()
+    file.write_bytes(b"?" + data[1:] if part == "log" else data.replace(b"gone", b"lost"))
+    resumed = trial.resumed(5)
+    assert resumed.level[0] == "state"
+    assert resumed.last_words == recorded.last_words
