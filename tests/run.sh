@@ -1,13 +1,18 @@
 #!/usr/bin/env bash
-# Checks everything and changes nothing: formatting, lint, types, import rules, then the tests. All of them run, also
-# after one has failed; the exit status is 0 only if all passed. Needs Python 3.10 or newer and pip.
+# Checks and changes nothing: formatting, lint, types, import rules, then the tests. All of them run, also after one has
+# failed; the exit status is 0 only if all passed. Needs Python 3.10 or newer and pip.
 #
-#   bash tests/run.sh                          everything
-#   bash tests/run.sh tests/unit -k policy     the checks, then pytest with just these arguments, serially
+#   bash tests/run.sh --quick                  the part quick: unit, golden and property tests, 100 seeds
+#   bash tests/run.sh                          the parts quick, contracts and guarantees
+#   bash tests/run.sh --all                    every part
+#   bash tests/run.sh --all slurm browser      these parts; formatting, lint and so on belong to quick
+#   bash tests/run.sh --parts                  lists the parts (tests/parts.py)
+#   bash tests/run.sh tests/unit -k policy     formatting, lint and so on, then pytest with just these arguments
 #
-# The tests of real torchrun agents (marked e2e) come last. Some of them need other training frameworks, which are
-# installed meanwhile. JOBS is the number of processors to use (default 2); on two cores all tests take 35 to 50 minutes
-# together. The last line counts them.
+# JOBS is the number of tests that run at a time (default 2); give each a core. Tests of detection run last, one at a
+# time. The last line counts all tests. A test whose program is missing is skipped and names the package; as root,
+# .ci/run takes the same arguments and installs these first. The parts frameworks and modes install other training
+# frameworks into the environment. REPORTS names a folder that gets the results as JUnit files.
 # PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting and lint.
 set -uo pipefail
 trap 'exit 130' INT
@@ -38,6 +43,7 @@ check() { # NAME COMMAND...
     printf '== %s: %s, %d s\n' "$name" "$( ((status)) && printf 'FAILED (%d)' "$status" || printf ok)" $((SECONDS - start))
 }
 
+# shellcheck disable=SC2317 # check calls it
 install_frameworks() { # on top of the first environment, which has torch and lmres
     local folder=$VENV/frameworks purelib
     local lists=("$ROOT/tests/frameworks.txt" "$ROOT/tests/frameworks_alone.txt")
@@ -52,13 +58,25 @@ install_frameworks() { # on top of the first environment, which has torch and lm
         cat "${lists[@]}" >"$folder/installed.txt"
 }
 
-await_frameworks() {
-    local status
-    wait "$installing"
+has() { # PART: whether it is to be run
+    [[ " ${parts[*]} " == *" $1 "* ]]
+}
+
+check_source() {
+    check "ruff format" "$VENV/bin/ruff" format --check .
+    check "ruff check" "$VENV/bin/ruff" check .
+    check "mypy" "$VENV/bin/mypy"
+    check "lint-imports" "$VENV/bin/lint-imports" --no-logo
+}
+
+# shellcheck disable=SC2317 # check calls it
+run_tests() { # MARKERS PROCESSES: those tests of the parts that have these markers; there may be none
+    local any=${parts[*]} status
+    # An idle process takes over tests from the others, so all end at about the same time.
+    "${pytest[@]}" -m "(${any// / or }) and $1" -n "$2" --dist worksteal -o "python_files=test_*.py every_mode.py" \
+        --durations=10 --junitxml="$reports/${1// /-}.xml"
     status=$?
-    installing=
-    cat "$reports/frameworks.txt"
-    return $status
+    return $((status == 5 ? 0 : status))
 }
 
 tell_failed() {
@@ -67,35 +85,63 @@ tell_failed() {
     fi
 }
 
-check "ruff format" "$VENV/bin/ruff" format --check .
-check "ruff check" "$VENV/bin/ruff" check .
-check "mypy" "$VENV/bin/mypy"
-check "lint-imports" "$VENV/bin/lint-imports" --no-logo
-
 # -v undoes the -q of pyproject.toml: one line a file instead of bare dots. -r names what failed and what was skipped.
 pytest=("$VENV/bin/python" -m pytest -v --no-header -rfEs)
 
-if (($#)); then
+known=$("$VENV/bin/python" -m tests.parts) || exit 1
+case ${1:-} in
+"") parts=(quick contracts guarantees) ;;
+--quick)
+    if (($# > 1)); then
+        printf 'found "%s" after --quick, expected nothing; for arguments of pytest use: -m quick %s\n' "$2" "${*:2}" >&2
+        exit 64
+    fi
+    parts=(quick)
+    ;;
+--all)
+    mapfile -t parts < <(cut -d ' ' -f 1 <<<"$known")
+    for part in "${@:2}"; do
+        if [[ $part == *" "* ]] || ! has "$part"; then
+            printf 'found "%s" after --all, expected any of these parts:\n%s\n' "$part" "$known" >&2
+            exit 64
+        fi
+    done
+    (($# == 1)) || parts=("${@:2}")
+    ;;
+--parts)
+    printf '%s\n' "$known"
+    exit 0
+    ;;
+*)
+    check_source
     tell_failed
     printf '\n== pytest: %s\n' "$*"
     "${pytest[@]}" "$@"
     status=$?
     exit $((status ? status : ${#failed[@]} > 0))
-fi
+    ;;
+esac
 
 reports=$(mktemp -d "${TMPDIR:-/tmp}/lmres-tests-XXXXXX") || exit 1
-set -m # the installation gets a process group of its own, so that all of it can be ended
-(renice -n 19 "$BASHPID" >/dev/null; install_frameworks) >"$reports/frameworks.txt" 2>&1 &
-installing=$!
-set +m
-trap '[[ -z $installing ]] || kill -- "-$installing"; rm -rf "$reports"' EXIT
-jobs=${JOBS:-2}
-# An idle process takes over tests from the others, so all end at about the same time. Agents often wait, so one more
-# process keeps the processors busy.
-check "pytest" "${pytest[@]}" -m "not e2e" -n "$jobs" --dist worksteal --junitxml="$reports/1.xml"
-check "frameworks" await_frameworks
-check "pytest e2e" "${pytest[@]}" -m e2e -n "$((jobs + 1))" --dist worksteal --junitxml="$reports/2.xml"
+trap 'rm -rf "$reports"' EXIT
+if has quick; then
+    check_source
+fi
+if has frameworks || has modes; then
+    check "frameworks" install_frameworks
+fi
+if has seeds; then
+    export LMRES_SIM_SEEDS=${LMRES_SIM_SEEDS:-2000}
+fi
+check "pytest" run_tests "not e2e and not alone" "${JOBS:-2}"
+if [[ ${parts[*]} != quick ]]; then
+    check "pytest e2e" run_tests "e2e and not alone" "${JOBS:-2}"
+    check "pytest alone" run_tests alone 0
+fi
 
+if [[ -n ${REPORTS:-} ]]; then
+    mkdir -p "$REPORTS" && cp "$reports"/*.xml "$REPORTS"
+fi
 tell_failed
 # All closing lines in one, in words that a machine can read too.
 printf '\n'

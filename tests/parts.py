@@ -1,0 +1,89 @@
+"""The parts of the check. Each test is in exactly one, and has its name as a marker: ``pytest -m guarantees``.
+
+``tests/run.sh`` says which parts each of its commands runs. A new test needs no entry here, unless it needs what not
+every machine has (``NEEDS``) or is a test of detection (``ALONE``). Entries name a file below ``tests``, or one
+function in it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from functools import cache
+from pathlib import Path
+
+TESTS = Path(__file__).parent
+GUARANTEES = TESTS.parent / "lmres" / "docs" / "guarantees.md"
+QUICK_SEEDS = 100
+
+PARTS = {
+    "quick": "unit, golden and property tests, and the first seeds of the simulator",
+    "contracts": "contract suites, and the bugs that are planted in the simulator",
+    "guarantees": "the end-to-end tests that guarantees.md names, unless they are in one of the parts below",
+    "agents": "the other end-to-end tests on one host",
+    "namespaces": "hosts made of network namespaces; needs root",
+    "slurm": "the recipe for Slurm, with a real one; needs root",
+    "browser": "the dashboard in Chromium",
+    "frameworks": "other training frameworks",
+    "modes": "every mode of every framework under real agents",
+    "seeds": "more seeds of the simulator",
+}
+
+NEEDS = {
+    "contract/quorum/test_links.py": "namespaces",
+    "e2e/every_mode.py": "modes",
+    "e2e/test_etcd.py::test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced": "namespaces",
+    "e2e/test_etcd.py::test_any_host_may_be_lost_and_then_another": "namespaces",
+    "e2e/test_etcd.py::test_half_of_the_hosts_are_cut_off": "namespaces",
+    "e2e/test_frameworks.py": "frameworks",
+    "e2e/test_hosts.py": "namespaces",
+    "e2e/test_quorum.py::test_only_one_side_of_a_divided_network_goes_on": "namespaces",
+    "e2e/test_recipes.py": "namespaces",
+    "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
+    "e2e/test_watching.py": "browser",
+}
+"""The part of tests that need root, a large program or the frameworks. A function's entry counts before its file's."""
+
+ALONE = {
+    "contract/test_watch.py::test_time_waiting_for_others_is_separate",
+    "e2e/test_drill.py",
+    "e2e/test_hangs.py",
+    "e2e/test_hosts.py",
+    "e2e/test_no_false_alarm.py",
+    "e2e/test_nodes_die.py",
+    "e2e/test_quorum.py::test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails",
+    "e2e/test_store_fails.py::test_a_store_frozen_for_20_seconds_is_forgiven",
+    "e2e/test_stragglers.py",
+}
+"""Tests of hangs, stragglers, heartbeats and false alarms. The load of another test would be a fault that they have not
+planted, so no other test runs beside them."""
+
+
+@cache
+def guaranteed() -> frozenset[str]:
+    """Return the tests that ``guarantees.md`` names."""
+    names = re.findall(r"`(test_\w+)\.(test_\w+)`", GUARANTEES.read_text(encoding="utf-8"))
+    return frozenset(f"e2e/{module}.py::{function}" for module, function in names)
+
+
+def part_of(test: str, seed: int = 0) -> str:
+    """Return the part of ``FILE::FUNCTION``. ``seed``: its parameter of that name."""
+    if entry := _entry(test, NEEDS):
+        return NEEDS[entry]
+    if test.startswith("e2e/"):
+        return "guarantees" if test in guaranteed() else "agents"
+    if test.startswith(("contract/", "sim/test_mutants.py")):
+        return "contracts"
+    return "seeds" if test.startswith("sim/test_seeds.py") and seed >= QUICK_SEEDS else "quick"
+
+
+def runs_alone(test: str) -> bool:
+    return _entry(test, ALONE) is not None
+
+
+def _entry(test: str, table: Collection[str]) -> str | None:
+    return next((entry for entry in (test, test.partition("::")[0]) if entry in table), None)
+
+
+if __name__ == "__main__":
+    print("\n".join(f"{name:12}{holds}" for name, holds in PARTS.items()))
