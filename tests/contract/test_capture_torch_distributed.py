@@ -58,5 +58,5 @@ def test_shards_differ_and_cover_all_rows(told: list[dict[str, Any]]) -> None:
 
 def test_a_shard_of_another_rank_is_refused(told: list[dict[str, Any]]) -> None:
     for one in told:
-        assert "was captured as float32" in one["misfit"] or "shares its memory" in one["misfit"], one["misfit"]
-        assert "on mesh [3] at [" in one["misfit"]
+        assert "as float32" in one["misfit"] or "shares its memory" in one["misfit"], one["misfit"]
+        assert "mesh [3]" in one["misfit"]

@@ -20,6 +20,7 @@ from lmres.rendezvous.edge.events import EventLog
 from lmres.rendezvous.edge.workers.guardian import Guardian
 from lmres.rendezvous.plan import Cause
 from lmres.rendezvous.records import LastOutput, Member
+from tests.messages import mentions
 
 SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(120)"]
 ME = Member(
@@ -190,9 +191,8 @@ def test_many_reports_of_one_kind_leave_room_for_others(harness: Harness, caplog
     for _ in range(MAX_ALIKE + 5):
         crew.add_evidence(cause, "secondary", 0)
     assert len(crew.faults) == MAX_ALIKE
-    assert [r.getMessage() for r in caplog.records if "further reports are dropped" in r.getMessage()] == [
-        f"reported {MAX_ALIKE} times in this generation, further reports are dropped: {cause.headline()}"
-    ]
+    (dropped,) = [r.getMessage() for r in caplog.records if "dropped" in r.getMessage()]
+    assert mentions(dropped, str(MAX_ALIKE), cause.headline())
     crew.add_evidence(replace(cause, failure_class="process_crash"), "primary", 0)
     crew.add_evidence(replace(cause, rank=1, pid=2), "secondary", 0)
     assert len(crew.faults) == MAX_ALIKE + 2

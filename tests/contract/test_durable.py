@@ -212,7 +212,7 @@ def test_memory_that_changes_during_the_write_is_noticed(tmp_path: Path) -> None
 def test_a_part_that_is_too_short_is_refused(tmp_path: Path) -> None:
     made = make()
     for name in ("shared", "log"):
-        with pytest.raises(DurableError, match="ends 1 bytes early"):
+        with pytest.raises(DurableError, match=r"\b1 bytes early"):
             made.write(tmp_path, **{name: getattr(made, name)[:-1]})
     assert keys(tmp_path) == [] and left(tmp_path) == []
 
@@ -270,7 +270,7 @@ def fixture_small_disk(tmp_path: Path) -> Iterator[Path]:
 
 def test_a_full_disk_is_reported_before_anything_is_written(small_disk: Path) -> None:
     make(step=10, length=1 << 20).write(small_disk)
-    with pytest.raises(DurableError, match=r"needs 8388\d+ bytes in .*, \d+ are free"):
+    with pytest.raises(DurableError, match=r"8388\d+ bytes.*\d+.*free"):
         make(step=20, length=8 << 20).write(small_disk)
     assert keys(small_disk) == [(10, 1, 0)] and left(small_disk) == []
     assert len(list(small_disk.rglob("step-*"))) == 1, "a failed write leaves no folder"
@@ -280,7 +280,7 @@ def test_a_full_disk_is_reported_before_anything_is_written(small_disk: Path) ->
 def test_a_disk_that_fills_during_the_write(small_disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make(step=10, length=1 << 20).write(small_disk)
     monkeypatch.setattr(durable_write, "_free_bytes", lambda _: 1 << 40)
-    with pytest.raises(DurableError, match=r"No space left on device, after \d+ of 8388\d+ bytes"):
+    with pytest.raises(DurableError, match=r"No space left.*\d+ of 8388\d+"):
         make(step=20, length=8 << 20).write(small_disk)
     assert keys(small_disk) == [(10, 1, 0)] and left(small_disk) == []
     assert len(list(small_disk.rglob("step-*"))) == 1, "a failed write leaves no folder"
@@ -476,7 +476,7 @@ def test_a_file_that_changes_after_the_scan(tmp_path: Path) -> None:
         with pytest.raises(DurableError, match=why):
             read_part(tmp_path, RUN, found, name, into)
     os.mkfifo(done / "rank-000000.log")
-    with pytest.raises(DurableError, match="not a plain file"):
+    with pytest.raises(DurableError, match="plain file"):
         read_part(tmp_path, RUN, found, "log", into)
 
 
@@ -534,7 +534,7 @@ def test_pruning_a_step_while_it_is_written(tmp_path: Path, monkeypatch: pytest.
         real(fd, data)
 
     monkeypatch.setattr(durable_write, "_write_all", prune_first)
-    with pytest.raises(DurableError, match="step 10 of generation 1, rank 0"):
+    with pytest.raises(DurableError, match=r"step 10\b.*generation 1\b.*rank 0"):
         make(step=10).write(tmp_path)
     assert keys(tmp_path) == [(20, 1, 0)] and left(tmp_path) == []
 

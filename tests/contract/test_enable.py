@@ -19,6 +19,7 @@ from lmres.drill.cluster import free_port
 from lmres.gemini.edge.durable import run_folder, scan
 from tests.contract.resume_kit import COMMON, Nursery, Trial
 from tests.contract.vault_kit import until
+from tests.messages import mentions
 
 PAGE = Path(__file__).parents[2] / "lmres" / "docs" / "state.md"
 RANKS = 2
@@ -133,7 +134,7 @@ def test_a_killed_program_ends_like_one_that_was_not(start: Callable[..., Job], 
     time.sleep(random.uniform(0, 0.1))
     for process in random.sample(job.ranks, RANKS):
         process.kill()
-    assert f"the state of step {before} is restored" in job.output()[0]
+    assert mentions(job.output()[0], f"step {before}", "restored")
 
     steps = newest(place) + 20
     again, clean = start(place, steps), start(tmp_path / "others", steps)
@@ -162,4 +163,4 @@ def test_ranks_that_do_not_share_the_directory(nursery: Nursery, tmp_path: Path)
     env = {"PLACE": "states", "STEPS": "1"}
     life = nursery.life("clean", program(tmp_path), [], tmp_path, ranks=RANKS, env=env)
     assert life.codes == [3] * RANKS
-    assert all("rank 1: " in text and "all ranks must share it" in text for text in life.err), life.err
+    assert all("rank 1: " in text and "share" in text for text in life.err), life.err

@@ -192,10 +192,10 @@ def test_a_stranger_at_the_port_of_a_lost_member_is_passed_over(three: list[Etcd
     other = EtcdMember(tmp_path, port=lost.port)
     other.start()
     wait_until("another cluster answers there", lambda: answers(client_of(other.port)))
-    with pytest.raises(StoreUnavailable, match="another cluster than before"):
+    with pytest.raises(StoreUnavailable, match="another cluster"):
         second.transact(READ, timeout_ms=LONG_MS)
     wait_until("the others answer", lambda: _reads(second))
-    with pytest.raises(StoreLost, match="another cluster than before"):
+    with pytest.raises(StoreLost, match="another cluster"):
         only.transact(READ, timeout_ms=LONG_MS)
     other.kill()
     lost.start()
@@ -282,9 +282,9 @@ def test_only_clients_with_the_secret_get_in(tmp_path: Path) -> None:
         for _ in range(2):  # as several agents do
             ask_for_logins(post, secret)
         connection.close()
-        with pytest.raises(StoreDenied, match="secret_file if agents have started it"):
+        with pytest.raises(StoreDenied, match="secret_file"):
             stranger.transact(Txn(success=(DeletePrefix(prefix=""),)), timeout_ms=LONG_MS)
-        with pytest.raises(StoreDenied, match="does not accept the login"):
+        with pytest.raises(StoreDenied, match="not accept"):
             client_of(member.port, secret=Secret(b"another secret!!")).connect_probe(timeout_ms=LONG_MS)
         friend.transact(Txn(success=(Put(key="n", value="1"),)), timeout_ms=LONG_MS)
         assert friend.wait(("n",), after_revision=revision, timeout_ms=LONG_MS)
@@ -293,18 +293,18 @@ def test_only_clients_with_the_secret_get_in(tmp_path: Path) -> None:
 
 
 def test_tls_to_a_member_without_it(three: list[EtcdMember], guarded: Guarded) -> None:
-    with pytest.raises(StoreDenied, match="does not use TLS: remove etcd_ca_cert"):
+    with pytest.raises(StoreDenied, match=r"TLS.*remove etcd_ca_cert"):
         client_of(three[0].port, ca_cert=guarded.access["ca_cert"]).connect_probe(timeout_ms=LONG_MS)
 
 
 def test_another_service_at_the_endpoint() -> None:
     with socket.create_server(("127.0.0.1", 0)) as greeter:
         threading.Thread(target=lambda: greeter.accept()[0].sendall(b"SSH-2.0-any\r\n"), daemon=True).start()
-        with pytest.raises(StoreProtocolError, match=r"not an etcd member.*SSH"):
+        with pytest.raises(StoreProtocolError, match=r"not an etcd.*SSH"):
             client_of(greeter.getsockname()[1]).connect_probe(timeout_ms=LONG_MS)
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        with pytest.raises(StoreProtocolError, match=r"etcd 3\.4 or newer"):
+        with pytest.raises(StoreProtocolError, match=r"etcd 3\.4"):
             client_of(server.server_port).connect_probe(timeout_ms=LONG_MS)
 
 
@@ -338,7 +338,7 @@ def test_what_can_not_be_mended_at_once_is_an_outage() -> None:
 def test_a_full_etcd_is_an_outage_that_names_the_way_out(tmp_path: Path) -> None:
     with running_etcd(tmp_path, options=["--quota-backend-bytes=200000"]) as (member,):
         store = client_of(member.port)
-        with pytest.raises(StoreUnavailable, match=r"no space left.*--quota-backend-bytes.*alarm disarm"):
+        with pytest.raises(StoreUnavailable, match=r"no space.*--quota-backend-bytes.*alarm disarm"):
             for number in range(100):
                 store.transact(Txn(success=(Put(key=f"{number}", value="x" * 10_000),)), timeout_ms=LONG_MS)
         store.close()

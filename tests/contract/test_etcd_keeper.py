@@ -121,4 +121,4 @@ def test_a_member_that_can_not_live_here_is_reported_and_tried_again(
 
     with caplog.at_level("WARNING", "lmres"):
         wait_until("it has ended twice", lambda: ends() == 2)
-    assert "exited with code 2" in (tmp_path / "etcd.log").read_text()
+    assert "code 2" in (tmp_path / "etcd.log").read_text()

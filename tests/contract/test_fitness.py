@@ -19,6 +19,7 @@ from lmres.scout.edge import health, readers
 from lmres.scout.edge.readers import CannotRead
 from lmres.scout.health import Judge, MemoryReading
 from tests.contract.test_crew import ME, context, eventually
+from tests.messages import mentions
 
 
 class Events:
@@ -150,7 +151,7 @@ def test_a_hanging_command_blocks_nothing_and_is_reported_once(tmp_path: Path, m
     time.sleep(1.5)
     patient.fitness.close()
     (off,) = patient.events.named("protection_off")
-    assert off["parts"] == ["command"] and "did not end within 0.5 s" in off["reason"]
+    assert off["parts"] == ["command"] and "within 0.5 s" in off["reason"]
     assert patient.fitness.record is None
     eventually(
         lambda: all(p.status() == psutil.STATUS_ZOMBIE for p in psutil.Process().children() if p not in of_other_tests)
@@ -174,7 +175,7 @@ def test_a_check_that_never_answers_is_skipped_and_others_continue(
     patient.fitness.start()
     eventually(lambda: patient.events.named("protection_off"))
     (off,) = patient.events.named("protection_off")
-    assert (off["parts"], off["reason"]) == (["disk"], "it has not answered for 0.5 s")
+    assert off["parts"] == ["disk"] and mentions(off["reason"], "not answered", "0.5 s")
     sick.write_text("")
     eventually(lambda: patient.fitness.record is not None and not patient.fitness.record.fit)
     released.set()

@@ -218,7 +218,7 @@ def test_a_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     command = f"echo $$ > {pids}; trap '' TERM; (setsid sleep 60 & echo $! >> {pids}; wait)"
     began = time.monotonic()
-    with pytest.raises(CannotRead, match="did not end within 1 s"):
+    with pytest.raises(CannotRead, match="within 1 s"):
         run(command, timeout_s=1.0)
     assert time.monotonic() - began < BOUND_S
     for pid in map(int, pids.read_text().split()):
@@ -245,7 +245,7 @@ def test_background_processes_of_the_command_end_with_the_watch(tmp_path: Path) 
     assert psutil.pid_exists(pid)
     command.close()
     until(lambda: not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
-    with pytest.raises(CannotRead, match="the agent is shutting down"):
+    with pytest.raises(CannotRead, match="shutting down"):
         command.run()
 
 

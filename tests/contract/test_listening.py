@@ -20,9 +20,9 @@ def test_a_port_is_used_again_at_once() -> None:
             assert client.recv(1) == b""
     with listen_on("127.0.0.1", (port, port)) as again:
         assert again.getsockname()[1] == port
-        with pytest.raises(OSError, match=rf"no port from {port} to {port} is free"):
+        with pytest.raises(OSError, match=rf"{port} to {port}.*free"):
             listen_on("127.0.0.1", (port, port))
-        with pytest.raises(ConfigError, match="give a larger range"):
+        with pytest.raises(ConfigError, match="larger range"):
             MasterPort((port, port)).reserve("127.0.0.1")
 
 

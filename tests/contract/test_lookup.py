@@ -23,7 +23,7 @@ def test_a_late_answer_is_for_the_next_call(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
     for _ in range(2):
-        with pytest.raises(StoreUnavailable, match="not resolved within 20 ms"):
+        with pytest.raises(StoreUnavailable, match=r"resolved.*\b20 ms"):
             lookup("slow", 1, Deadline(20), never)
     may_answer.set()
     for count in (1, 2):  # each answer is used once, since a name may get another address

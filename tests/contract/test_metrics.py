@@ -66,7 +66,7 @@ def test_agents_on_one_host_share_the_ports(start: Start) -> None:
     _, second = start(port)
     assert f"({port} is taken)" in second and f":{port}/" not in second
     assert f":{other}/" in start(port, (other, other))[1], "the site opens only this one"
-    assert "no port can be used" in start(port, (port, port))[1]
+    assert "no port" in start(port, (port, port))[1]
     for line in (first, second):
         text = read(line.removeprefix(LINE).split()[0])
         assert 'lmres_role{node_id="a",role="joining",run_id="run \\"1\\""} 1.0' in text

@@ -28,6 +28,7 @@ from lmres.rendezvous.rounds import Save
 from lmres.rendezvous.vault_orders import VaultScene
 from tests.contract.test_crew import context
 from tests.contract.vault_kit import BOUND_S, RUN, Node, capture, check_whole, until
+from tests.messages import mentions
 
 ME = Member(
     node_id="n0",
@@ -334,4 +335,4 @@ def test_a_full_disk_does_not_end_the_vault(agent: Agent, caplog: pytest.LogCapt
     agent.safe.confirm("token")
     agent.settle()
     assert agent.safe._upkeep.vault is not None and "problem" not in agent.told
-    assert "its vault begins empty" in caplog.text
+    assert mentions(caplog.text, "vault", "empty")

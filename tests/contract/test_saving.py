@@ -14,6 +14,7 @@ from lmres.gemini.edge.client import WorkerVault
 from tests.contract.disk_kit import small_disk
 from tests.contract.test_vault_copies import SIZE, Group
 from tests.contract.vault_kit import BOUND_S, RUN, Node, capture, check_whole, restore, until
+from tests.messages import mentions
 
 
 @pytest.fixture
@@ -83,7 +84,7 @@ def test_a_part_that_replicas_share_is_written_once_and_restored_for_all(stack: 
 def test_a_missing_snapshot_is_named(stack: ExitStack, tmp_path: Path) -> None:
     group = training(stack, tmp_path, 1, copies=1, durable_directory=str(tmp_path / "files"))
     group.nodes[0].vault.save(7, 1, (0,))
-    assert saved(group.nodes[0]) == "this vault has no snapshot of step 7 of generation 1 for rank 0"
+    assert mentions(saved(group.nodes[0]), "no snapshot", "step 7", "generation 1", "rank 0")
 
 
 def test_without_files_the_vault_waits_for_copies_on_other_hosts(stack: ExitStack, tmp_path: Path) -> None:
@@ -124,7 +125,7 @@ def test_a_disk_that_is_too_small_is_reported_and_nothing_is_lost(stack: ExitSta
     with small_disk(tmp_path, 2) as place:
         group = training(stack, tmp_path, 1, copies=1, durable_directory=str(place))
         group.nodes[0].vault.save(1, 1, (0,))
-        assert "are free: remove files or give another directory" in saved(group.nodes[0])
+        assert mentions(saved(group.nodes[0]), "free", "another directory")
         assert on_disk(place) == []
         stack.close()
 

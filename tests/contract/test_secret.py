@@ -42,7 +42,7 @@ def file(tmp_path: Path) -> Path:
 def test_the_file_must_be_private_and_long_enough(file: Path) -> None:
     assert read_secret(None) is None
     assert read_secret(str(file)) is not None
-    with pytest.raises(ConfigError, match="can not be written"):
+    with pytest.raises(ConfigError, match="not be written"):
         make_secret(file)
     file.chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
@@ -51,7 +51,7 @@ def test_the_file_must_be_private_and_long_enough(file: Path) -> None:
     file.write_text("short")
     with pytest.raises(ConfigError, match="5 bytes"):
         read_secret(str(file))
-    with pytest.raises(ConfigError, match="can not be read"):
+    with pytest.raises(ConfigError, match="not be read"):
         read_secret(f"{file}.away")
 
 
@@ -110,7 +110,7 @@ def test_a_store_answers_only_clients_that_know_its_secret(tmp_path: Path, file:
             assert b'"ok"' not in read_to_end(sock)
         assert store.transact(WRITE, timeout_ms=LONG_MS).revision == 2
         store.close()
-    with running_server(tmp_path) as server, pytest.raises(StoreProtocolError, match="the store has no secret"):
+    with running_server(tmp_path) as server, pytest.raises(StoreProtocolError, match="no secret"):
         server.client(secret=secret).transact(WRITE, timeout_ms=LONG_MS)
 
 

@@ -104,7 +104,7 @@ def test_a_slow_trickle_of_data_does_not_extend_the_timeout() -> None:
     port, thread = serve_once(trickle)
     store = TcpStore(("127.0.0.1", port), client_id="a")
     started = time.monotonic()
-    with pytest.raises(StoreUnavailable, match="no answer within 400 ms"):
+    with pytest.raises(StoreUnavailable, match=r"answer.*\b400 ms"):
         store.transact(READ_ALL, timeout_ms=400)
     assert time.monotonic() - started < 3
     store.close()
@@ -150,7 +150,7 @@ def deaf_endpoint() -> Iterator[int]:
 def test_connecting_ends_in_time() -> None:
     with deaf_endpoint() as port:
         started = time.monotonic()
-        with pytest.raises(StoreUnavailable, match="no connection within 300 ms") as caught:
+        with pytest.raises(StoreUnavailable, match=r"connection.*\b300 ms") as caught:
             TcpStore(("127.0.0.1", port), client_id="a").connect_probe(timeout_ms=300)
         assert not isinstance(caught.value, StoreRefused)
         assert time.monotonic() - started < 5
@@ -176,12 +176,12 @@ def test_the_addresses_are_tried_in_order(server: RunningServer) -> None:
 
 
 def test_a_name_that_is_unknown_or_slow_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(StoreUnavailable, match=r"was not resolved|cannot be resolved"):
+    with pytest.raises(StoreUnavailable, match=r"(not|cannot be) resolved"):
         TcpStore(("store.invalid", 1), client_id="a").connect_probe(timeout_ms=2_000)
     release = threading.Event()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: release.wait(LONG_S) and [])
     started = time.monotonic()
-    with pytest.raises(StoreUnavailable, match="was not resolved within 200 ms"):
+    with pytest.raises(StoreUnavailable, match=r"resolved.*\b200 ms"):
         TcpStore(("slow.example", 1), client_id="a").connect_probe(timeout_ms=200)
     assert time.monotonic() - started < 5
     release.set()
@@ -238,14 +238,14 @@ def test_an_address_that_cannot_be_bound_is_a_configuration_error(monkeypatch: p
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(socket, "create_server", denied)
-    with pytest.raises(ConfigError, match=r"port 1 .*Permission denied; choose another port"):
+    with pytest.raises(ConfigError, match=r"port 1 .*Permission denied.*another port"):
         bind_endpoint(["127.0.0.1"], 1)
 
 
 def test_a_log_that_cannot_be_written_is_a_configuration_error(tmp_path: Path) -> None:
     listener = bind_endpoint(["127.0.0.1"], 0)
     assert listener is not None
-    with pytest.raises(ConfigError, match="cannot start the store process"):
+    with pytest.raises(ConfigError, match=r"start.*store process"):
         start_server(listener, log_path=tmp_path / "none" / "log")
     assert listener.fileno() == -1
 

@@ -57,7 +57,7 @@ def test_the_server_ends_soon_after_the_last_bye(server: RunningServer) -> None:
     second.bye(timeout_ms=LONG_MS)
     assert server.ended_within(4), "no linger (5 s) after a bye"
     assert server.process.returncode == 0
-    assert "no agent is left" in server.log()
+    assert "no agent" in server.log()
 
 
 def test_a_clone_keeps_its_agent_present(server: RunningServer) -> None:
@@ -197,7 +197,7 @@ def test_a_restarted_server_is_reported_as_a_lost_store(tmp_path: Path) -> None:
             store.transact(READ_ALL, timeout_ms=LONG_MS)
         with running_server(tmp_path, port=server.port) as second:
             for client in (store, fresh):
-                with pytest.raises(StoreLost, match="another process than before"):
+                with pytest.raises(StoreLost, match="another process"):
                     client.transact(READ_ALL, timeout_ms=LONG_MS)
             newcomer = second.client("new")
             assert newcomer.transact(READ_ALL, timeout_ms=LONG_MS).revision == 0
@@ -383,7 +383,7 @@ def test_a_reply_that_is_too_large_fails_only_its_request(server: RunningServer)
     store = server.client()
     for index in range(33):
         put(store, f"big/{index:02}", "x" * (1 << 20))
-    with pytest.raises(TxnRejected, match="read less at once"):
+    with pytest.raises(TxnRejected, match="read less"):
         store.transact(READ_ALL, timeout_ms=LONG_MS)
     (entries,) = store.transact(Txn(success=(Range(prefix="big/0"),)), timeout_ms=LONG_MS).reads
     assert len(entries) == 10

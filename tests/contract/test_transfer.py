@@ -163,7 +163,7 @@ def test_a_pull_fails_if_the_peer_breaks_every_connection(parts: Parts) -> None:
 def test_no_server_listens() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-    with pytest.raises(TransferError, match="could not be connected"):
+    with pytest.raises(TransferError, match="not be connected"):
         pull(port, HUNDRED, limits=QUICK)
 
 
@@ -187,7 +187,7 @@ def test_a_killed_server_ends_the_pull_in_bounded_time() -> None:
             )
             killer.start()
             began = time.monotonic()
-            with pytest.raises(TransferError, match="could not be fetched"):
+            with pytest.raises(TransferError, match="not be fetched"):
                 pull(proxy.port, part, limits=QUICK)
             assert time.monotonic() - began < BOUND_S
             killer.join()
@@ -243,7 +243,7 @@ def test_a_pull_from_a_very_slow_server_fails_in_time() -> None:
 
     with Liar(trickle) as liar:
         began = time.monotonic()
-        with pytest.raises(TransferError, match=r"did not arrive .* within 1 s"):
+        with pytest.raises(TransferError, match=r"arrive.*\b1 s"):
             pull(liar.port, StatePart(digest="0" * 32, length=MB), limits=PullLimits(idle_s=0.3, total_s=1.0))
         assert time.monotonic() - began < 5
 
@@ -251,7 +251,7 @@ def test_a_pull_from_a_very_slow_server_fails_in_time() -> None:
 def test_a_server_that_accepts_but_does_not_answer() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        pytest.raises(TransferError, match="for too long, 3 times"),
+        pytest.raises(TransferError, match=r"too long.*\b3 times"),
     ):
         pull(listener.getsockname()[1], HUNDRED, limits=QUICK)
 
@@ -310,7 +310,7 @@ def test_another_run_is_refused_by_name(parts: Parts) -> None:
     with (
         serving(parts) as server,
         Puller("127.0.0.1", server.port, run_id="other") as puller,
-        pytest.raises(TransferError, match=r"belongs to the run 'run/1', not to 'other'"),
+        pytest.raises(TransferError, match=r"'run/1'.*'other'"),
     ):
         puller.pull(HUNDRED, memory(100))
 

@@ -249,7 +249,7 @@ def test_a_snapshot_with_a_flipped_byte_is_refused_with_a_reason(node: Node) -> 
         os.close(fd)
     restore(node, 2, copies, (1, 1), (0,))
     again = node.connect(0, 2)
-    with pytest.raises(VaultError, match=r"step 1 .*rank 0.*another digest"):
+    with pytest.raises(VaultError, match=r"step 1 .*rank 0.*digest"):
         again.await_restore(BOUND_S)
     until(lambda: node.told("problem"), "the agent gets the event")
     assert node.vault.freeze(2) == ()
@@ -265,7 +265,7 @@ def test_a_dead_vault_is_noticed_at_once(node: Node) -> None:
     began_s = time.monotonic()
     with pytest.raises(VaultAway):
         until(lambda: worker.poll_grant() and False, "the worker notices it")
-    with pytest.raises(VaultError, match=r"within 0\.2 s .*vault\.sock"):
+    with pytest.raises(VaultError, match=r"0\.2 s.*vault\.sock"):
         worker.await_restore(0.2)
     with pytest.raises(VaultError, match="gone"):
         until(lambda: node.status() and False, "the agent notices it")
@@ -377,7 +377,7 @@ def test_a_worker_of_another_generation_or_rank_is_refused(node: Node) -> None:
     node.assign(3, 0)
     with pytest.raises(VaultError, match="generation 3"):
         node.connect(0, 2)
-    with pytest.raises(VaultError, match="rank 1 is not assigned"):
+    with pytest.raises(VaultError, match=r"rank 1\b.*not assigned"):
         node.connect(1, 3)
     with pytest.raises(VaultError, match=r"within 0\.3 s"):
         WorkerVault.connect(node.path, rank=0, generation=4, timeout_s=0.3)

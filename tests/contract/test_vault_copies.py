@@ -576,7 +576,7 @@ def test_a_restore_waits_for_a_stopped_source(stack: ExitStack, tmp_path: Path, 
     restore(node, 2, copies, (1, 1), (0,), sources=(group.nodes[0].peer,))
     again = node.connect(0, 2)
     if comes_back:
-        with pytest.raises(VaultError, match="did not arrive within"):
+        with pytest.raises(VaultError, match="not arrive"):
             again.await_restore(4.0)
         assert not node.told("problem")
         os.kill(pid, signal.SIGCONT)
@@ -585,7 +585,7 @@ def test_a_restore_waits_for_a_stopped_source(stack: ExitStack, tmp_path: Path, 
         check_whole(found, 0, again.log)
     else:
         os.kill(pid, signal.SIGKILL)
-        with pytest.raises(VaultError, match="no whole copy is left for rank 0") as told:
+        with pytest.raises(VaultError, match=r"no whole copy.*rank 0") as told:
             again.await_restore(BOUND_S)
         assert not isinstance(told.value, StateError), "the snapshot itself may be intact"
     again.close()

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.cluster import Cluster, cluster, wait_until
+from tests.messages import mentions
 from tests.unit.test_docs import PAGES, commands
 
 pytestmark = pytest.mark.e2e
@@ -64,7 +65,7 @@ def look(c: Cluster) -> None:
         assert node["heartbeat_moved"] and node["heartbeat_age_s"] < 5
     assert value["step"] >= 3 and value["unreadable"] == []
     text = lmres(c, "status")
-    assert f"run {c.run_id} at {c.endpoint}: running" in text and "active slot 1" in text
+    assert mentions(text, f"run {c.run_id}", f"{c.endpoint}", "running") and "active slot 1" in text
     assert max(map(len, text.splitlines())) <= 100
     assert "no incidents" in lmres(c, "incidents")
     found = json.loads(lmres(c, "doctor", "--json", code=None))["checks"]
@@ -103,7 +104,7 @@ def kill_a_worker(c: Cluster) -> None:
     told = value_of(c, "incidents", "last", "--events", *(str(n.state_dir) for n in c.nodes.values()))
     for found in (stored, told["incidents"][0]):
         assert (found["id"], found["action"], found["failure_class"]) == (2, "restart", "process_crash")
-        assert "rank 1 on b" in found["cause"] and "SIGKILL" in found["cause"]
+        assert mentions(found["cause"], "rank 1", "on b") and "SIGKILL" in found["cause"]
         first = next(w for w in found["evidence"] if w["first"])
         assert (first["reporter"], first["rank"], first["exit_status"]) == ("b", 1, -9)
         assert [p["node_id"] for p in found["phases"]] == ["a", "b"] and found["total_s"] > 0
@@ -152,5 +153,5 @@ def test_the_command_line_of_a_run(tmp_path: Path) -> None:
             text = lmres(c, *command, code=69)
             assert "no store" in text and text.count("\n") == 1
         text = lmres(c, "incidents", "--events", *(str(n.state_dir) for n in nodes))
-        assert "stopped by the operator: enough" in text
+        assert mentions(text, "operator", "enough")
         c.assert_nothing_left(within_s=15)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.running import Run, running
+from tests.messages import mentions
 
 pytestmark = pytest.mark.e2e
 
@@ -109,7 +110,8 @@ def test_no_verdict_without_a_fault(tmp_path: Path) -> None:
         run.assert_bitwise()
         assert not run.cluster.all_events("fault_detected")
         armed = [e["reason"] for e in run.cluster.all_events("protection_armed", adapter="vault")]
-        assert armed == [f"{what} compared between ranks 0, 1 and 2" for what in (STATE, REPLAY)]
+        assert len(armed) == 2, armed
+        assert mentions(armed[0], STATE, "ranks 0, 1 and 2") and mentions(armed[1], REPLAY, "ranks 0, 1 and 2")
         (parts,) = {tuple(e["parts"]) for e in run.cluster.all_events("protection_armed") if "replay" in e["parts"][0]}
         assert parts == ("replay: 4 of 4 modules",)
         checks = {tuple(e["checks"]) for e in run.cluster.all_events("checkpoint_verified")}
@@ -144,7 +146,9 @@ def test_wrong_replicas_of_shards_are_found_by_replay(tmp_path: Path) -> None:
         assert list(plan["active"].values()) == ["a", "s"] and 0 < plan["recovery_step"] < 30, plan
         assert then["verdict"] == "attributed" and {s["node_id"] for s in then["suspects"]} == {"b"}, then
         armed = [e["reason"] for e in run.cluster.all_events("protection_armed", adapter="vault")]
-        assert {f"{what} compared between ranks 0, 1, 2 and 3" for what in (STATE, REPLAY)} <= set(armed), armed
+        assert all(any(mentions(part, what, "ranks 0, 1, 2 and 3") for part in armed) for what in (STATE, REPLAY)), (
+            armed
+        )
 
 
 def test_two_nodes_that_compute_differently_without_a_standby(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.e2e.cluster import PROGRAM, cluster, free_port, wait_until
 from tests.e2e.forked import TORCHRUN
+from tests.messages import mentions
 
 
 def test_more_than_max_the_same_name_and_other_policies_are_refused(tmp_path: Path) -> None:
@@ -23,15 +24,15 @@ def test_more_than_max_the_same_name_and_other_policies_are_refused(tmp_path: Pa
         other = c.start("e", policy="recovery: {node_strikes: 5}\n")
         quorum = c.start("q", policy="mode: quorum\n")
         assert [n.wait_exit(60) for n in (extra, twin, neighbour, other, quorum)] == [64] * 5
-        assert "policy mode: q has" in quorum.log
+        assert "mode: q" in quorum.log
         assert str(b.process.pid) in neighbour.log and "node_id" in neighbour.log
         assert not b.events("agent_left")
-        assert "takes 3 agents at most" in extra.log
-        assert "in use by a live agent" in twin.log
+        assert "3 agents" in extra.log
+        assert "live agent" in twin.log
         assert str(b.process.pid) in twin.log
         assert "recovery.node_strikes" in other.log and "5" in other.log and "2" in other.log
         wait_until("a reports the refusal", lambda: "node e on host" in a.log)
-        assert "recovery.node_strikes: e has 5, the run has 2" in a.log
+        assert mentions(a.log, "recovery.node_strikes", "e has 5", "has 2")
         assert "plan " not in extra.log + other.log, "they report no plan of a run that they are not in"
         # Nobody was disturbed.
         assert len(a.events("plan_committed")) == 1

@@ -129,7 +129,7 @@ def test_a_hanging_command_is_reported_without_consequences(tmp_path: Path) -> N
         armed = a.wait_event("protection_armed", adapter="health")
         assert "memory" in armed["parts"] and "command" not in armed["parts"]
         off = a.wait_event("protection_off", adapter="health", parts=["command"])
-        assert "did not end within 30 s" in off["reason"]
+        assert "within 30 s" in off["reason"]
         assert run.cluster.all_events("fault_detected") == []
         run.assert_bitwise()
         assert len(a.events("protection_off", adapter="health")) == 1

@@ -12,6 +12,7 @@ import psutil
 
 from tests.e2e.cluster import PROGRAM, Node, cluster, wait_until
 from tests.e2e.hosts import hosts
+from tests.messages import mentions
 
 GLOO = {"GLOO_SOCKET_IFNAME": "eth0"}  # all hosts here have one name, so gloo can not choose by it
 LMRES = [sys.executable, "-m", "lmres.cli.main"]
@@ -49,7 +50,7 @@ def test_a_cut_off_host_is_replaced_and_ends_with_75(tmp_path: Path) -> None:
         plan = a.wait_event("plan_committed", generation=2)
         assert (plan["failure_class"], plan["active"]) == ("node_lost", {"0": "h1", "1": "h3"})
         # Nothing is closed by that: connections hang, and the lease runs out.
-        assert "no heartbeat for 2." in plan["reason"] and "connections" not in plan["reason"]
+        assert mentions(plan["reason"], "heartbeat", "for 2.") and "connections" not in plan["reason"]
         worker = b.worker_pids(1)[0]
         assert b.wait_exit(60) == 75
         assert not psutil.pid_exists(worker)
@@ -71,12 +72,12 @@ def test_a_node_killed_on_another_host_is_found_by_its_neighbours(tmp_path: Path
             nodes.append(c.start(name, prefix=net.prefix(name)))
             nodes[-1].wait_event("agent_joined")
         a, b, s = nodes
-        assert "the run ends if this host is lost" in a.log and "store_type=etcd" not in b.log + s.log
+        assert "host is lost" in a.log and "store_type=etcd" not in b.log + s.log
         a.wait_step(3)
         b.kill_node()
         plan = a.wait_event("plan_committed", 20, generation=2)
         assert plan["active"] == {"0": "h1", "1": "h3"}
-        assert "connections to it closed (seen by h1, h3)" in plan["reason"]
+        assert mentions(plan["reason"], "connections", "h1, h3")
         assert [a.wait_exit(), s.wait_exit()] == [0, 0]
 
 

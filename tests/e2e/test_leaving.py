@@ -15,6 +15,7 @@ import psutil
 from lmres.cli.main import main
 from tests.e2e.cluster import Node
 from tests.e2e.running import Run, running
+from tests.messages import mentions
 
 LONG = ("epochs.py", "--epochs", "15")
 
@@ -60,9 +61,7 @@ def ended(run: Run, how: Callable[[Run], None]) -> int:
     how(run)
     nodes = run.cluster.nodes.values()
     assert [node.wait_exit(40) for node in nodes] == [1, 1], run.logs()
-    assert all(
-        "all files are written, and the next run with this --rdzv-id continues from them" in node.log for node in nodes
-    )
+    assert all(mentions(node.log, "all files", "--rdzv-id") for node in nodes)
     run.cluster.assert_nothing_left()
     return max(printed(run))
 

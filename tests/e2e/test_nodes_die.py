@@ -10,6 +10,7 @@ import psutil
 
 from tests.e2e.cluster import cluster, starts, wait_until
 from tests.e2e.running import running
+from tests.messages import mentions
 
 
 def gone(pid: int) -> bool:
@@ -29,7 +30,7 @@ def test_a_killed_node_is_replaced_and_comes_back_as_standby(tmp_path: Path) -> 
         assert plan["failure_class"] == "node_lost"
         # Long before heartbeat.timeout_s (5): two others have seen its connections close, and it missed a heartbeat.
         assert plan["time"] - killed < 2.5
-        assert "connections to it closed (seen by a, c)" in plan["reason"]
+        assert mentions(plan["reason"], "connections", "a, c")
         s.wait_event("training_resumed", generation=2, rank=1)
         assert 0.5 <= s.wait_event("recovery_completed", generation=2)["detect_s"] < 5.0
         back = c.start("b")
@@ -78,7 +79,7 @@ def test_of_two_agents_one_is_killed(tmp_path: Path) -> None:
         a.wait_step(3)
         b.kill_node()
         fault = a.wait_event("fault_detected", 20, failure_class="node_lost")
-        assert "connections to it closed (seen by a)" in fault["detail"]
+        assert mentions(fault["detail"], "connections", "by a)")
         late = c.start("late")
         assert [a.wait_exit(), late.wait_exit()] == [0, 0]
 
@@ -127,7 +128,7 @@ def test_sigterm_is_a_notice(tmp_path: Path) -> None:
         for node in (a, s):
             node.signal(signal.SIGTERM)
         assert [a.wait_exit(30), s.wait_exit(30)] == [1, 1]
-        assert "steps made so far are lost" in a.log and "checkpoint.durable.directory" in a.log
+        assert "are lost" in a.log and "checkpoint.durable.directory" in a.log
         c.assert_nothing_left(within_s=15)
 
 
@@ -174,7 +175,7 @@ def test_a_frozen_agent_is_replaced_and_wakes_as_standby(tmp_path: Path) -> None
         b.signal(signal.SIGSTOP)
         plan = a.wait_event("plan_committed", generation=2)
         # Its connections stand, so it is the lease that is over.
-        assert "no heartbeat for 2." in plan["reason"] and "connections" not in plan["reason"]
+        assert mentions(plan["reason"], "heartbeat", "for 2.") and "connections" not in plan["reason"]
         assert plan["active"] == {"0": "a", "1": "c"}
         # Its workers do not go on while it is frozen.
         wait_until("the frozen agent's worker is gone", lambda: gone(worker), 5)

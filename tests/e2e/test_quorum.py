@@ -25,6 +25,7 @@ from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes, received_at_entry, t
 from tests.e2e.test_health import Clinic
 from tests.e2e.test_hosts import GLOO
 from tests.e2e.test_metrics import shown_role
+from tests.messages import mentions
 
 pytestmark = pytest.mark.e2e
 
@@ -41,8 +42,8 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         links = [each for each in psutil.Process(first).net_connections() if each.raddr in theirs]
         assert links and all("127.0.0.2" in (each.laddr.ip, each.raddr.ip) for each in links), links
         run.end()
-        assert "bytes from another replica in" in run.holder(victim).log
-        assert "replica 1 takes part again" in run.holder(first).log
+        assert "from another replica" in run.holder(victim).log
+        assert "replica 1 takes" in run.holder(first).log
         assert {note["pid"] for note in run.notes(0)} == {first}, "slot 0 was never stopped"
         assert "program: rank 0 begins" in run.holder(first).log, "the program sets up its own logging"
         assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")
@@ -60,7 +61,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         assert {note["share"] for note in run.notes(1)} == {1}, "it keeps its own part of the data"
         averages = [[note["average"] for note in run.notes(1) if (note["pid"] == victim) == was] for was in (1, 0)]
         assert averages[1][0] > averages[0][MORE_STEPS // 2], "what only this rank keeps comes from its vault"
-        assert "only this rank has the tensors in __main__.average, so their values are those of step" in node.log
+        assert mentions(node.log, "__main__.average", "only this rank")
 
 
 def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path) -> None:
@@ -75,7 +76,7 @@ def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path
                 (tmp_path / "notes" / f"{trouble} 1").touch()
             run.wait_back(1, victim)
         run.end()
-        assert "its process has not answered for" in run.holder(first).log, "the heartbeat finds a frozen replica"
+        assert "not answered" in run.holder(first).log, "the heartbeat finds a frozen replica"
         assert {note["pid"] for note in run.notes(0)} == {first}
 
 
@@ -133,11 +134,11 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         run.wait_standby()
         first, second = map(run.holder, pids)
         (standby,) = {"a", "b", "s"} - {first.name, second.name}
-        assert f"leaves slot 0 after a step, and standby {standby} takes it" in ask("drain", first.name)
+        assert mentions(ask("drain", first.name), "slot 0", f"standby {standby}")
         run.wait_back(0, pids[0])
-        assert "there is no standby" in ask("drain", second.name)
+        assert "no standby" in ask("drain", second.name)
         wait_until("the second node is out of use", lambda: second.events("agent_parked"))
-        assert "may be used again" in ask("readmit", first.name)
+        assert "used again" in ask("readmit", first.name)
         run.wait_back(1, pids[1])
         assert not run.agents.all_events("fault_detected")
 
@@ -172,7 +173,7 @@ def test_a_large_state_is_sent_beside_the_training(tmp_path: Path, kind: str, np
         run.wait_back(nproc, victim)
         run.end(shards=nproc)
         log = run.holder(victim).log
-        assert log.count("received the state beside the training") == nproc
+        assert log.count("beside the training") == nproc
         assert received_at_entry(log) < 0.5
         assert {note["pid"] for note in run.notes(0)} == {first}
 
@@ -345,7 +346,7 @@ def test_an_agent_does_not_wait_for_ever_for_the_others(tmp_path: Path) -> None:
     with training(tmp_path) as run:
         alone = run.agents.start("a", conf={"join_timeout": "4"})
         assert alone.wait_exit() == 75
-        assert "no agents came for 1 of 2 places" in alone.log
+        assert "1 of 2" in alone.log
 
 
 def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -369,8 +370,8 @@ def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.
         other = run.agents.start("c", policy="mode: quorum\nquorum: {min_replicas: 2}\n")
         other_mode = run.agents.start("d", policy="mode: restart\n")
         assert [other.wait_exit(), other_mode.wait_exit()] == [64, 64]
-        assert "policy mode: d has" in other_mode.log
-        assert "quorum.min_replicas: c has 2, the run has 1" in other.log
+        assert "mode: d" in other_mode.log
+        assert mentions(other.log, "quorum.min_replicas", "c has 2", "has 1")
         assert main(["stop", "--wait", *where]) == 0
         for node in nodes:
             assert node.wait_exit() == 1

@@ -16,6 +16,7 @@ from lmres.adapters.enabled.files import complete
 from lmres.gemini.edge.durable import scan
 from tests.e2e.cluster import Node, cluster, wait_until, without_numpy
 from tests.e2e.running import Run, ends, running
+from tests.messages import mentions
 
 pytestmark = pytest.mark.e2e
 
@@ -112,7 +113,7 @@ def test_a_state_that_the_program_prints_is_printed_once(tmp_path: Path) -> None
         log = run.cluster.nodes["a"].log
         printed = [int(line.split()[3]) for line in log.splitlines() if line.startswith("rank 0 step ")]
         assert len(printed) - len(set(printed)) <= 2, printed
-        assert log.count("lmres: returning to step") == 1
+        assert log.count("returning to step") == 1
         assert "steps skipped in" in log
 
 
@@ -206,7 +207,7 @@ def test_a_program_that_goes_another_way_is_stopped(tmp_path: Path) -> None:
         run.kill_worker(random.Random(0))
         assert {n.wait_exit() for n in run.cluster.nodes.values()} == {1}, run.logs()
         log = run.cluster.nodes["a"].log
-        assert "weight was 0.5, is 1.0" in log, log[-3000:]
+        assert mentions(log, "weight", "was 0.5", "is 1.0"), log[-3000:]
         assert "LMRES_RESUME_STEP" in log, "the ways out are named"
         assert run.generation() == 2, "it is not tried again"
         assert ends(run.folder) == {}

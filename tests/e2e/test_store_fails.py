@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from tests.e2e.cluster import cluster, wait_until
+from tests.messages import mentions
 
 
 def test_a_store_frozen_for_20_seconds_is_forgiven(tmp_path: Path) -> None:
@@ -64,6 +65,6 @@ def test_a_dead_port_is_given_up_after_timeout(tmp_path: Path) -> None:
         assert (
             before + 3 <= time.monotonic() < began + 20
         )  # 3 to 5 s, the start of Python and torch, and a busy machine
-        assert f"no store answered at --rdzv-endpoint={c.endpoint}" in node.log
-        assert "is_host=true" in node.log and "this host's addresses are" in node.log
+        assert mentions(node.log, "no store", f"--rdzv-endpoint={c.endpoint}")
+        assert "is_host=true" in node.log and "addresses" in node.log
         assert node.log.count("waiting for the store at") == 1

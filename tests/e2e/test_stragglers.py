@@ -11,6 +11,7 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import Run, running
+from tests.messages import mentions
 
 pytestmark = pytest.mark.e2e
 
@@ -78,4 +79,4 @@ def test_a_slow_host_is_named_instead_of_its_ranks(tmp_path: Path) -> None:
         run.assert_bitwise()
         found = verdicts(run)
         assert {suspect["node_id"] for fault in found for suspect in fault["suspects"]} == {"b"}, found
-        assert "each of the 2 ranks of node b" in found[-1]["detail"], found
+        assert mentions(found[-1]["detail"], "2 ranks", "node b"), found

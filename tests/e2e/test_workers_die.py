@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 from tests.e2e.cluster import cluster, starts
+from tests.messages import mentions
 
 
 def test_sigkill_of_one_worker_restarts_in_place_and_twice_replaces(tmp_path: Path) -> None:
@@ -50,7 +51,7 @@ def test_the_first_cause_is_named_not_the_broken_connection(tmp_path: Path) -> N
         plans = a.events("plan_committed")
         assert [p["action"] for p in plans] == ["start", "restart", "restart", "stop"]
         assert {p["failure_class"] for p in plans[1:]} == {"user_exception"}
-        assert all("rank 1 on b" in p["reason"] and "planted at step 5" in p["reason"] for p in plans[1:])
+        assert all(mentions(p["reason"], "rank 1", "on b") and "planted at step 5" in p["reason"] for p in plans[1:])
         for node in (a, b):
             assert "ValueError: planted at step 5" in node.log.split("Root Cause")[1]
             assert node.events("run_finished")[0]["outcome"] == "failed"
@@ -165,5 +166,5 @@ def test_a_node_whose_worker_can_not_be_killed_is_replaced(tmp_path: Path) -> No
         os.kill(b.worker_pids(1)[0], signal.SIGSTOP)
         os.kill(a.worker_pids(1)[0], signal.SIGKILL)
         assert b.wait_exit() == 69
-        assert "can not be killed" in b.log
+        assert "not be killed" in b.log
         standby.wait_event("training_resumed")

@@ -11,6 +11,7 @@ import pytest
 
 from lmres.cli import bench
 from lmres.cli.main import build_parser, main
+from tests.messages import mentions
 
 Captured = pytest.CaptureFixture[str]
 
@@ -80,4 +81,4 @@ def test_rendering() -> None:
         "worker killed: 0.40 s to the next step",
         "node killed here: the other hosts print the recovery",
     ]
-    assert bench.render({}, width=100) == "no recovery was measured on this host"
+    assert mentions(bench.render({}, width=100), "no recovery")

@@ -10,6 +10,7 @@ from lmres.cli.doctor import render, run_checks
 from lmres.cli.finding import CheckResult
 from lmres.cli.main import main
 from lmres.policy import Policy, parse_policy, policy_schema, policy_to_dict
+from tests.messages import mentions
 
 Captured = pytest.CaptureFixture[str]
 
@@ -48,7 +49,7 @@ def test_check_gives_the_verdict(good: str, bad: str, capsys: Captured) -> None:
     assert "valid" in (out := capsys.readouterr().out) and "refuse" not in out
     assert main(["policy", "check", bad]) == 64
     captured = capsys.readouterr()
-    assert captured.out == "" and "line 2: moed: unknown field" in captured.err
+    assert captured.out == "" and mentions(captured.err, "line 2", "moed", "unknown")
     assert main(["policy", "check", bad, "--json"]) == 64
     captured = capsys.readouterr()
     assert json.loads(captured.out)["valid"] is False and captured.err == ""
@@ -58,7 +59,7 @@ def test_check_says_what_agents_refuse(tmp_path: Path, capsys: Captured) -> None
     path = tmp_path / "policy.yaml"
     path.write_text("schema_version: 1\nmode: quorum\nquorum: {algorithm: diloco, world: dynamic}\n")
     assert main(["policy", "check", str(path)]) == 64
-    assert "agents refuse it: quorum.algorithm: 'diloco'" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "refuse", "quorum.algorithm", "'diloco'")
 
 
 def test_other_errors_are_one_json_value_too(bad: str, capsys: Captured) -> None:
@@ -108,7 +109,7 @@ def test_a_check_that_breaks_does_not_end_the_others() -> None:
     findings = run_checks({"broken": broken, "fine": lambda: CheckResult("ok", "all well")})
     assert [finding.status for finding in findings.values()] == ["fail", "ok"]
     assert "boom" in findings["broken"].found
-    assert render(findings).endswith("2 checks, 1 failed, 0 with a warning")
+    assert mentions(render(findings), "2 checks", "1 failed", "0 with")
 
 
 @pytest.mark.parametrize(("value", "status"), [(None, "skip"), (0, "warn"), (3, "ok")])

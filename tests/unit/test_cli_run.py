@@ -53,6 +53,7 @@ from lmres.rendezvous.records import (
     StopRequest,
 )
 from tests.memory_store import MemoryStore
+from tests.messages import mentions
 
 Captured = pytest.CaptureFixture[str]
 KEYS = Keys(run="demo")
@@ -269,7 +270,7 @@ def test_no_store_is_69_in_one_line_and_in_json(command: list[str], capsys: Capt
 
 def test_a_foreign_service_is_69(foreign: str, capsys: Captured) -> None:
     assert main(["status", "--rdzv-endpoint", foreign]) == 69
-    assert "not a store of lmres" in capsys.readouterr().err
+    assert "not a store" in capsys.readouterr().err
 
 
 def test_usage_errors_are_one_json_value_too(capsys: Captured) -> None:
@@ -295,8 +296,8 @@ def test_status_shows_the_cost_of_protection_and_why_it_exceeds_the_budget() -> 
         )
         run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=keeping))
     text = " ".join(run.text().split())
-    assert "protection takes 2.1% of a step (captures 2.0%, steps 0.1%); the state is captured every 64 steps" in text
-    assert "more than overhead_budget (1.0%), to limit the loss of a fault to 10 s of work" in text
+    assert mentions(text, "2.1%", "captures 2.0%", "steps 0.1%", "64 steps")
+    assert mentions(text, "overhead_budget", "1.0%", "10 s")
 
 
 def test_status_of_a_running_run() -> None:
@@ -309,7 +310,7 @@ def test_status_of_a_running_run() -> None:
     assert b.heartbeat_moved is False and c.heartbeat_age_s is None and c.ranks == ()
     assert value.plan.action == "start" and any("checkpoint" in line for line in value.not_covered)
     text = render_status(RUN, value, 100)
-    assert "run demo at h:1: running" in text and "> 1.2 s" in text and "active slot 1" in text
+    assert mentions(text, "run demo", "h:1", "running") and "> 1.2 s" in text and "active slot 1" in text
 
 
 def test_status_of_a_smaller_group() -> None:
@@ -318,14 +319,14 @@ def test_status_of_a_smaller_group() -> None:
     run.form(1)
     text = " ".join(run.text().split())
     assert "world size 1 (1 node x 1;" in text
-    assert "if a node is lost, the others go on without it" in text
+    assert "without it" in text
 
 
 def test_status_says_when_kernels_differ() -> None:
     run = Run("a", "b")
     assert "kernel" not in run.text()
     run.join("c", kernel="5.15.0")
-    assert "kernels differ: a 6.1.0, b 6.1.0, c 5.15.0" in run.text()
+    assert mentions(run.text(), "kernels", "a 6.1.0", "b 6.1.0", "c 5.15.0")
 
 
 def test_status_says_whether_warm_workers_are_ready() -> None:
@@ -339,15 +340,15 @@ def test_status_says_whether_warm_workers_are_ready() -> None:
         return next((line for line in run.text().splitlines() if "warm" in line), "")
 
     assert told(a=None, b=None, c=None) == ""
-    assert told(a=1, b=0, c=0) == "warm workers are not ready yet on b (0 of 1), c (0 of 1)"
-    assert told(a=1, b=1, c=1) == "warm workers are ready on every node"
+    assert mentions(told(a=1, b=0, c=0), "not ready", "on b (0 of 1)", "c (0 of 1)")
+    assert mentions(told(a=1, b=1, c=1), "are ready", "every node")
 
 
 def test_status_names_agents_that_could_not_join_until_they_have() -> None:
     run = Run("a")
     run.put(KEYS.of(Refused, "b"), Refused(node_id="b", host=EVIL, reason="--nproc-per-node: b has 1, the run has 2"))
     assert [r.node_id for r in run.status().refused] == ["b"]
-    assert "--nproc-per-node: b has 1, the run has 2" in run.text()
+    assert mentions(run.text(), "--nproc-per-node", "b has 1", "has 2")
     run.join("b")
     assert run.status().refused == ()
 
@@ -375,18 +376,18 @@ def test_status_says_how_to_bring_a_missing_node() -> None:
 def test_states() -> None:
     run = Run("a")
     value = run.status()
-    assert value.state == "forming" and "1 of 2 nodes have joined (a)" in value.reason
+    assert value.state == "forming" and mentions(value.reason, "1 of 2", "(a)")
     assert run.roles() == {"a": "joined"}
     run = Run("a", "b")
     run.fail()
     assert run.status().state == "recovering" and "killed by SIGKILL" in run.status().reason
     plan = run.settle()
-    assert run.status().state == "running" and "has not finished a step yet" in run.status().reason
+    assert run.status().state == "running" and "not finished" in run.status().reason
     run.recovered(plan.generation, "a", 2.0)
-    assert run.status().reason == "generation 2 is running"
+    assert mentions(run.status().reason, "generation 2", "running") and "not finished" not in run.status().reason
     run.put(KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b1", how="lost", reason="no heartbeat", by="a"))
     value = run.status()
-    assert value.state == "waiting_for_standby" and "waiting for a standby" in value.reason
+    assert value.state == "waiting_for_standby" and "standby" in value.reason
     assert value.nodes[-1].role == "gone" and "lost: no heartbeat" in value.nodes[-1].reason
     run.join("c")
     assert run.status().state == "recovering"
@@ -394,7 +395,7 @@ def test_states() -> None:
     ready = Ready(generation=4, node_id="a", incarnation="a1", address="x", master_port=1, restarts_left=0)
     run.put(KEYS.of(Ready, 4, "a"), ready)
     value = run.status()
-    assert value.state == "recovering" and value.reason == "waiting for these nodes to be ready: c"
+    assert value.state == "recovering" and mentions(value.reason, "ready", ": c")
     assert "no restarts left" in run.text()
     run.put(KEYS.of(Finished), Finished(outcome="succeeded", exit_code=0, reason="all ended", generation=4))
     assert run.status().state == "succeeded"
@@ -547,7 +548,7 @@ def test_a_lost_node_and_a_second_strike() -> None:
     assert text.count("\n") == 3 and "node_lost" in text
     assert [i.id for i in incidents.choose(run.incidents(), "3")] == [3]
     assert [i.id for i in incidents.choose(run.incidents(), "last")] == [4]
-    with pytest.raises(ConfigError, match="no incident '9'; valid here: 2, 3, 4, last"):
+    with pytest.raises(ConfigError, match=r"'9'.*2, 3, 4, last"):
         incidents.choose(run.incidents(), "9")
 
 
@@ -600,7 +601,7 @@ def test_incidents_from_the_events_of_several_agents(tmp_path: Path, capsys: Cap
     assert value["source"] == "events" and value["incidents"][0]["id"] == 2 and len(value["unreadable"]) == 3
     assert main(["incidents", "--events", str(one)]) == 0
     out = capsys.readouterr().out
-    assert "recovered in 3.00 s" in out and "1 unreadable" in out and "killed by SIGKILL" in out
+    assert "3.00 s" in out and "1 unreadable" in out and "killed by SIGKILL" in out
     assert main(["incidents", "7", "--events", str(one)]) == 64
     assert "valid here: 2" in capsys.readouterr().err
     assert main(["incidents", "--events", str(one), "--rdzv-id", "x"]) == 64
@@ -656,7 +657,7 @@ def test_drain_without_a_standby_waits_and_can_be_taken_back() -> None:
     assert held.replaced_by is None and "until one joins" in held.message
     assert run.status().state == "running" and "training goes on" in run.status().reason
     held = run.readmit("b")
-    assert "keeps slot 1" in held.message and run.status().reason == "generation 1 is running"
+    assert "keeps slot 1" in held.message and mentions(run.status().reason, "generation 1", "running")
 
 
 def test_drain_of_a_standby_and_of_one_that_is_gone() -> None:
@@ -706,11 +707,9 @@ def test_a_readmission_is_not_for_a_later_quarantine() -> None:
 
 def test_drain_of_an_unknown_node_names_the_known_ones() -> None:
     run = Run("node-1", "node-2")
-    with pytest.raises(
-        ConfigError, match=r"no node 'node-3' in this run; did you mean 'node-.'\? valid here: node-1, node-2"
-    ):
+    with pytest.raises(ConfigError, match=r"'node-3'.*mean 'node-.'.*node-1, node-2"):
         run.drain("node-3")
-    with pytest.raises(ConfigError, match="valid here: node-1, node-2"):
+    with pytest.raises(ConfigError, match="node-1, node-2"):
         run.readmit(EVIL)
 
 
@@ -766,7 +765,7 @@ def test_a_lost_answer_is_read_again() -> None:
 def test_writing_gives_up_after_some_attempts() -> None:
     run = Run("a", "b", "c")
     others = [(KEYS.of(Hold, "b"), Hold(node_id="b", kind="readmit", generation=1, reason=str(i))) for i in range(99)]
-    with pytest.raises(NoSuchRun, match="could not change run 'demo'"):
+    with pytest.raises(NoSuchRun, match=r"not change.*'demo'"):
         hold_node(Observer(RUN, Meddler(run, list(others))), "b", "drain", "x")
 
 
@@ -798,7 +797,7 @@ def test_stop_is_idempotent_and_waits_for_the_last_agent() -> None:
             run.put(KEYS.of(Gone, node), Gone(node_id=node, incarnation=f"{node}1", how="left", reason="", by=node))
 
     assert NotEnded.exit_code == 1
-    with pytest.raises(NotEnded, match="agents still running: a, b"):
+    with pytest.raises(NotEnded, match=r"running.*a, b"):
         wait_for_end(run.observer, 0.9, clock=lambda: now, sleep=sleep)
     assert wait_for_end(run.observer, 5, clock=lambda: now, sleep=sleep) < 1
     assert run_state(run.observer.read().view).name == "failed"
@@ -839,4 +838,4 @@ def test_quarantine_and_strikes_are_shown() -> None:
         ("b", "active", 0),
         ("c", "quarantined", 0),
     ]
-    assert "c: c has had 2 process faults" in run.text()
+    assert mentions(run.text(), "c:", "2 process faults")

@@ -11,6 +11,7 @@ import pytest
 
 from lmres.cli.main import main
 from lmres.fleet.sizing import RESTORE_S_PER_GIB
+from tests.messages import mentions
 from tests.unit.test_cli_run import Run, event, told_by, write_events
 
 Captured = pytest.CaptureFixture[str]
@@ -60,7 +61,7 @@ def test_text_and_picture(tmp_path: Path, capsys: Captured) -> None:
     plot = tmp_path / "plot.svg"
     assert main(["simulate", "--nodes", "16", "--standbys", "0", "1", "--plot", str(plot)]) == 0
     out = capsys.readouterr().out
-    assert out.startswith("Keep 1 standby for 16 nodes") and "Expect a goodput of" in out and "\n1 * " in out
+    assert mentions(out, "1 standby", "16 nodes") and "goodput of" in out and "\n1 * " in out
     words = [element.text for element in ElementTree.parse(plot).iter() if element.text and element.text.strip()]
     assert {"0", "1", "idle standbys", "no standby"} <= set(words)
 

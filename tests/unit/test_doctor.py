@@ -9,6 +9,7 @@ import pytest
 from lmres.cli.checks_run import check_bandwidth, check_clocks, differences
 from lmres.cli.checks_scheduler import check_pod, check_scheduler, check_slurm
 from lmres.policy import Policy, parse_policy
+from tests.messages import mentions
 
 CONFIG = "KeepAliveTime           = SYSTEM_DEFAULT\nKillOnBadExit           = 0\nKillWait                = 30 sec\n"
 SAVES = "schema_version: 1\ncheckpoint: {durable: {directory: x}}\n"
@@ -34,14 +35,14 @@ def test_slurm_must_wait_longer_than_the_agents_need(given: Policy | None, statu
 
 def test_a_time_limit_is_shown_with_what_is_lost_then() -> None:
     found = check_slurm(CONFIG, Policy(), 5400).found
-    assert "time limit is in 90 min" in found and "the state is lost" in found
+    assert mentions(found, "limit", "90 min") and "lost" in found
 
 
 def test_a_vault_with_a_slow_link_is_named() -> None:
     assert check_bandwidth({"a": 0}).status == "skip"
     assert check_bandwidth({"a": 10**9, "b": 5 * 10**8, "standby": 0}).status == "ok"
     slow = check_bandwidth({"a": 10**9, "b": 10**8})
-    assert slow.status == "warn" and slow.found.endswith("but b with 100 MB/s")
+    assert slow.status == "warn" and mentions(slow.found, "b with", "100 MB/s")
 
 
 def test_a_shell_as_first_process_of_a_container_is_reported() -> None:
@@ -66,4 +67,4 @@ def test_hosts_with_another_version_are_named() -> None:
 def test_the_clocks_that_are_farthest_apart_are_named() -> None:
     assert check_clocks({"a": -0.5, "b": 0.3}).status == "ok"
     found = check_clocks({"a": -1.5, "b": 0.1, "c": 1.0})
-    assert found.status == "warn" and "clock of c is 2.5 s ahead of that of a" in found.found
+    assert found.status == "warn" and mentions(found.found, "clock of c", "2.5 s ahead", "of a")

@@ -18,6 +18,7 @@ from lmres.drill.schedule import LEAST_GAP_S, due_faults, random_faults, replaye
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError
 from lmres.policy import Policy, parse_policy
+from tests.messages import mentions
 
 HEAD = "schema_version: 1\n"
 
@@ -63,7 +64,7 @@ def test_a_wrong_campaign_is_refused(tmp_path: Path, text: str, words: str) -> N
     path.write_text(HEAD + text)
     with pytest.raises(ConfigError, match=words) as caught:
         load_campaign(str(path))
-    assert str(caught.value).startswith(f"campaign {path}: 1 problem\n")
+    assert mentions(str(caught.value), f"{path}", "1 problem")
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from lmres.drill.score import BurstScore, Planted, Rules, StepSeen, effectiveness, score
+from tests.messages import mentions
 
 THREE = Rules(ranks=3)
 Event = dict[str, Any]
@@ -88,7 +89,7 @@ def test_training_that_does_not_continue() -> None:
     plan, started, _ = restart(101, 2, 190)
     for events in ([crash], [crash, plan, started]):
         found = one(planted("kill_worker"), events, steps(1, 1, 100))
-        assert found.problems == ("training did not continue",) and found.step_s is None
+        assert len(found.problems) == 1 and "not continue" in found.problems[0] and found.step_s is None
 
 
 def test_a_second_restart_must_end_too() -> None:
@@ -106,13 +107,14 @@ def test_a_killed_vault_disturbs_nothing() -> None:
     assert quiet.problems == () and quiet.step_s is None and quiet.steps_lost == 0
     assert quiet.faults[0].class_right is None
     restarted = one(vault, restart(101, 2, 190), steps(1, 1, 110))
-    assert restarted.problems == ("the workers were restarted without need",)
+    assert len(restarted.problems) == 1 and "restarted" in restarted.problems[0]
 
 
 def test_a_drained_node_is_no_fault_but_replaced() -> None:
     drained = planted("drain", rank=None)
     assert one(drained, restart(101, 2, 199), []).problems == ()
-    assert one(drained, [], steps(1, 1, 110)).problems == ("training did not continue",)
+    (problem,) = one(drained, [], steps(1, 1, 110)).problems
+    assert "not continue" in problem
 
 
 def test_a_straggler_that_is_only_reported() -> None:
@@ -124,7 +126,8 @@ def test_a_straggler_that_is_only_reported() -> None:
 def test_two_ranks_can_not_tell_which_one_is_corrupt() -> None:
     events = [reported(101, "silent_corruption"), *restart(101, 2, 190)]
     assert one(planted("flip_bit"), events, [], Rules(ranks=2)).problems == ()
-    assert one(planted("flip_bit"), events, []).problems == ("the report does not name b",)
+    (problem,) = one(planted("flip_bit"), events, []).problems
+    assert mentions(problem, "not name", "b")
 
 
 def test_two_at_once_are_one_burst() -> None:

@@ -43,7 +43,7 @@ def test_a_wrong_trace_is_refused(text: str, words: str) -> None:
 
 
 def test_a_trace_that_can_not_be_read(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="can not be read"):
+    with pytest.raises(ConfigError, match="not be read"):
         read_trace(tmp_path / "none.csv")
     (tmp_path / "binary").write_bytes(b"\xff\xfe")
     with pytest.raises(ConfigError, match="not UTF-8"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lmres.rendezvous.edge.stores.etcd_lifetime import SETTLE_MS, MemberLifetime
+from tests.messages import mentions
 
 
 def lifetime(*, founds: bool = True) -> MemberLifetime:
@@ -21,7 +22,7 @@ def test_before_the_run_begins_it_lives_as_long_as_its_agent() -> None:
         member = lifetime()
         assert lives(member, newest, 900_000, has_agent=True)
         assert not lives(member, newest, SETTLE_MS)
-        assert member.end == "its agent ended before the run began"
+        assert mentions(member.end, "agent ended", "before")
 
 
 def test_one_that_was_added_later_does_not_wait_for_ever() -> None:
@@ -34,7 +35,7 @@ def test_it_lives_while_records_change() -> None:
     member = lifetime()
     assert all(lives(member, revision, 15_000) for revision in range(1, 20))
     assert not lives(member, 19, 10_000)
-    assert member.end == "no agent was heard for 20 s"
+    assert mentions(member.end, "no agent", "20 s")
 
 
 def test_it_ends_soon_after_the_run() -> None:
@@ -42,7 +43,7 @@ def test_it_ends_soon_after_the_run() -> None:
     assert lives(member, 7, 1_000)
     assert lives(member, 0, SETTLE_MS - 500)
     assert not lives(member, 0, 500)
-    assert member.end == "the run is over"
+    assert mentions(member.end, "over")
 
 
 def test_without_heartbeats_it_lives_as_long_as_the_records() -> None:

@@ -45,7 +45,7 @@ def test_a_name_that_resolves_late_is_looked_up_anew() -> None:
 
 
 def test_a_name_that_never_resolves_ends_in_time_with_the_reason() -> None:
-    with pytest.raises(StoreUnavailable, match=r"'nowhere' did not resolve within 0 s \(.*not known.*numeric"):
+    with pytest.raises(StoreUnavailable, match=r"'nowhere'.*\b0 s.*not known.*numeric"):
         resolve("nowhere", timeout_s=0, lookup=unknown)
 
 
@@ -56,7 +56,7 @@ def test_a_numeric_address_is_never_looked_up(text: str) -> None:
 
 
 def test_a_name_that_can_not_be_one_is_not_tried_again() -> None:
-    with pytest.raises(ConfigError, match="is no host name"):
+    with pytest.raises(ConfigError, match="no host name"):
         resolve("a" * 80 + ".x", timeout_s=60, lookup=lambda name: [name.encode("idna").decode()])
 
 

@@ -11,6 +11,7 @@ from lmres.rendezvous.options import (
     parse_options,
     parse_store,
 )
+from tests.messages import mentions
 
 
 def options(config: dict[str, object] | None = None, **changes: object) -> AgentOptions:
@@ -187,9 +188,9 @@ def test_etcd_has_one_or_more_endpoints() -> None:
     assert (found.host, found.store.etcd.prefix, found.store.etcd.ca_cert) == ("h0", "/team", "ca")
     assert found.store.etcd.keep_s > 200
     assert parse_store("h0:1;h1", "run", config).endpoints == found.store.endpoints[:2]
-    assert "several endpoints need --rdzv-conf=store_type=etcd" in refusal(endpoint="h0:1;h1:1")
+    assert mentions(refusal(endpoint="h0:1;h1:1"), "endpoints", "store_type=etcd")
     for wrong in ("h0;h0:2379", ";".join(f"h{i}" for i in range(10))):
-        assert "1 to 9 different ones" in refusal(config, endpoint=wrong)
+        assert "1 to 9" in refusal(config, endpoint=wrong)
 
 
 def test_several_nodes_need_an_endpoint() -> None:

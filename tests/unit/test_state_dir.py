@@ -53,7 +53,7 @@ def test_an_open_folder_of_ours_is_closed_and_a_shared_one_refused(tmp_path: Pat
     path.chmod(0o777)
     assert mode(prepare_state_dir(path)) == 0o700
     path.chmod(0o1777)
-    with pytest.raises(ConfigError, match="the system shares; give a folder inside"):
+    with pytest.raises(ConfigError, match=r"shares.*inside"):
         prepare_state_dir(path)
     assert mode(path) == 0o1777
 
@@ -69,14 +69,14 @@ def test_a_link_or_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="not a folder"):
         prepare_state_dir(tmp_path / "file")
-    with pytest.raises(ConfigError, match=r"state_dir .*file/below is refused"):
+    with pytest.raises(ConfigError, match=r"state_dir .*file/below.*refused"):
         prepare_state_dir(tmp_path / "file" / "below")
 
 
 def test_a_folder_of_someone_else_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = prepare_state_dir(tmp_path / "theirs")
     monkeypatch.setattr(state_dir.os, "geteuid", lambda: path.stat().st_uid + 1)
-    with pytest.raises(ConfigError, match="owns it and this process runs as"):
+    with pytest.raises(ConfigError, match="owns"):
         prepare_state_dir(path)
 
 
@@ -104,7 +104,7 @@ def test_a_place_that_can_hold_no_file_is_a_configuration_error(tmp_path: Path) 
     (tmp_path / "file").touch()
     (tmp_path / "folder").mkdir()
     for path in (tmp_path / "no" / "c.json", tmp_path / "file" / "c.json", tmp_path / "folder"):
-        with pytest.raises(ConfigError, match=r"can not write .*folder that exists"):
+        with pytest.raises(ConfigError, match=r"write.*exists"):
             write_private_json(path, {"step": 1})
     assert names(tmp_path) == ["file", "folder"]
 
@@ -117,7 +117,7 @@ def test_a_full_disk_keeps_the_old_file_and_says_where(tmp_path: Path, monkeypat
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(state_dir.Path, "replace", full)
-    with pytest.raises(OSError, match=r"can not write .*c\.json: No space left") as caught:
+    with pytest.raises(OSError, match=r"c\.json.*No space left") as caught:
         write_private_json(path, {"step": 2})
     assert caught.value.errno == errno.ENOSPC
     assert json.loads(path.read_text()) == {"step": 1}

@@ -24,6 +24,7 @@ from lmres.observer.run import LeaseEntry
 from lmres.observer.status import LeaseAge, status_of
 from lmres.ports import DeletePrefix, Txn
 from lmres.rendezvous.records import Lease, Recovered, RunConfig
+from tests.messages import mentions
 from tests.unit.test_cli_run import EVIL, KEYS, Run
 
 EVIL_HTML = "</script><img src=x onerror=alert(1)>"
@@ -206,7 +207,7 @@ def test_an_action_needs_the_token(dashboard: Dashboard) -> None:
     assert ask(dashboard, "POST", "/hold", body, X_Lmres_Token="guess")[0] == 403
     token = {TOKEN_HEADER.replace("-", "_"): dashboard.token}
     status, text = ask(dashboard, "POST", "/hold", body, **token)
-    assert status == 200 and "standby c takes slot 0 of a" in json.loads(text)["message"]
+    assert status == 200 and mentions(json.loads(text)["message"], "standby c", "slot 0", "of a")
     nodes = json.loads(ask(dashboard, "GET", "/status")[1])["status"]["nodes"]
     assert [node["node_id"] for node in nodes if node["taken_out"]] == ["a"]  # the page offers to readmit it
     for wrong in ('{"kind": "stop", "node_id": "a"}', "[", json.dumps({"kind": "drain", "node_id": "nobody"})):

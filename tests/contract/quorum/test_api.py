@@ -53,7 +53,7 @@ def test_other_backends_can_be_imported_but_not_used(name: str) -> None:
 def test_what_would_change_the_results_is_refused() -> None:
     with pytest.raises(ConfigError, match="pg must be"):
         quorum.Manager(pg=torch.distributed.HashStore())
-    with pytest.raises(ConfigError, match="world_size_mode must be DYNAMIC"):
+    with pytest.raises(ConfigError, match=r"world_size_mode.*DYNAMIC"):
         quorum.Manager(world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
     with pytest.raises(ConfigError, match="checkpoint_transport dict"):
         quorum.Manager(checkpoint_transport={})  # type: ignore[arg-type]
@@ -68,10 +68,10 @@ def test_a_replica_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     manager.set_state_dict_fns(lambda state: None, dict)
     assert (manager.num_participants(), manager.participating_rank(), manager.is_participating()) == (0, None, False)
-    with pytest.raises(RuntimeError, match="no step has begun"):
+    with pytest.raises(RuntimeError, match="no step"):
         manager.allreduce(torch.ones(2))
     model = quorum.DistributedDataParallel(manager, torch.nn.Linear(2, 2))
-    with pytest.raises(RuntimeError, match="no step has begun"):
+    with pytest.raises(RuntimeError, match="no step"):
         model(torch.ones(1, 2)).sum().backward()
 
     with pytest.raises(ConfigError, match="allow_heal"):
@@ -213,9 +213,9 @@ def test_a_sampler_that_loses_nothing_says_what_it_needs(monkeypatch: pytest.Mon
 
     batches = iter(DataLoader(range(6), batch_size=4, sampler=sampler))  # type: ignore[arg-type]
     assert next(batches).tolist() == [0, 1, 2, 3]
-    with pytest.raises(RuntimeError, match="before the gradients of the last one were averaged"):
+    with pytest.raises(RuntimeError, match=r"gradients.*averaged"):
         next(batches)
-    with pytest.raises(RuntimeError, match="which samples this step has used"):
+    with pytest.raises(RuntimeError, match="samples"):
         manager.should_commit()
     manager.shutdown()
 

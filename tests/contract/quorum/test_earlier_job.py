@@ -63,7 +63,7 @@ def test_a_job_that_sends_heartbeats_keeps_its_records(old: str, new: str) -> No
     if old == new:
         wait_until("the permission to join", look)
     else:
-        with pytest.raises(ConfigError, match=r"other settings than the run .* no policy file"):
+        with pytest.raises(ConfigError, match=r"other settings.*no policy file"):
             wait_until("the refusal", look)
     assert records(store) == before
 

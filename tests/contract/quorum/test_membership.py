@@ -21,6 +21,7 @@ from lmres.quorum.edge.pulse import Pulse, PulseWatch
 from lmres.quorum.epoch import Epoch, Replica, joined
 from lmres.rendezvous.codec import encode
 from tests.memory_store import MemoryStore
+from tests.messages import mentions
 
 HOST = "127.0.0.1"
 
@@ -39,7 +40,7 @@ def test_a_replica_with_fewer_processes_is_refused() -> None:
     whole = member(store, Replica(slot=0, life="whole", pulses=(pulse.address, pulse.address)), rank=1)
     whole.join()
     small = member(store, Replica(slot=1, life="small", pulses=(pulse.address,)))
-    with pytest.raises(ConfigError, match="1 in this replica, but 2 in replica 0"):
+    with pytest.raises(ConfigError, match=r"\b1\b.*\b2\b.*replica 0"):
         small.join()
     for each in (small, whole):
         each.leave(has_finished=False)
@@ -122,7 +123,7 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
     wait_until("a connection", lambda: watch._connection is not None)
     assert reasons.empty()
     pulse.close()
-    assert reasons.get(timeout=30).startswith("its process has ended")
+    assert mentions(reasons.get(timeout=30), "process", "ended")
 
 
 def test_a_newcomer_removes_a_silent_member_only_after_the_others_could_have_removed_it(

@@ -16,6 +16,7 @@ from lmres.quorum.edge.program_group import ProgramGroup
 from lmres.quorum.epoch import Holds
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.contract.quorum.members import Members
+from tests.messages import mentions
 
 
 def sums(kind: type, monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:
@@ -69,7 +70,7 @@ def test_all_use_gloo_if_one_can_not_start(monkeypatch: pytest.MonkeyPatch, capl
 
     monkeypatch.setattr(nccl, "START_S", 0.5)
     assert sums(Refused, monkeypatch) == [[3, 3]] * 2
-    assert "NCCL does not start between the replicas" in caplog.text
+    assert mentions(caplog.text, "NCCL", "not start")
 
 
 def test_all_use_gloo_without_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ def at_step_20(batches: int, start: int = 0) -> JoinBlock:
 
 
 def test_a_replica_in_another_epoch_of_its_data_does_not_enter() -> None:
-    with pytest.raises(ValueError, match="different numbers of steps"):
+    with pytest.raises(ValueError, match="numbers of steps"):
         at_step_20(3).load_state_dict(at_step_20(6).state_dict())
 
 

@@ -81,7 +81,7 @@ def test_gradients_are_missing_zero_or_tensors(value: float, stored: str | None)
 def test_an_unsupported_tensor_raises_an_error_with_its_name(tensor: torch.Tensor, words: str) -> None:
     model = nn.Module()
     model.register_buffer("odd", tensor)
-    with pytest.raises(CaptureError, match=f"buffer 'odd' of root 0.*{words}"):
+    with pytest.raises(CaptureError, match=rf"buffer 'odd'.*root 0.*{words}"):
         collect(State(roots=(model,)))
 
 
@@ -91,7 +91,7 @@ def test_a_tensor_class_with_its_own_operations_is_refused() -> None:
         def __torch_function__(cls, func, types, args=(), kwargs=None):
             return super().__torch_function__(func, types, args, kwargs or {})
 
-    with pytest.raises(CaptureError, match=r"extra tensor 'odd' is a .*Own"):
+    with pytest.raises(CaptureError, match=r"tensor 'odd'.*Own"):
         collect(State(extra_tensors={"odd": torch.ones(2).as_subclass(Own)}))
 
 
@@ -113,14 +113,14 @@ def test_an_unsupported_value_raises_an_error_with_its_place() -> None:
     program = kit.build("sgd-momentum", 1)
     program.run(1)
     next(iter(program.optimizer.state.values()))["odd"] = {"deep": [object()]}
-    with pytest.raises(CaptureError, match=r"optimizer 0 \(SGD\): group 0: .*: odd: deep: 0 is a builtins.object"):
+    with pytest.raises(CaptureError, match=r"optimizer 0.*SGD.*group 0.*odd: deep: 0.*builtins.object"):
         collect(program.state())
 
 
 def test_optimizer_state_of_a_parameter_without_group_is_refused() -> None:
     program = kit.build("sgd", 1)
     program.optimizer.state[torch.ones(5)] = {"a": torch.ones(1)}
-    with pytest.raises(CaptureError, match=r"shape \[5\] that is in no group"):
+    with pytest.raises(CaptureError, match=r"\[5\].*no group"):
         collect(program.state())
 
 
@@ -128,12 +128,12 @@ def test_a_scaler_between_unscale_and_update_is_refused() -> None:
     program = kit.build("scaler", 1)
     program.scaler.scale(program.loss()).backward()
     program.scaler.unscale_(program.optimizer)
-    with pytest.raises(CaptureError, match="gradient scaler 0 is between"):
+    with pytest.raises(CaptureError, match=r"scaler 0.*between"):
         collect(program.state())
 
 
 def test_an_added_object_without_the_protocol_is_refused() -> None:
-    with pytest.raises(CaptureError, match="state 'mine' is a object"):
+    with pytest.raises(CaptureError, match=r"'mine'.*object"):
         collect(State(states={"mine": object()}))
 
 

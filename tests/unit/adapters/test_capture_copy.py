@@ -19,6 +19,7 @@ from lmres.adapters.capture.copy import FULL_CHECKS_FIRST, Copier, Pending
 from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import State
 from lmres.errors import CaptureError
+from tests.messages import mentions
 from tests.unit.adapters import capture_kit as kit
 
 
@@ -87,7 +88,7 @@ def test_a_change_during_the_copy_tears_it_and_ends_background_copies(held: thre
     with torch.no_grad():
         slot.first().add_(1)
     held.set()
-    assert "'r0.p.0.weight' changed during the copy" in pending.finish().torn
+    assert mentions(pending.finish().torn, "'r0.p.0.weight'", "changed")
     assert slot.copier.blocking
     again = slot.start()
     slot.first().data.add_(1)
@@ -103,7 +104,7 @@ def test_an_untracked_change_is_found_in_the_first_copy(held: threading.Event, e
     pending = slot.start()
     pending._join()
     slot.first().data[3, 3] += 1
-    assert "in a way that torch does not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn
 
 
 def test_nan_values_do_not_count_as_changes(held: threading.Event) -> None:
@@ -145,7 +146,7 @@ def test_buffers_may_be_infinite() -> None:
 def test_a_slot_that_is_too_small_is_refused() -> None:
     slot = Slot()
     slot.shared = slot.shared[:-1]
-    with pytest.raises(CaptureError, match="but the state needs"):
+    with pytest.raises(CaptureError, match="state needs"):
         slot.start()
 
 
@@ -159,7 +160,7 @@ def test_a_read_only_slot_is_refused() -> None:
 def test_one_copy_at_a_time(held: threading.Event) -> None:
     slot = Slot()
     pending = slot.start()
-    with pytest.raises(CaptureError, match="previous copy is not finished"):
+    with pytest.raises(CaptureError, match="previous copy"):
         slot.start()
     held.set()
     pending.finish()

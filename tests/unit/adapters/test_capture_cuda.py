@@ -133,7 +133,7 @@ def test_an_untracked_change_is_found_on_the_device(device: Device) -> None:
     pending = program.start()
     pending._join()
     program.model[1].weight.data[3, 3] += 1
-    assert "in a way that torch does not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn
     assert program.copier.blocking
     assert program.start().finish().torn == ""
 

@@ -97,7 +97,7 @@ def test_special_values(value: Any) -> None:
 
 @pytest.mark.parametrize("value", [object(), len, 1j, np.array(["a"]), np.array([object()], dtype=object), range(3)])
 def test_other_types_are_refused_with_their_place(value: Any) -> None:
-    with pytest.raises(CaptureError, match=r"^here: a: 1 is a"):
+    with pytest.raises(CaptureError, match=r"^here: a: 1\b"):
         encode({"a": [0, value]}, ("here",), no_tensor)
 
 

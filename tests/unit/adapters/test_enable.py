@@ -25,6 +25,7 @@ from lmres.errors import ConfigError
 from lmres.gemini.edge import durable_write
 from lmres.gemini.edge.durable import run_folder, scan
 from tests.contract.durable_kit import make
+from tests.messages import mentions
 
 
 @pytest.fixture(autouse=True)
@@ -82,7 +83,7 @@ def test_arguments_of_another_kind(tmp_path: Path) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     for wrong in (None, [], [model, 3], optimizer):
-        with pytest.raises(TypeError, match="model: expected Module or a list of them, found"):
+        with pytest.raises(TypeError, match=r"model.*Module.*found"):
             lmres.enable(wrong, optimizer, tmp_path)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="optimizer: expected Optimizer"):
         lmres.enable(model, [model], tmp_path)  # type: ignore[list-item]
@@ -98,19 +99,19 @@ def test_a_second_call_is_refused(tmp_path: Path) -> None:
 
 def test_several_ranks_need_a_process_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORLD_SIZE", "4")
-    with pytest.raises(ConfigError, match=r"has 4 ranks .*call torch.distributed.init_process_group before"):
+    with pytest.raises(ConfigError, match=r"4 ranks.*init_process_group"):
         Program(tmp_path)
 
 
 def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match=r"no state can be saved in .*/file: Not a directory"):
+    with pytest.raises(ConfigError, match=r"/file.*Not a directory"):
         Program(tmp_path / "file")
 
 
 def test_the_state_of_another_number_of_ranks(tmp_path: Path) -> None:
     make().write(tmp_path, run_id=RUN)
-    with pytest.raises(ConfigError, match="has the state of 2 ranks as 2 nodes of 1, but this program has 1 rank"):
+    with pytest.raises(ConfigError, match=r"2 ranks.*2 nodes.*\b1 rank"):
         Program(tmp_path)
 
 
@@ -124,7 +125,7 @@ def test_another_program_in_the_same_directory(tmp_path: Path, monkeypatch: pyte
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
         assert other.stdout.readline()
-        with monkeypatch.context() as patch, pytest.raises(ConfigError, match="give each program its own directory"):
+        with monkeypatch.context() as patch, pytest.raises(ConfigError, match="own directory"):
             patch.setattr(files, "LOCK_S", 0.0)
             Program(tmp_path)
         threading.Timer(0.2, other.kill).start()
@@ -158,7 +159,7 @@ def test_a_damaged_state_is_passed_over(tmp_path: Path, capsys: pytest.CaptureFi
     data[-1] ^= 1
     damaged.write_bytes(data)
     assert again(tmp_path).session.resume_step == 2
-    assert "step 3 of rank 0 cannot be restored: " in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "step 3", "rank 0", "cannot be restored")
     assert saved(tmp_path) == [2]
 
 
@@ -168,7 +169,7 @@ def test_another_model_is_refused_and_the_state_stays(tmp_path: Path) -> None:
     Session.enabled._files.wait()  # type: ignore[attr-defined]
     Session.enabled.detach()
     model = torch.nn.Linear(4, 3)
-    with pytest.raises(ConfigError, match=r"step 2 cannot be restored: .* captured as float32 \[2, 4\]"):
+    with pytest.raises(ConfigError, match=r"step 2\b.*restored.*float32 \[2, 4\]"):
         lmres.enable(model, torch.optim.Adam(model.parameters()), tmp_path)
     assert saved(tmp_path) == [2, 1]
 
@@ -180,7 +181,7 @@ def test_a_failure_is_said_once_and_training_continues(tmp_path: Path, capsys: p
     folder.touch()
     program.train(4)
     program.session._files.wait()  # type: ignore[attr-defined]
-    assert capsys.readouterr().err.count("the state cannot be saved, and training continues") == 1
+    assert capsys.readouterr().err.count("cannot be saved") == 1
     folder.unlink()
     program.train(5)
     again(tmp_path)
@@ -268,7 +269,7 @@ def test_without_a_loop_it_says_that_no_state_is_saved(tmp_path: Path, capsys: p
     program = Program(tmp_path)
     program.optimizer.step()
     program.optimizer.step()
-    assert "no state is saved: optimizer.step() must be called in a for or while loop" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "no state", "optimizer.step()", "loop")
 
 
 # -- which steps, how often

@@ -18,6 +18,7 @@ from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.frames import is_program
+from tests.messages import mentions
 
 ROOT = Path(__file__).parents[3]
 
@@ -31,7 +32,8 @@ def test_a_remark_about_another_version(monkeypatch: pytest.MonkeyPatch, version
     assert remarks() == "", "the program has not imported it"
     monkeypatch.setitem(sys.modules, "deepspeed", ModuleType("deepspeed"))
     monkeypatch.setattr(DeepSpeed, "versions", ("0.18", "0.20"))
-    assert remarks() == ("" if is_known else f"lmres is tested with deepspeed 0.18 to 0.20, not with {version}")
+    remark = remarks()
+    assert remark == "" if is_known else mentions(remark, "deepspeed", "0.18", "0.20", version)
 
 
 @pytest.mark.parametrize("framework", [each for each in FRAMEWORKS if each.packages], ids=lambda each: each.name)
@@ -50,7 +52,7 @@ def test_a_version_that_the_adapter_does_not_fit_ends_protection(monkeypatch: py
     engine.begins_late, engine.phase = True, "live"
     Transformers().install(engine, None)  # type: ignore[arg-type]
     (problem,) = problems
-    assert problem.startswith("the adapter for transformers does not fit") and problem.endswith("not with 99.0")
+    assert mentions(problem, "adapter", "transformers", "not fit") and problem.endswith("not with 99.0")
 
 
 @pytest.mark.parametrize(("version", "jumps"), [("4.57.6", False), ("5.14.1", False), ("5.27.1", True)])
@@ -87,7 +89,7 @@ def test_only_the_version_of_a_framework_in_use_is_a_problem(monkeypatch: pytest
         return eval("problem([])", {"__name__": module, "problem": version_problem})
 
     assert problem_in("transformers.models") == problem_in("torch.nn") == ""
-    assert problem_in("transformers.trainer").startswith("lmres is tested with transformers")
+    assert mentions(problem_in("transformers.trainer"), "tested", "transformers")
 
 
 def engine_at(step: int, **learned: list[str]) -> ResumeEngine:

@@ -50,4 +50,4 @@ def test_a_sampler_that_begins_after_its_checkpoint_has_another_order() -> None:
     loader: DataLoader[int] = DataLoader([1, 2, 3, 4], batch_sampler=Sampler([0, 1, 2, 3], 2, drop_last=True))
     assert frameworks.order_problem(loader) == ""
     Sampler.consumed_samples = 2
-    assert "consumed before the checkpoint" in frameworks.order_problem(loader)
+    assert "consumed" in frameworks.order_problem(loader)

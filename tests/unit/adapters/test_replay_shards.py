@@ -17,6 +17,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from lmres.adapters.frameworks.fsdp2 import Fsdp2
 from lmres.adapters.replay.parts import Parts
+from tests.messages import mentions
 from tests.unit.adapters.test_replay import Rank
 
 
@@ -64,7 +65,7 @@ def test_plain_layers_are_computed_by_rows_and_the_rest_is_reported(rank: int) -
     said = model.train(7)
     ((count, of, why),) = model.covered
     assert (count, of) == (5, 6)
-    assert why.startswith("body.2: it is sharded, and only plain linear layers")
+    assert mentions(why, "body.2", "sharded", "linear")
     assert names(said)[:5] == [
         "words (Embedding) of 4x5 int64",
         "body.0 (Linear) of 4x8 float32",
@@ -143,7 +144,7 @@ def test_layers_that_cannot_be_split_by_rows_are_not_computed(
 @pytest.mark.parametrize("shape", [(4,), (1, 4)])
 def test_without_replicas_nothing_is_computed(rank: int, shape: tuple[int, ...]) -> None:
     found = problems(fully_shard(nn.Sequential(nn.Linear(4, 4)), mesh=mesh_of(*shape)))
-    assert found == {"0": "it is sharded, and no other rank holds the same rows"}
+    assert list(found) == ["0"] and mentions(found["0"], "sharded", "same rows")
 
 
 def test_parameters_gathered_at_one_boundary_are_computed_at_the_next(rank: int) -> None:

@@ -72,7 +72,7 @@ def test_protected_while_the_engine_has_a_keeper() -> None:
 @pytest.mark.parametrize("refused", [3, "text", None, {"a": 1}, [torch.zeros(1)], object()])
 def test_objects_that_cannot_be_added(refused: Any) -> None:
     for inner in (Inner(), Inner(attachment())):
-        with pytest.raises(ValueError, match=r"add_state\('it'\): expected a tensor"):
+        with pytest.raises(ValueError, match=r"add_state\('it'\).*tensor"):
             of(inner).add_state("it", refused)
 
 

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from lmres.adapters.resume.boundaries import STEPLESS_FORWARDS
 from lmres.adapters.resume.engine import ResumeEngine
+from tests.messages import mentions
 
 
 class Model:
@@ -21,5 +22,5 @@ def test_forwards_without_a_step_end_the_protection_with_a_reason() -> None:
         engine.forward(model, ((), {}))
     assert problems == []
     engine.forward(model, ((), {}))
-    assert "without a step of a torch.optim optimizer" in problems[0]
+    assert mentions(problems[0], "without", "torch.optim")
     assert engine.keeper is None

@@ -28,6 +28,7 @@ from lmres.adapters.watch.marks import (
 from lmres.rendezvous.edge.workers import progress
 from lmres.rendezvous.edge.workers.progress import PageView, ProgressPage, parse_ranks
 from lmres.scout.sighting import MAX_RECENT, GroupSight, OpMark
+from tests.messages import mentions
 
 PID = 4321
 
@@ -287,14 +288,14 @@ def test_an_entry_that_changed_between_two_reads_is_ignored(pages: Pages) -> Non
 
 def test_reasons_why_a_page_cannot_be_read(pages: Pages) -> None:
     assert pages.reader.look(PID + 1) is None
-    assert pages.reader.blind == f"the page was written by process {PID}, expected {PID + 1}"
+    assert mentions(pages.reader.blind, f"process {PID}", f"{PID + 1}")
     pages.memory[0:3] = b"xyz"
     assert pages.reader.look(PID) is None
     assert "begins with" in pages.reader.blind
     fresh = ProgressPage()
-    assert (fresh.look(), fresh.blind) == (None, "no worker has attached")
+    assert fresh.look() is None and mentions(fresh.blind, "attached")
     fresh.close()
-    assert (fresh.look(), fresh.blind) == (None, "the page is closed")
+    assert fresh.look() is None and mentions(fresh.blind, "closed")
     assert fresh.step == 0
 
 

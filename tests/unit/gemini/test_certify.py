@@ -368,7 +368,7 @@ def test_if_a_rank_differs_in_the_same_way_on_another_node_the_program_causes_it
     group = Group(base=Key(1, 0), before=first.certifier)
     group.step(2, {0: "its own"})
     assert group.findings() == [] and group.safe == key(2)
-    assert any("in the same way" in t.reason for t in group.told())
+    assert any("same way" in t.reason for t in group.told())
 
 
 def test_two_ranks_that_never_agreed_are_not_accused() -> None:

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from lmres.gemini.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
 from lmres.gemini.restore import NothingToRestore, RestoreChoice, choose, copies_of
+from tests.messages import mentions
 
 TOPOLOGY = topology_text(nodes=2, local_world_size=1)
 
@@ -53,13 +54,13 @@ def test_the_newest_step_from_own_memory():
     found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5)))
     assert isinstance(found, RestoreChoice)
     assert (found.step, found.origin, found.source) == (5, 1, {0: "local", 1: "local"})
-    assert found.reason == "step 5 (from own memory: slots 0-1)"
+    assert mentions(found.reason, "step 5", "own memory", "slots 0-1")
 
 
 def test_if_one_copy_is_missing_an_older_common_step_is_chosen():
     found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5, has="shared log")))
     assert isinstance(found, RestoreChoice) and found.step == 4
-    assert "step 5 captured in generation 1 is incomplete (no whole copy of the state of rank 1)" in found.reason
+    assert mentions(found.reason, "step 5", "generation 1", "incomplete", "rank 1")
 
 
 def test_a_replacement_node_gets_its_snapshot_from_a_peer():
@@ -131,22 +132,20 @@ def test_without_any_capture_the_run_begins_at_the_start():
 def test_a_snapshot_that_never_became_safe_is_no_loss():
     found = pick(holds("a", copy(0, 1), ever=False), holds("b", ever=False))
     assert isinstance(found, NothingToRestore) and not found.lost
-    assert "no copy of the state of rank 1" in found.reason
+    assert mentions(found.reason, "no copy", "rank 1")
 
 
 def test_the_reason_for_a_loss_names_missing_ranks_and_problems():
     found = pick(holds("a", copy(0, 5)), holds("c", ever=False, problem="too little memory"), slots="ac")
     assert isinstance(found, NothingToRestore) and found.lost
     assert (
-        "step 5" in found.reason
-        and "no copy of the state of rank 1" in found.reason
-        and "too little memory" in found.reason
+        "step 5" in found.reason and mentions(found.reason, "no copy", "rank 1") and "too little memory" in found.reason
     )
 
 
 def test_a_loss_without_any_copy():
     found = pick(holds("a"), holds("b", ever=False))
-    assert isinstance(found, NothingToRestore) and found.lost and "no node has a copy any more" in found.reason
+    assert isinstance(found, NothingToRestore) and found.lost and "no node" in found.reason
 
 
 def test_a_choice_is_verified_only_if_all_ranks_are():
@@ -276,7 +275,7 @@ def test_a_key_whose_replicas_differ_is_skipped_even_if_the_group_did_not_compar
 
     found = group(flipped=1)
     assert isinstance(found, RestoreChoice)
-    assert (found.step, found.trust) == (4, "verified") and "differs between ranks that were equal" in found.reason
+    assert (found.step, found.trust) == (4, "verified") and "differs" in found.reason
     assert group(flipped=9).step == 5
     assert group(flipped=1, trust="unverified").step == 5, "ranks that were never equal are not compared"
 

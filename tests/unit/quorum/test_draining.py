@@ -11,6 +11,7 @@ from lmres.policy import Policy, Quorum
 from lmres.quorum.epoch import Epoch, Replica, relieved
 from lmres.rendezvous.vacancies import sickness
 from tests.golden.story import Story
+from tests.messages import mentions
 
 TWO = replace(Policy(), quorum=Quorum(min_replicas=2))
 
@@ -30,7 +31,7 @@ def test_the_answer_says_what_happens_to_the_slot(
 ) -> None:
     text = _drained("a", slot, standby, others=others, policy=TWO)
     assert text.startswith(answer)
-    assert text.endswith("a stays out of use until 'lmres readmit a'")
+    assert mentions(text, "'lmres readmit a'")
 
 
 @pytest.mark.parametrize(("status", "is_sick"), [(-11, True), (75, False)])

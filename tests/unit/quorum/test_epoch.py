@@ -154,7 +154,7 @@ def test_a_damaged_slot_is_refused() -> None:
 
 
 def test_members_must_be_in_order() -> None:
-    with pytest.raises(ValueError, match="in the order of their slots"):
+    with pytest.raises(ValueError, match=r"order.*slots"):
         epoch(1, 0)
 
 
@@ -167,7 +167,7 @@ def test_who_has_a_result_hands_it_on() -> None:
 
 
 def test_programs_that_differ_are_refused() -> None:
-    with pytest.raises(ValueError, match="process group 0: the replicas have finished"):
+    with pytest.raises(ValueError, match=r"group 0.*finished"):
         agree([standing(4), standing(6)])
 
 

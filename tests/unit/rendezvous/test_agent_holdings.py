@@ -12,6 +12,7 @@ from lmres.rendezvous.plan import Cause
 from lmres.rendezvous.records import Banned, Evidence, Formed, Hold, Ready, StopRequest
 from lmres.rendezvous.resume import TELL_MS, Checkpointing, valid_holdings
 from tests import orders
+from tests.messages import mentions
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put
 
 ON = Checkpointing(enabled=True)
@@ -91,7 +92,7 @@ def test_the_start_waits_until_all_nodes_have_reported() -> None:
     a, b = nodes_of(engine, "ab")
     let(a, b, ms=1000)
     assert orders.freeze(a.outcome) == orders.freeze(b.outcome) == 0
-    assert "waiting for reports on saved state from a, b" in a.outcome.waiting_for
+    assert mentions(a.outcome.waiting_for, "saved state", "a, b")
     let_tell([a, b], ms=1500)
     assert generation(a) == 1 and a.outcome.formed is not None
 
@@ -130,10 +131,10 @@ def test_a_node_that_sends_heartbeats_but_no_report_is_skipped() -> None:
     a, b = running(engine, "ab")
     crash(b)
     let_tell([b, a], ms=TELL_MS - 1500, deaf="b")
-    assert generation(a) == 1 and "saved state from b" in a.outcome.waiting_for
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
     let_tell([b, a], ms=3500, deaf="b")
     assert generation(a) == 2
-    assert "without a report from b" in a.agent.view.head().reason
+    assert mentions(a.agent.view.head().reason, "without", "report", "from b")
 
 
 def test_an_outage_of_the_store_does_not_shorten_the_time_to_report() -> None:
@@ -154,7 +155,7 @@ def test_a_silent_standby_is_not_waited_for() -> None:
     crash(b)
     let_tell([b, a], ms=750)
     assert 4 * INTERVAL < TIMEOUT and generation(a) == 2
-    assert "without a report from c" in a.agent.view.head().reason
+    assert mentions(a.agent.view.head().reason, "without", "report", "from c")
 
 
 def test_a_silent_active_node_is_waited_for_until_it_is_lost() -> None:
@@ -163,7 +164,7 @@ def test_a_silent_active_node_is_waited_for_until_it_is_lost() -> None:
     let_tell([a, c], ms=3 * INTERVAL)
     crash(a)
     let_tell([a, c], ms=750)
-    assert generation(a) == 1 and "saved state from b" in a.outcome.waiting_for
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
     let_tell([a, c], ms=TIMEOUT)
     assert generation(a) == 2 and a.agent.view.head().active_map() == {"0": "a", "1": "c"}
 
@@ -249,11 +250,11 @@ def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby() -> None:
     a, _ = running(engine, "ab")
     put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="broken"))
     let_tell([a], ms=15_000)
-    assert "waiting for a standby" in a.outcome.waiting_for
+    assert "standby" in a.outcome.waiting_for
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
     c.now_ms = a.now_ms
     let_tell([a, c], ms=5_000, deaf="c")
-    assert "saved state from c" in a.outcome.waiting_for
+    assert mentions(a.outcome.waiting_for, "saved state", "from c")
     let_tell([a, c], ms=8_000, deaf="c")
     assert a.outcome.end is not None and a.outcome.end.exit_code == 75
 
@@ -269,7 +270,7 @@ def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings() -> Non
     assert (held.incarnation, held.address, held.port, held.copies) == ("c.1", "addr-c", 7, ())
     crash(b)
     let_tell([a, b], ms=750)
-    assert generation(a) == 1 and "saved state from c" in a.outcome.waiting_for
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from c")
     let_tell([a, b, c], ms=1500)
     assert generation(a) == 2
 

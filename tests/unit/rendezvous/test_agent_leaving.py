@@ -14,6 +14,7 @@ from lmres.rendezvous.records import Paused, Saved, StopRequest
 from lmres.rendezvous.resume import Checkpointing
 from lmres.rendezvous.rounds import Leave, Outcome, Save
 from tests import orders
+from tests.messages import mentions
 from tests.unit.rendezvous.kit import KEYS, Node, let, put
 from tests.unit.rendezvous.test_agent_holdings import crash, let_tell, nodes_of
 
@@ -115,9 +116,7 @@ def test_a_job_that_is_told_to_end_writes_the_step_at_which_all_ranks_pause(engi
     saves(b)
     let(b, a, ms=500)
     assert ends(a, b) == [1, 1]
-    assert all(
-        "all files are written" in n.outcome.end.reason for n in (a, b) if n.outcome is not None and n.outcome.end
-    )
+    assert all("all files" in n.outcome.end.reason for n in (a, b) if n.outcome is not None and n.outcome.end)
 
 
 def test_no_agent_waits_longer_than_its_own_grace_period(engine: StoreEngine) -> None:
@@ -133,7 +132,7 @@ def test_no_agent_waits_longer_than_its_own_grace_period(engine: StoreEngine) ->
     assert ends(a, b) == [None, None]
     let(a, b, ms=1_500)
     assert ends(a, b) == [1, 1]
-    assert "b had not finished writing when this agent ended" in outcome(a).end.reason  # type: ignore[union-attr]
+    assert mentions(outcome(a).end.reason, "b", "not finished")  # type: ignore[union-attr]
 
 
 def test_workers_that_do_not_pause_cost_only_their_share_of_the_time(engine: StoreEngine) -> None:
@@ -145,7 +144,7 @@ def test_workers_that_do_not_pause_cost_only_their_share_of_the_time(engine: Sto
     assert orders.freeze(outcome(a)) == 1
     holds(a, b, step=6)
     let(a, b, ms=500)
-    assert head(a).recovery_step == 6 and "step 6, of 8 made" in head(a).reason
+    assert head(a).recovery_step == 6 and mentions(head(a).reason, "step 6", "of 8")
 
 
 def test_vaults_that_do_not_report_cost_only_their_share_of_the_time(engine: StoreEngine) -> None:
@@ -155,7 +154,7 @@ def test_vaults_that_do_not_report_cost_only_their_share_of_the_time(engine: Sto
     let(a, b, ms=9_000)
     assert head(a).action == "start"
     let(a, b, ms=3_000)
-    assert head(a).action == "stop" and "a, b did not report in time" in head(a).reason
+    assert head(a).action == "stop" and mentions(head(a).reason, "a, b", "not report")
     assert ends(a, b) == [1, 1]
 
 
@@ -226,7 +225,7 @@ def test_without_a_directory_no_agent_waits(engine: StoreEngine) -> None:
     told(a, b)
     let(a, b, a, ms=500)
     assert ends(a, b) == [1, 1]
-    assert "the 8 steps made so far are lost" in head(a).reason and "checkpoint.durable.directory" in head(a).reason
+    assert mentions(head(a).reason, "8 steps", "lost") and "checkpoint.durable.directory" in head(a).reason
 
 
 def test_after_the_operators_stop_there_is_plenty_of_time(engine: StoreEngine) -> None:

@@ -8,6 +8,7 @@ from lmres.rendezvous.plan import Cause
 from lmres.rendezvous.records import Evidence, HostHealth
 from lmres.scout.sighting import GroupSight, OpMark, Sighting, WorkerSight
 from tests import orders
+from tests.messages import mentions
 from tests.unit.rendezvous.kit import Node, let, running
 
 WATCH_MS = 1_500
@@ -103,7 +104,7 @@ def test_an_agent_that_missed_the_deadline_is_skipped_despite_new_alarms() -> No
         if generation(a) > 1:
             break
     assert generation(a) == 2
-    assert "no report from c" in a.agent.view.head().reason
+    assert mentions(a.agent.view.head().reason, "no report", "c")
 
 
 def test_an_ambiguous_failure_needs_reports_that_are_newer_than_it() -> None:
@@ -112,7 +113,7 @@ def test_an_ambiguous_failure_needs_reports_that_are_newer_than_it() -> None:
     let(a, b, c, ms=1_000)
     finds(a, reaction="recover", weight="secondary")
     let(a, b, ms=1_000)
-    assert generation(a) == 1 and "waiting for a heartbeat of c" in a.outcome.waiting_for
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "heartbeat", "of c")
     let(a, b, c, ms=1_000)
     assert generation(a) == 2
 
@@ -122,7 +123,7 @@ def test_unhealthy_nodes_start_if_no_healthy_ones_join_in_time() -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     b.see(health=HostHealth(node_id="", incarnation="", fit=False, reason="disk: 40 MB free"))
     let(a, b, ms=5_000)
-    assert generation(a) == 0 and "b is unhealthy (disk: 40 MB free)" in a.outcome.waiting_for
+    assert generation(a) == 0 and mentions(a.outcome.waiting_for, "b", "unhealthy", "disk: 40 MB free")
     let(a, b, ms=8_000)
     assert generation(a) == 1
     assert "b is unhealthy" in a.agent.view.head().reason

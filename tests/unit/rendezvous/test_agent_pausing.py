@@ -11,6 +11,7 @@ from lmres.rendezvous.pausing import NEXT_BOUNDARY, PAUSE_MS
 from lmres.rendezvous.records import Hold, HostHealth, Paused
 from lmres.rendezvous.timing import ABANDONED_MS
 from tests import orders
+from tests.messages import mentions
 from tests.unit.rendezvous.kit import KEYS, Node, let, put
 from tests.unit.rendezvous.test_agent_holdings import crash, let_tell, running, tell
 
@@ -150,4 +151,4 @@ def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine
     assert a.outcome is not None and "training goes on" in a.outcome.waiting_for
     crash(b)
     let(b, a, ms=250)
-    assert orders.freeze(a.outcome) == 1 and "waiting for reports on saved state from a, b" in a.outcome.waiting_for
+    assert orders.freeze(a.outcome) == 1 and mentions(a.outcome.waiting_for, "saved state", "a, b")

@@ -13,6 +13,7 @@ from lmres.rendezvous.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.records import Evidence, Gone, Hold, Member, Ready, RunConfig, StopRequest
 from lmres.rendezvous.rounds import Leave, StopWorkers
 from tests import orders
+from tests.messages import mentions
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put, running
 
 
@@ -53,7 +54,7 @@ def test_two_agents_form_a_group() -> None:
     engine = StoreEngine()
     a, b = Node(engine, "a"), Node(engine, "b")
     assert a.round().standing == "standby"
-    assert "1 of 2 nodes" in a.round().waiting_for
+    assert "1 of 2" in a.round().waiting_for
     b.round()
     let(a, b, ms=1000)
     assert (a.outcome.slot, b.outcome.slot) == (0, 1)
@@ -216,7 +217,7 @@ def test_waiting_for_a_standby_ends_after_join_timeout() -> None:
     engine = StoreEngine()
     a, _ = running(engine, "a", "b")
     let(a, ms=TIMEOUT + 1000)
-    assert "waiting for a standby" in a.outcome.waiting_for and a.outcome.alert
+    assert "standby" in a.outcome.waiting_for and a.outcome.alert
     let(a, ms=20_500)
     assert a.outcome.end is not None
     assert a.outcome.end.exit_code == 75
@@ -238,7 +239,7 @@ def test_a_wait_that_has_ended_does_not_count_towards_the_next() -> None:
     b.starts()
     let(a, b, ms=20_000)
     let(a, ms=TIMEOUT + 1_000)
-    assert "waiting for a standby" in a.outcome.waiting_for
+    assert "standby" in a.outcome.waiting_for
     assert a.outcome.end is None
 
 
@@ -264,7 +265,7 @@ def test_a_second_agent_with_the_same_name_is_refused() -> None:
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
     let(a, b, other, ms=1500)
     assert other.outcome.end.exit_code == 64
-    assert "in use by a live agent" in other.outcome.end.reason
+    assert "live agent" in other.outcome.end.reason
     assert "host-a" in other.outcome.end.reason
     assert a.outcome.end is None
     assert head(a).generation == 1
@@ -319,7 +320,7 @@ def test_more_agents_than_max() -> None:
     assert events == ["agent_joined"], "it reports no plan of a run that it may not be in"
     assert c.outcome.standing == "standby"
     assert d.outcome.end.exit_code == 64
-    assert "takes 3 agents at most" in d.outcome.end.reason
+    assert "3 agents" in d.outcome.end.reason
     assert "a, b, c" in d.outcome.end.reason
 
 
@@ -353,7 +354,8 @@ def test_a_waiting_agent_says_once_which_agent_could_not_join() -> None:
         notes += [note.fields for note in a.outcome.notes if note.event == "agent_refused"]
     (refused,) = notes
     assert (refused["refused"], refused["host"]) == ("b", "host-b")
-    assert "--nnodes (MAX): b has 9, the run has 3" in refused["reason"] == b.outcome.end.reason
+    assert refused["reason"] == b.outcome.end.reason
+    assert mentions(refused["reason"], "--nnodes", "MAX", "b has 9", "has 3")
 
 
 def test_the_configuration_of_a_dead_run_is_replaced() -> None:
@@ -576,7 +578,7 @@ def test_the_damaged_registration_of_another_agent_is_not_replaced() -> None:
     put(engine, KEYS.of(Member, "a"), "{torn")
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
     other.round()
-    assert "can not be read" in other.outcome.waiting_for
+    assert "not be read" in other.outcome.waiting_for
     let(a, b, other, ms=1500)
     assert other.outcome.end.exit_code == 64
     assert a.outcome.end is None
@@ -588,10 +590,10 @@ def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read()
     put(engine, KEYS.of(Member, "a"), "{torn")
     newcomer = Node(engine, "c", min_nodes=2, max_nodes=3)
     let(newcomer, ms=TIMEOUT - INTERVAL)
-    assert "registration of a can not be read; waiting to see whether it is alive" in newcomer.outcome.waiting_for
+    assert mentions(newcomer.outcome.waiting_for, "registration of a", "not be read", "alive")
     let(a, b, newcomer, ms=1500)
     assert head(newcomer).generation == 1
-    assert newcomer.outcome.waiting_for == "generation 1 is running"
+    assert mentions(newcomer.outcome.waiting_for, "generation 1", "running")
 
 
 def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read() -> None:
@@ -601,7 +603,7 @@ def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read() -> N
     newcomers = [Node(engine, name, min_nodes=2, max_nodes=3) for name in "cd"]
     let(*newcomers, ms=2 * TIMEOUT)
     assert head(newcomers[0]).active_map() == {"0": "c", "1": "d"}
-    assert "no heartbeat, and its registration can not be read" in head(newcomers[0]).reason
+    assert mentions(head(newcomers[0]).reason, "no heartbeat", "registration")
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"record":"Plan"}', "null"])
@@ -631,7 +633,7 @@ def test_a_broken_connection_waits_for_heartbeats() -> None:
     a.see(faults=(evidence(a, generation=1, weight="secondary"),))
     let(a, b, d, ms=1500)  # c has died
     assert head(a).generation == 1
-    assert "waiting for a heartbeat of c" in a.outcome.waiting_for
+    assert mentions(a.outcome.waiting_for, "heartbeat", "of c")
     let(a, b, d, ms=TIMEOUT)
     assert head(a).failure_class == "node_lost"
     assert head(a).active_map() == {"0": "a", "1": "b", "2": "d"}

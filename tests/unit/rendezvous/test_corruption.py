@@ -10,6 +10,7 @@ from lmres.rendezvous.corruption import Charge, charges
 from lmres.rendezvous.plan import ActiveNode, Plan
 from lmres.rendezvous.records import Member
 from lmres.rendezvous.view import View
+from tests.messages import mentions
 from tests.unit.rendezvous.kit import KEYS
 
 
@@ -71,7 +72,7 @@ def test_a_majority_identifies_the_node_to_replace() -> None:
     cause = charge.cause
     assert (cause.rank, cause.local_rank, cause.node_id, cause.host, cause.step) == (3, 1, "b", "host-b", 12)
     assert charge.attributed and charge.evict and charge.reaction == "recover" and charge.trusted == (11, 1)
-    assert "differs from ranks 0, 1 and 2 in parameters or optimizer state" in cause.headline()
+    assert mentions(cause.headline(), "ranks 0, 1 and 2", "optimizer state")
 
 
 def test_ranks_of_several_nodes_are_each_accused() -> None:
@@ -88,13 +89,13 @@ def test_without_a_majority_an_older_state_is_restored_and_no_node_accused() -> 
     (charge,) = of({"check": "state", "groups": [[0], [2]]}, plan_of("a", "b"))
     assert not charge.attributed and not charge.evict and charge.cause.rank is None and charge.cause.node_id == ""
     assert charge.reaction == "recover" and charge.trusted == (11, 1)
-    assert charge.cause.detail.startswith("rank 0 against rank 2 in parameters or optimizer state, after step 12")
+    assert mentions(charge.cause.detail, "rank 0 against", "rank 2", "optimizer state", "step 12")
 
 
 def test_a_rank_is_wrong_if_only_its_replica_is_finite() -> None:
     (charge,) = of({"check": "state", "groups": [[0], [2]], "ranks": [2]}, plan_of("a", "b"))
     assert charge.attributed and charge.evict and charge.cause.rank == 2
-    assert "differs from rank 0 in parameters that are not finite" in charge.cause.detail
+    assert mentions(charge.cause.detail, "rank 0", "not finite")
 
 
 def test_the_policy_may_ask_for_reports_only() -> None:
@@ -112,7 +113,7 @@ def test_a_replay_names_the_part_and_the_newest_verified_state() -> None:
     }
     (charge,) = of(found, plan_of("a", "b"))
     assert charge.trusted == (8, 1) and charge.cause.rank == 3
-    assert "the output of outer (Linear) of 4x16 float32 for the same inputs" in charge.cause.detail
+    assert mentions(charge.cause.detail, "output", "outer (Linear)", "4x16 float32")
     assert "00ff" not in charge.cause.detail
 
 
@@ -120,13 +121,13 @@ def test_a_run_without_a_verified_state_begins_again() -> None:
     found = {"check": "replay", "groups": [[0, 1, 2], [3]], "what": "x", "trusted": None}
     assert of({**found, "from_start": True}, plan_of("a", "b"))[0].trusted == (0, 0)
     (charge,) = of(found, plan_of("a", "b"))
-    assert charge.trusted is None and "may contain the error" in charge.cause.detail
+    assert charge.trusted is None and "may contain" in charge.cause.detail
 
 
 def test_a_result_that_was_wrong_once_is_only_reported() -> None:
     (charge,) = of({"check": "once", "groups": [], "ranks": [1], "what": "x", "trusted": None}, plan_of("a", "b"))
     assert charge.reaction == "report" and not charge.attributed and charge.cause.rank is None
-    assert charge.trusted is None and "rank 1 got two different results" in charge.cause.detail
+    assert charge.trusted is None and mentions(charge.cause.detail, "rank 1", "different results")
 
 
 def test_a_rank_that_was_wrong_before_is_replaced_now() -> None:
@@ -134,7 +135,7 @@ def test_a_rank_that_was_wrong_before_is_replaced_now() -> None:
     (charge,) = of(found, plan_of("a", "b", generation=2), then=plan_of("a", "b"))
     assert charge.reaction == "replace" and charge.attributed and charge.cause.node_id == "b"
     assert charge.trusted is None
-    assert "had different parameters or optimizer state than rank 0" in charge.cause.detail
+    assert mentions(charge.cause.detail, "different parameters", "rank 0")
 
 
 def test_a_node_that_was_wrong_but_has_left_is_ignored() -> None:

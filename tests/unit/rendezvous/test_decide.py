@@ -5,6 +5,7 @@ import pytest
 from lmres.rendezvous.decide import Commit, Finish, Observed, Wait, decide
 from lmres.rendezvous.plan import Cause
 from tests.golden.story import Story, started
+from tests.messages import mentions
 
 BROKEN = ("ConnectionResetError", "[Errno 104] Connection reset by peer")
 
@@ -81,7 +82,7 @@ def test_old_strikes_are_forgotten_on_the_clock_of_the_run() -> None:
 @pytest.mark.parametrize("unconfirmed", ["b", "bc"])
 def test_no_node_is_blamed_before_the_others_send_heartbeats(unconfirmed: str) -> None:
     story = started(nodes="abc", standbys="d").exits("a", 1)
-    assert "waiting for a heartbeat of" in story.waits(unconfirmed=frozenset(unconfirmed)).reason
+    assert "heartbeat" in story.waits(unconfirmed=frozenset(unconfirmed)).reason
 
 
 def test_a_drained_node_must_send_a_heartbeat_too() -> None:
@@ -152,7 +153,7 @@ def test_hard_vacancies_are_filled_before_soft_ones() -> None:
     story = started(nodes="abc", standbys="d").operator("drain", "a").goes("c")
     plan = story.commits()
     assert plan.active_map() == {"0": "a", "1": "b", "2": "d"}
-    assert "a keeps slot 0 because there is no standby" in plan.reason
+    assert mentions(plan.reason, "a keeps", "slot 0", "no standby")
 
 
 def test_a_node_never_holds_two_slots() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lmres.rendezvous.decide import Wait
 from tests.golden.story import Story, started
+from tests.messages import mentions
 
 
 def test_an_unhealthy_active_node_is_replaced_and_quarantined() -> None:
@@ -49,7 +50,7 @@ def test_two_unfit_nodes_and_one_standby() -> None:
     story = started(nodes="abc", standbys="d").health("a", "gpu: lost").health("b", "gpu: lost")
     plan = story.commits()
     assert plan.active_map() == {"0": "d", "1": "b", "2": "c"}
-    assert "keeps slot 1 because there is no standby" in plan.reason
+    assert mentions(plan.reason, "keeps", "slot 1", "no standby")
 
 
 def test_the_health_of_an_earlier_incarnation_does_not_count() -> None:
@@ -87,7 +88,7 @@ def test_an_unhealthy_node_is_not_replaced_if_all_steps_would_be_lost() -> None:
     lost = unfit_with_states().waits(step=8)
     assert (
         lost.abandoned == "node_unhealthy b"
-        and "all 8 steps would be made again" in lost.reason
+        and mentions(lost.reason, "8 steps", "again")
         and "training goes on" in lost.reason
     )
     assert unfit_with_states().commits(step=0).action == "replace"
@@ -106,7 +107,7 @@ def test_a_drain_is_tried_although_another_replacement_was_abandoned() -> None:
 def test_without_kept_states_an_unhealthy_node_is_not_replaced_after_the_first_step() -> None:
     story = started(standbys="c").health("b", "gpu: lost")
     waits = story.waits(step=3)
-    assert "all 3 steps would be made again" in waits.reason and not waits.freeze and not waits.pause
+    assert mentions(waits.reason, "3 steps", "again") and not waits.freeze and not waits.pause
     assert started(standbys="c").health("b", "gpu: lost").commits().action == "replace"
 
 

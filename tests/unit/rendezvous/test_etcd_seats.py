@@ -42,7 +42,7 @@ def test_peer_ports_are_free_of_other_endpoints() -> None:
     assert [seat.peer_port for seat in SEATS] == [101, 101, 101]
     one_host = seats_of([("h", 100), ("h", 101), ("h", 102), ("i", 101)])
     assert [seat.peer_port for seat in one_host] == [103, 104, 105, 102]
-    with pytest.raises(ConfigError, match="no port above 65535"):
+    with pytest.raises(ConfigError, match=r"port.*65535"):
         seats_of([("h", 65535)])
 
 

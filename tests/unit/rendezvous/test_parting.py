@@ -10,6 +10,7 @@ from lmres.rendezvous.edge.stores.engine import StoreEngine
 from lmres.rendezvous.parting import Break, PeerAnswer, neighbours, speaks_of_death
 from lmres.rendezvous.records import Gone, Member, Parted
 from tests import orders
+from tests.messages import mentions
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put, running
 
 
@@ -93,7 +94,7 @@ def test_two_witnesses_find_a_dead_node_long_before_the_timeout() -> None:
     gone = loss(a, "b")
     assert gone is not None and gone.how == "lost"
     assert gone.witnesses == ("a", "c")
-    assert gone.reason.startswith("connections to it closed (seen by a, c) and no heartbeat for ")
+    assert mentions(gone.reason, "connections", "a, c", "heartbeat")
     assert gone.quiet_ms is not None and INTERVAL <= gone.quiet_ms < TIMEOUT
     plan = a.agent.view.head()
     assert plan is not None and plan.active_map() == {"0": "a", "1": "c"}

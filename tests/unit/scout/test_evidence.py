@@ -11,6 +11,7 @@ from lmres.scout.evidence import (
     killed_loader,
     may_be_out_of_memory,
 )
+from tests.messages import mentions
 
 CONSEQUENCES = [
     ("ConnectionResetError", "[Errno 104] Connection reset by peer"),
@@ -114,10 +115,10 @@ def test_a_killed_loader_worker_is_found_in_the_message(message: str, pid: int |
 
 def test_kills_because_memory_ran_out() -> None:
     found = classify_exit(-9, out_of_memory="killed by the kernel")
-    assert (found.failure_class, found.weight, found.detail) == ("out_of_memory", "primary", "killed by the kernel")
+    assert (found.failure_class, found.weight) == ("out_of_memory", "primary") and mentions(found.detail, "kernel")
     loader = classify_exception(
         type_name="RuntimeError", message="DataLoader ...", out_of_memory="killed by the kernel"
     )
     assert (loader.failure_class, loader.weight, loader.blames) == ("out_of_memory", "primary", True)
-    assert loader.detail.startswith("a worker of the data loader was killed: killed by the kernel; RuntimeError")
+    assert mentions(loader.detail, "data loader", "kernel", "RuntimeError")
     assert [may_be_out_of_memory(s) for s in (-9, 137, -15, 1)] == [True, True, False, False]

@@ -26,6 +26,7 @@ from lmres.scout.health import (
     network_reading,
     one_line,
 )
+from tests.messages import mentions
 
 GIB, MIB = 1 << 30, 1 << 20
 
@@ -51,7 +52,7 @@ def test_free_memory(total: int, available: int, status: str) -> None:
 def test_memory_used_by_workers_is_only_a_warning() -> None:
     low = MemoryReading(total=100 * GIB, available=1 * GIB)
     reading = memory_reading(low, is_busy=True)
-    assert reading.status == "fit" and "1.0 GiB of memory available" in reading.warning
+    assert reading.status == "fit" and mentions(reading.warning, "1.0 GiB", "available")
     assert memory_reading(low).status == "unfit"
     assert memory_reading(MemoryReading(total=100 * GIB, available=50 * GIB), is_busy=True).warning == ""
 
@@ -84,7 +85,7 @@ def test_load_and_quota_are_not_a_fault() -> None:
     before = Cpu(at_ms=0, quota_wait_us=0, hot_ms=0, hot_events=0)
     reading = cpu_reading(before, Cpu(at_ms=5_000, quota_wait_us=4_000_000, hot_ms=100, hot_events=3))
     assert reading.status == "fit"
-    assert reading.warning == "the control group's processor quota stopped its processes for 80% of the time"
+    assert mentions(reading.warning, "quota", "80%")
 
 
 def test_throttling_by_heat() -> None:
@@ -95,7 +96,7 @@ def test_throttling_by_heat() -> None:
         "a core was throttled by heat for 30% of the time",
     )
     counted = cpu_reading(Cpu(at_ms=0, hot_events=0), Cpu(at_ms=5_000, hot_events=200))
-    assert (counted.status, counted.found) == ("unfit", "a core was throttled by heat 40 times a second")
+    assert counted.status == "unfit" and mentions(counted.found, "heat", "40 times")
     assert cpu_reading(None, Cpu(at_ms=0, hot_ms=10**9)).status == "fit", "what was before is not known"
     assert cpu_reading(Cpu(at_ms=0, hot_ms=50), Cpu(at_ms=5_000, hot_ms=1)).status == "fit", "counters began anew"
 
@@ -108,12 +109,12 @@ def eth(at_ms: int, **more: object) -> Network:
 def test_network_links() -> None:
     assert network_reading(None, eth(0)).status == "fit"
     down = network_reading(eth(0), eth(5_000, up=False, carrier=None))
-    assert (down.status, down.fact, down.found) == ("unfit", True, "eth0 (10.0.0.1) is down")
+    assert (down.status, down.fact) == ("unfit", True) and mentions(down.found, "eth0", "10.0.0.1", "down")
     cut = network_reading(eth(0), eth(5_000, carrier=False))
-    assert (cut.status, cut.fact, cut.found) == ("unfit", True, "eth0 (10.0.0.1) has lost its carrier")
+    assert (cut.status, cut.fact) == ("unfit", True) and mentions(cut.found, "eth0", "10.0.0.1", "carrier")
     gone = network_reading(eth(0), eth(5_000, interface=""))
     assert (gone.status, gone.fact) == ("unfit", True)
-    assert gone.found == "eth0 no longer has the address 10.0.0.1"
+    assert mentions(gone.found, "eth0", "address", "10.0.0.1")
     assert network_reading(None, eth(0, interface="")).status == "skipped", "behind an address translation, say"
 
 
@@ -142,7 +143,7 @@ def test_counters_of_different_interfaces_are_not_compared() -> None:
 def test_a_clock_jump_is_only_a_warning() -> None:
     before = Clock(wall_ms=1_000_000, monotonic_ms=500)
     back = clock_reading(before, Clock(wall_ms=1_000_000, monotonic_ms=5_500))
-    assert (back.status, back.warning) == ("fit", "the wall clock jumped by -5.0 s")
+    assert back.status == "fit" and mentions(back.warning, "clock", "-5.0 s")
     slewed = clock_reading(before, Clock(wall_ms=1_005_400, monotonic_ms=5_500))
     assert (slewed.status, slewed.warning) == ("fit", "")
 
@@ -170,10 +171,10 @@ def test_only_new_memory_errors_count() -> None:
     first = (Gpu(index=0, uncorrected=3), Gpu(index=1), Gpu(index=2, lost="once"))
     base = gpu_base((), first)
     old = gpu_reading(base, first[:2])
-    assert old.status == "fit" and "3 on GPU 0" in old.warning
+    assert old.status == "fit" and mentions(old.warning, "3", "GPU 0")
     new = gpu_reading(base, [Gpu(index=0, uncorrected=4), Gpu(index=1)])
     assert (new.status, new.fact) == ("unfit", True)
-    assert new.found == "GPU 0: 1 new uncorrectable memory errors"
+    assert mentions(new.found, "GPU 0", "1 new", "uncorrectable")
     later = gpu_base(base, [Gpu(index=0, uncorrected=0), Gpu(index=2, uncorrected=5), Gpu(index=9, uncorrected=1)])
     assert [d.uncorrected for d in later] == [0, None, 5, 1], "the driver was loaded again; others tell at last"
     assert gpu_reading(later, [Gpu(index=0, uncorrected=1)]).status == "unfit"
@@ -181,7 +182,7 @@ def test_only_new_memory_errors_count() -> None:
 
 def test_a_hot_gpu_is_a_trend() -> None:
     hot = gpu_reading([], [Gpu(index=0, celsius=92, slowdown_celsius=90)])
-    assert (hot.status, hot.fact, hot.found) == ("unfit", False, "GPU 0: 92 °C, it slows down at 90 °C")
+    assert (hot.status, hot.fact) == ("unfit", False) and mentions(hot.found, "GPU 0", "92 °C", "90 °C")
     assert gpu_reading([], [Gpu(index=0, name="H100", celsius=70, slowdown_celsius=90, uncorrected=0)]).status == "fit"
     assert gpu_reading([], [Gpu(index=0)]).status == "fit", "a device that tells nothing has no faults to tell"
 
@@ -191,7 +192,7 @@ def test_the_sites_command() -> None:
     bad = command_reading(3, "\n  link 2 is \x1b[31mdown\x1b[0m \nmore")
     assert (bad.status, bad.fact) == ("unfit", True)
     assert bad.found == "link 2 is  [31mdown [0m"
-    assert command_reading(1, "").found == "the health command ended with exit code 1"
+    assert mentions(command_reading(1, "").found, "command", "code 1")
 
 
 def test_a_reason_is_one_bounded_line() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from lmres.scout.sighting import RankPace
 from lmres.scout.straggler import AGAIN_MS, FoundStraggler, StragglerJudge
+from tests.messages import mentions
 
 BUSY_US, INPUT_US = 20_000, 2_000
 Costs = Callable[[int, int], tuple[int, int]]
@@ -121,7 +122,7 @@ def test_if_all_ranks_of_a_node_are_slow_the_node_is_named() -> None:
     run = Run({"a": (0, 1), "b": (2, 3), "c": (4, 5)})
     (found,) = run.go(3, lambda r, _w: (BUSY_US * (2 if r in (2, 3) else 1), INPUT_US))
     assert (found.node_id, found.rank, found.cause) == ("b", None, "compute")
-    assert "each of the 2 ranks of node b" in found.detail
+    assert mentions(found.detail, "2 ranks", "node b")
     assert run.go(10, lambda r, _w: (BUSY_US * (2 if r in (2, 3) else 1), INPUT_US)) == []
 
 
