@@ -163,4 +163,4 @@ def test_ranks_that_do_not_share_the_directory(nursery: Nursery, tmp_path: Path)
     env = {"PLACE": "states", "STEPS": "1"}
     life = nursery.life("clean", program(tmp_path), [], tmp_path, ranks=RANKS, env=env)
     assert life.codes == [3] * RANKS
-    assert all("rank 1: " in text and "share" in text for text in life.err), life.err
+    assert all("rank 1: " in text and "must share" in text for text in life.err), life.err

@@ -282,7 +282,7 @@ def test_only_clients_with_the_secret_get_in(tmp_path: Path) -> None:
         for _ in range(2):  # as several agents do
             ask_for_logins(post, secret)
         connection.close()
-        with pytest.raises(StoreDenied, match="secret_file"):
+        with pytest.raises(StoreDenied, match=r"login.*secret_file"):
             stranger.transact(Txn(success=(DeletePrefix(prefix=""),)), timeout_ms=LONG_MS)
         with pytest.raises(StoreDenied, match="not accept"):
             client_of(member.port, secret=Secret(b"another secret!!")).connect_probe(timeout_ms=LONG_MS)

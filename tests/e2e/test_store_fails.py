@@ -66,5 +66,5 @@ def test_a_dead_port_is_given_up_after_timeout(tmp_path: Path) -> None:
             before + 3 <= time.monotonic() < began + 20
         )  # 3 to 5 s, the start of Python and torch, and a busy machine
         assert mentions(node.log, "no store", f"--rdzv-endpoint={c.endpoint}")
-        assert "is_host=true" in node.log and "addresses" in node.log
+        assert "is_host=true" in node.log and "host's addresses" in node.log
         assert node.log.count("waiting for the store at") == 1

@@ -310,7 +310,7 @@ def test_status_of_a_running_run() -> None:
     assert b.heartbeat_moved is False and c.heartbeat_age_s is None and c.ranks == ()
     assert value.plan.action == "start" and any("checkpoint" in line for line in value.not_covered)
     text = render_status(RUN, value, 100)
-    assert mentions(text, "run demo", "h:1", "running") and "> 1.2 s" in text and "active slot 1" in text
+    assert mentions(text, "run demo", "h:1: running") and "> 1.2 s" in text and "active slot 1" in text
 
 
 def test_status_of_a_smaller_group() -> None:
@@ -387,7 +387,7 @@ def test_states() -> None:
     assert mentions(run.status().reason, "generation 2", "running") and "not finished" not in run.status().reason
     run.put(KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b1", how="lost", reason="no heartbeat", by="a"))
     value = run.status()
-    assert value.state == "waiting_for_standby" and "standby" in value.reason
+    assert value.state == "waiting_for_standby" and "for a standby" in value.reason
     assert value.nodes[-1].role == "gone" and "lost: no heartbeat" in value.nodes[-1].reason
     run.join("c")
     assert run.status().state == "recovering"
@@ -540,7 +540,11 @@ def test_a_lost_node_and_a_second_strike() -> None:
         run.fail(replace(CRASH, node_id="c", incarnation="c1"), reporter="c")
         run.settle()
     lost, crash, struck = run.incidents()
-    assert lost.evidence[0].first and lost.evidence[0].headline.endswith("no heartbeat for 5.0 s")
+    assert (
+        lost.evidence[0].first
+        and lost.evidence[0].headline.endswith("5.0 s")
+        and "heartbeat" in lost.evidence[0].headline
+    )
     assert [(m.slot, m.before, m.after) for m in lost.moves] == [(0, "a", "a"), (1, "b", "c")]
     assert (crash.action, struck.action) == ("restart", "replace")
     assert [s.node_id for s in struck.quarantined] == ["c"] and struck.quarantined[0].reason

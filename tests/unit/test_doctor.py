@@ -35,7 +35,7 @@ def test_slurm_must_wait_longer_than_the_agents_need(given: Policy | None, statu
 
 def test_a_time_limit_is_shown_with_what_is_lost_then() -> None:
     found = check_slurm(CONFIG, Policy(), 5400).found
-    assert mentions(found, "limit", "90 min") and "lost" in found
+    assert mentions(found, "limit", "90 min") and mentions(found, "state", "lost")
 
 
 def test_a_vault_with_a_slow_link_is_named() -> None:

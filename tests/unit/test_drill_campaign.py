@@ -64,7 +64,7 @@ def test_a_wrong_campaign_is_refused(tmp_path: Path, text: str, words: str) -> N
     path.write_text(HEAD + text)
     with pytest.raises(ConfigError, match=words) as caught:
         load_campaign(str(path))
-    assert mentions(str(caught.value), f"{path}", "1 problem")
+    assert mentions(str(caught.value), str(path), "1 problem")
 
 
 @pytest.mark.parametrize(

@@ -83,7 +83,7 @@ def test_training_does_not_wait_long_for_a_slow_newcomer(tmp_path: Path, monkeyp
     monkeypatch.setenv("PATIENCE_S", "0")
     monkeypatch.setenv("TROUBLE", "1 updates:UpdateTarget.apply 1 sleeps")
     assert received_at_entry(comes_back(tmp_path, 2, "1@5")) > 16
-    assert "slower" in (tmp_path / "0.log").read_text()
+    assert "slower than" in (tmp_path / "0.log").read_text()
 
 
 def test_a_newcomer_enters_if_an_optimizer_stops_within_the_precopy(

@@ -288,7 +288,7 @@ def test_an_entry_that_changed_between_two_reads_is_ignored(pages: Pages) -> Non
 
 def test_reasons_why_a_page_cannot_be_read(pages: Pages) -> None:
     assert pages.reader.look(PID + 1) is None
-    assert mentions(pages.reader.blind, f"process {PID}", f"{PID + 1}")
+    assert mentions(pages.reader.blind, f"process {PID}", str(PID + 1))
     pages.memory[0:3] = b"xyz"
     assert pages.reader.look(PID) is None
     assert "begins with" in pages.reader.blind

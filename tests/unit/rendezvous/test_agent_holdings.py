@@ -250,7 +250,7 @@ def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby() -> None:
     a, _ = running(engine, "ab")
     put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="broken"))
     let_tell([a], ms=15_000)
-    assert "standby" in a.outcome.waiting_for
+    assert "for a standby" in a.outcome.waiting_for
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
     c.now_ms = a.now_ms
     let_tell([a, c], ms=5_000, deaf="c")

@@ -217,7 +217,7 @@ def test_waiting_for_a_standby_ends_after_join_timeout() -> None:
     engine = StoreEngine()
     a, _ = running(engine, "a", "b")
     let(a, ms=TIMEOUT + 1000)
-    assert "standby" in a.outcome.waiting_for and a.outcome.alert
+    assert "for a standby" in a.outcome.waiting_for and a.outcome.alert
     let(a, ms=20_500)
     assert a.outcome.end is not None
     assert a.outcome.end.exit_code == 75
@@ -239,7 +239,7 @@ def test_a_wait_that_has_ended_does_not_count_towards_the_next() -> None:
     b.starts()
     let(a, b, ms=20_000)
     let(a, ms=TIMEOUT + 1_000)
-    assert "standby" in a.outcome.waiting_for
+    assert "for a standby" in a.outcome.waiting_for
     assert a.outcome.end is None
 
 
