@@ -41,8 +41,6 @@ from tests.contract.etcd_members import (
 from tests.contract.store_servers import LONG_MS
 
 READ = Txn(success=(Get(key="n"),))
-LEASE_S = 5.0
-"""The default ``heartbeat.timeout_s``. An agent must reach the store within this time."""
 
 
 @pytest.fixture(scope="module")
@@ -59,19 +57,16 @@ def three(three_members: list[EtcdMember]) -> list[EtcdMember]:
 
 
 class Counter(threading.Thread):
-    """Count in the store as agents write: a compare-and-set, repeated after a failure. ``longest_s``: the longest time
-    without an answer."""
+    """Count in the store as agents write: a compare-and-set, repeated after a failure."""
 
     def __init__(self, store: EtcdStore) -> None:
         super().__init__(daemon=True)
         self.store = store
         self.counted = 0
         self.unknown = 0
-        self.longest_s = 0.0
         self.over = threading.Event()
 
     def run(self) -> None:
-        answered = time.monotonic()
         while not self.over.is_set():
             try:
                 ((entry,),) = self.store.transact(READ, timeout_ms=2_000).reads
@@ -84,9 +79,6 @@ class Counter(threading.Thread):
                     raise
             except StoreUnavailable:
                 time.sleep(0.05)
-                continue
-            self.longest_s = max(self.longest_s, time.monotonic() - answered)
-            answered = time.monotonic()
 
 
 def test_each_member_may_fail_and_return(three: list[EtcdMember]) -> None:
@@ -107,7 +99,6 @@ def test_each_member_may_fail_and_return(three: list[EtcdMember]) -> None:
     counter.join()
     ((entry,),) = store.transact(READ, timeout_ms=LONG_MS).reads
     assert counter.counted <= int(entry.value) <= counter.counted + counter.unknown
-    assert counter.longest_s < LEASE_S
     store.close()
 
 

@@ -195,14 +195,14 @@ def test_a_watch_costs_little(tmp_path: Path) -> None:
 def test_closing_leaves_nothing_of_the_command_even_in_the_first_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(watching, "CLOSE_S", 3600)  # so closing returns only if it ends the command
+    monkeypatch.setattr(health, "LEAST_TIMEOUT_S", 3600)
     pids = tmp_path / "pids"
-    command = f"setsid sh -c 'echo $$ >> {pids}; exec sleep 60' & sleep 0.3; echo $$ >> {pids}; sleep 60"
+    command = f"setsid sh -c 'echo $$ >> {pids}; exec sleep 3600' & sleep 0.3; echo $$ >> {pids}; sleep 3600"
     patient = Patient(tmp_path, HealthPolicy(interval_s=60, checks=("disk",), command=command))
     threading.Thread(target=patient.fitness.start, daemon=True).start()
     eventually(lambda: pids.exists() and len(pids.read_text().split()) == 2)
-    began = time.monotonic()
     patient.fitness.close()
-    assert time.monotonic() - began < 5.0
     assert not [p for p in pids.read_text().split() if _is_running(int(p))]
     assert patient.events.all == []
 

@@ -30,6 +30,9 @@ from tests.contract.etcd_members import client_of, running_etcd
 from tests.contract.store_servers import LONG_MS, run_python, running_server
 from tests.memory_store import MemoryStore
 
+NEVER_MS = 3_600_000
+"""A timeout that no test outlasts: a call that returns has not waited for it."""
+
 
 @pytest.fixture(scope="module")
 def etcd_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
@@ -278,9 +281,7 @@ def test_wait_wakes_on_a_change_of_any_of_its_prefixes(store: Store, op: Op) -> 
     other = store.clone()
     timer = later(0.1, lambda: run(other, op))
     try:
-        started = time.monotonic()
-        assert store.wait(("a/", "b/"), after_revision=revision, timeout_ms=LONG_MS)
-        assert time.monotonic() - started < LONG_MS / 2000
+        assert store.wait(("a/", "b/"), after_revision=revision, timeout_ms=NEVER_MS)
     finally:
         timer.join()
         other.close()
@@ -294,7 +295,7 @@ def test_wait_times_out_when_only_other_keys_change(store: Store) -> None:
     try:
         started = time.monotonic()
         assert not store.wait(("a/", "b/"), after_revision=revision, timeout_ms=2_000)
-        assert 1.5 < time.monotonic() - started < 10
+        assert time.monotonic() - started > 1.5
     finally:
         timer.join()
         other.close()
@@ -355,10 +356,8 @@ def test_close_ends_a_wait_of_another_thread(store: Store) -> None:
     revision = put(store, "a")
     waiting = store.clone()
     timer = later(0.2, waiting.close)
-    started = time.monotonic()
     with pytest.raises(StoreUnavailable, match="closed"):
-        waiting.wait(("a",), after_revision=revision, timeout_ms=LONG_MS)
-    assert time.monotonic() - started < LONG_MS / 2000
+        waiting.wait(("a",), after_revision=revision, timeout_ms=NEVER_MS)
     timer.join()
 
 

@@ -22,6 +22,8 @@ from tests.contract.store_servers import LONG_MS, RunningServer, read_to_end, ru
 
 READ_ALL = Txn(success=(Range(prefix=""),))
 LONG_S = LONG_MS / 1000
+NEVER_MS = 3_600_000
+"""A timeout that no test outlasts: a call that returns has not waited for it."""
 
 
 @pytest.fixture
@@ -103,10 +105,8 @@ def test_a_slow_trickle_of_data_does_not_extend_the_timeout() -> None:
 
     port, thread = serve_once(trickle)
     store = TcpStore(("127.0.0.1", port), client_id="a")
-    started = time.monotonic()
     with pytest.raises(StoreUnavailable, match=r"answer.*\b400 ms"):
         store.transact(READ_ALL, timeout_ms=400)
-    assert time.monotonic() - started < 3
     store.close()
     thread.join(LONG_S)
 
@@ -122,10 +122,8 @@ def test_a_connection_closed_without_an_answer_is_unavailable() -> None:
 
 
 def test_a_port_without_a_process_is_refused() -> None:
-    started = time.monotonic()
     with pytest.raises(StoreRefused, match="no process listens"):
-        TcpStore(("127.0.0.1", free_port()), client_id="a").connect_probe(timeout_ms=LONG_MS)
-    assert time.monotonic() - started < LONG_S / 2
+        TcpStore(("127.0.0.1", free_port()), client_id="a").connect_probe(timeout_ms=NEVER_MS)
 
 
 @contextlib.contextmanager
@@ -147,24 +145,22 @@ def deaf_endpoint() -> Iterator[int]:
                 filler.close()
 
 
+@pytest.mark.timeout(60)  # the kernel itself gives up after two minutes
 def test_connecting_ends_in_time() -> None:
     with deaf_endpoint() as port:
-        started = time.monotonic()
         with pytest.raises(StoreUnavailable, match=r"connection.*\b300 ms") as caught:
             TcpStore(("127.0.0.1", port), client_id="a").connect_probe(timeout_ms=300)
         assert not isinstance(caught.value, StoreRefused)
-        assert time.monotonic() - started < 5
 
 
+@pytest.mark.timeout(60)  # the kernel itself gives up after two minutes
 def test_close_ends_a_call_that_connects() -> None:
     with deaf_endpoint() as port:
         store = TcpStore(("127.0.0.1", port), client_id="a")
         timer = threading.Timer(0.3, store.close)
         timer.start()
-        started = time.monotonic()
         with pytest.raises(StoreUnavailable, match="closed"):
-            store.connect_probe(timeout_ms=LONG_MS)
-        assert time.monotonic() - started < LONG_S / 2
+            store.connect_probe(timeout_ms=NEVER_MS)
         timer.join()
 
 
@@ -179,11 +175,9 @@ def test_a_name_that_is_unknown_or_slow_is_unavailable(monkeypatch: pytest.Monke
     with pytest.raises(StoreUnavailable, match=r"(not|cannot be) resolved"):
         TcpStore(("store.invalid", 1), client_id="a").connect_probe(timeout_ms=2_000)
     release = threading.Event()
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: release.wait(LONG_S) and [])
-    started = time.monotonic()
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: release.wait(NEVER_MS / 1000) and [])
     with pytest.raises(StoreUnavailable, match=r"resolved.*\b200 ms"):
         TcpStore(("slow.example", 1), client_id="a").connect_probe(timeout_ms=200)
-    assert time.monotonic() - started < 5
     release.set()
 
 

@@ -224,14 +224,11 @@ def _listen(port: int) -> socket.socket | None:
 def test_a_pull_from_a_silent_server_fails() -> None:
     def silent(sock: socket.socket) -> None:
         sock.sendall(pack(PartFollows(MB)) + b"x" * 50)
-        sock.settimeout(BOUND_S)
+        sock.settimeout(3600)  # only the puller can end this
         sock.recv(1)
 
-    with Liar(silent) as liar:
-        began = time.monotonic()
-        with pytest.raises(TransferError, match="for too long"):
-            pull(liar.port, StatePart(digest="0" * 32, length=MB), limits=QUICK)
-        assert time.monotonic() - began < BOUND_S / 2
+    with Liar(silent) as liar, pytest.raises(TransferError, match="for too long"):
+        pull(liar.port, StatePart(digest="0" * 32, length=MB), limits=QUICK)
 
 
 def test_a_pull_from_a_very_slow_server_fails_in_time() -> None:
@@ -241,11 +238,8 @@ def test_a_pull_from_a_very_slow_server_fails_in_time() -> None:
             sock.sendall(b"x")
             time.sleep(0.02)
 
-    with Liar(trickle) as liar:
-        began = time.monotonic()
-        with pytest.raises(TransferError, match=r"arrive.*\b1 s"):
-            pull(liar.port, StatePart(digest="0" * 32, length=MB), limits=PullLimits(idle_s=0.3, total_s=1.0))
-        assert time.monotonic() - began < 5
+    with Liar(trickle) as liar, pytest.raises(TransferError, match=r"arrive.*\b1 s"):
+        pull(liar.port, StatePart(digest="0" * 32, length=MB), limits=PullLimits(idle_s=0.3, total_s=1.0))
 
 
 def test_a_server_that_accepts_but_does_not_answer() -> None:
@@ -375,10 +369,8 @@ def test_closing_the_puller_ends_its_pulls(parts: Parts) -> None:
         puller = Puller("127.0.0.1", proxy.port, run_id=RUN)
         closer = threading.Thread(target=lambda: (until("bytes flow", lambda: proxy.forwarded > MB), puller.close()))
         closer.start()
-        began = time.monotonic()
         with pytest.raises(TransferError, match="was ended"):
             puller.pull(part, memory(LENGTH))
-        assert time.monotonic() - began < BOUND_S
         closer.join()
         with pytest.raises(TransferError, match="was ended"):
             puller.pull(part, memory(LENGTH))

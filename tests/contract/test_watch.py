@@ -150,10 +150,11 @@ def test_a_stopped_rank_has_entered_one_less(two: Two) -> None:
 def test_time_waiting_for_others_is_separate(two: Two, how: str) -> None:
     two.do("ddp", 1)
     before = [worker.view().collective_ns for worker in two.workers]
+    began = time.monotonic()
     two.do(how, SLEEP_S)
     waited = [(w.view().collective_ns - b) / 1e9 for w, b in zip(two.workers, before, strict=True)]
     assert waited[0] > SLEEP_S * 0.8
-    assert waited[1] < waited[0] - SLEEP_S * 0.5
+    assert waited[1] <= time.monotonic() - began - SLEEP_S, "its sleep is not counted"
 
 
 def test_a_compiled_collective_is_counted(two: Two) -> None:

@@ -58,9 +58,12 @@ def is_unfit(node: Node) -> bool:
 @pytest.mark.parametrize("interval", [1, 7])
 @pytest.mark.parametrize("program", ["cycle.py", "epochs.py"])
 def test_an_active_node_is_replaced_between_two_steps(tmp_path: Path, program: str, interval: int) -> None:
-    with ward(tmp_path, program, more=f"checkpoint: {{interval_steps: {interval}}}\n") as (run, clinic):
+    with ward(tmp_path, program, more=f"checkpoint: {{interval_steps: {interval}}}\n", env={"CRAWL_AT": "6"}) as (
+        run,
+        clinic,
+    ):
         a, b, s = run.cluster.form("a", "b", "s")
-        run.wait_steps(6)
+        run.wait_step(6)
         clinic.falls_sick("b")
         fault = a.wait_event("fault_detected", failure_class="node_unhealthy")
         assert fault["suspects"] == [{"node_id": "b", "rank": None}] and "fan 3 stands still" in fault["detail"]
@@ -79,9 +82,9 @@ def test_an_active_node_is_replaced_between_two_steps(tmp_path: Path, program: s
 def test_a_drained_node_is_replaced_without_losing_a_step(tmp_path: Path) -> None:
     from lmres.cli.main import main
 
-    with running(tmp_path, "epochs.py", "--epochs", "6", nproc=2) as run:
+    with running(tmp_path, "epochs.py", "--epochs", "6", nproc=2, env={"CRAWL_AT": "5"}) as run:
         a, b, s = run.cluster.form("a", "b", "s")
-        run.wait_steps(5)
+        run.wait_step(5)
         run_options = ["--rdzv-endpoint", run.cluster.endpoint, "--rdzv-id", run.cluster.run_id]
         assert main(["drain", "a", *run_options]) == 0
         plan = b.wait_event("plan_committed", to_generation=2)

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 
 from tests.e2e.cluster import PROGRAM, Node, cluster, wait_until
+from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.hosts import hosts
 from tests.messages import mentions
 
@@ -32,7 +33,9 @@ def printed_at(node: Node, *generations: int) -> list[float]:
 def test_a_cut_off_host_is_replaced_and_ends_with_75(tmp_path: Path) -> None:
     with (
         hosts("h1", "h2", "h3") as net,
-        cluster(tmp_path, endpoint=f"{net.address('h1')}:29411", policy=POLICY, env={"STEPS": "60", **GLOO}) as c,
+        cluster(
+            tmp_path, endpoint=f"{net.address('h1')}:29411", policy=POLICY, env={**until_told(tmp_path), **GLOO}
+        ) as c,
     ):
         conf = {"read_timeout": "6"}
         nodes = []
@@ -54,6 +57,7 @@ def test_a_cut_off_host_is_replaced_and_ends_with_75(tmp_path: Path) -> None:
         worker = b.worker_pids(1)[0]
         assert b.wait_exit(60) == 75
         assert not psutil.pid_exists(worker)
+        tell_to_stop(c, once_resumed=2)
         assert [a.wait_exit(), s.wait_exit()] == [0, 0]
 
 
@@ -64,7 +68,7 @@ def test_a_node_killed_on_another_host_is_found_by_its_neighbours(tmp_path: Path
             tmp_path,
             endpoint=f"{net.address('h1')}:29411",
             policy="heartbeat: {interval_s: 0.5, timeout_s: 60}\n",
-            env={"STEPS": "60", **GLOO},
+            env={**until_told(tmp_path), **GLOO},
         ) as c,
     ):
         nodes = []
@@ -78,13 +82,16 @@ def test_a_node_killed_on_another_host_is_found_by_its_neighbours(tmp_path: Path
         plan = a.wait_event("plan_committed", 20, generation=2)
         assert plan["active"] == {"0": "h1", "1": "h3"}
         assert mentions(plan["reason"], "connections", "h1, h3")
+        tell_to_stop(c, once_resumed=2)
         assert [a.wait_exit(), s.wait_exit()] == [0, 0]
 
 
 def test_a_short_cut_of_the_cable_is_forgiven(tmp_path: Path) -> None:
     with (
         hosts("h1", "h2") as net,
-        cluster(tmp_path, endpoint=f"{net.address('h1')}:29411", nnodes="2:2", env={"STEPS": "80", **GLOO}) as c,
+        cluster(
+            tmp_path, endpoint=f"{net.address('h1')}:29411", nnodes="2:2", env={**until_told(tmp_path), **GLOO}
+        ) as c,
     ):
         a = c.start("h1", prefix=net.prefix("h1"))
         a.wait_event("agent_joined")
@@ -93,6 +100,7 @@ def test_a_short_cut_of_the_cable_is_forgiven(tmp_path: Path) -> None:
         net.cut("h2")
         wait_until("the agent notices", lambda: "does not answer" in b.log, 20)
         net.mend("h2")
+        tell_to_stop(c)
         assert [a.wait_exit(), b.wait_exit()] == [0, 0]
 
 
@@ -121,7 +129,9 @@ def test_slow_and_lossy_links(tmp_path: Path) -> None:
     """Each packet takes 50 ms, and one in 20 is lost."""
     with (
         hosts("h1", "h2") as net,
-        cluster(tmp_path, endpoint=f"{net.address('h1')}:29411", nnodes="2:2", env={"STEPS": "30", **GLOO}) as c,
+        cluster(
+            tmp_path, endpoint=f"{net.address('h1')}:29411", nnodes="2:2", env={**until_told(tmp_path), **GLOO}
+        ) as c,
     ):
         net.delay("h2", 50, tmp_path)
         for name in ("h1", "h2"):
@@ -131,6 +141,7 @@ def test_slow_and_lossy_links(tmp_path: Path) -> None:
             node.wait_event("training_resumed")
         wait_until("10 steps", lambda: any("step 10" in node.log_lines() for node in nodes))
         os.kill(nodes[1].worker_pids(1)[0], signal.SIGKILL)
+        tell_to_stop(c, once_resumed=2)
         assert [node.wait_exit() for node in nodes] == [0, 0]
         plans = [(plan["action"], plan["failure_class"]) for plan in nodes[0].events("plan_committed")]
         assert plans == [("start", "none"), ("restart", "process_crash")]

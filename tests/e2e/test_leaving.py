@@ -93,9 +93,11 @@ def test_workers_that_are_killed_by_the_signal_leave_their_newest_captured_step(
 
 
 def test_one_of_three_is_told_to_end_and_comes_back(tmp_path: Path) -> None:
-    with running(tmp_path, *LONG, nnodes="3:3", policy="checkpoint: {interval_steps: 50}\n") as run:
+    with running(
+        tmp_path, *LONG, nnodes="3:3", policy="checkpoint: {interval_steps: 50}\n", env={"CRAWL_AT": "3"}
+    ) as run:
         _, b, _ = run.cluster.form("a", "b", "c")
-        run.wait_steps(3)
+        run.wait_step(3)
         b.signal(signal.SIGTERM)
         assert b.wait_exit(40) == 1, run.logs()
         run.cluster.start("b")

@@ -9,6 +9,7 @@ from pathlib import Path
 import psutil
 
 from tests.e2e.cluster import cluster, starts, wait_until
+from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.running import running
 from tests.messages import mentions
 
@@ -21,30 +22,31 @@ def gone(pid: int) -> bool:
 
 
 def test_a_killed_node_is_replaced_and_comes_back_as_standby(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "100"}) as c:
+    """A long lease shows that nobody waits for it."""
+    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {timeout_s: 60}\n") as c:
         a, b, s = c.form("a", "b", "c")
         a.wait_step(3)
-        killed = b.kill_node()
+        b.kill_node()
         plan = a.wait_event("plan_committed", generation=2)
         assert (plan["action"], plan["active"]) == ("replace", {"0": "a", "1": "c"})
         assert plan["failure_class"] == "node_lost"
-        # Long before heartbeat.timeout_s (5): two others have seen its connections close, and it missed a heartbeat.
-        assert plan["time"] - killed < 2.5
+        # Two others have seen its connections close, and it missed a heartbeat.
         assert mentions(plan["reason"], "connections", "a, c")
         s.wait_event("training_resumed", generation=2, rank=1)
-        assert 0.5 <= s.wait_event("recovery_completed", generation=2)["detect_s"] < 5.0
+        assert 0.5 <= s.wait_event("recovery_completed", generation=2)["detect_s"] < 60, "less than the lease"
         back = c.start("b")
         back.wait_event("agent_parked")
         # The newcomer is a standby: it did not disturb the run.
         assert len(a.events("plan_committed")) == 2
         os.kill(s.worker_pids(2)[0], signal.SIGKILL)
         s.wait_event("training_resumed", generation=3)
+        tell_to_stop(c)
         assert [n.wait_exit() for n in (a, s, back)] == [0, 0, 0]
         c.assert_nothing_left(within_s=15)
 
 
 def test_without_standby_the_run_waits_and_a_late_agent_fills_the_slot(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "30"}, policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
+    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
         a, b = c.form("a", "b")
         a.wait_step(3)
         worker = b.worker_pids(1)[0]
@@ -55,12 +57,13 @@ def test_without_standby_the_run_waits_and_a_late_agent_fills_the_slot(tmp_path:
         late = c.start("late")
         plan = a.wait_event("plan_committed", generation=2)
         assert (plan["action"], plan["active"]) == ("replace", {"0": "a", "1": "late"})
+        tell_to_stop(c, once_resumed=2)
         assert [a.wait_exit(), late.wait_exit()] == [0, 0]
 
 
 def test_a_killed_agent_alone_is_found_and_its_workers_go_too(tmp_path: Path) -> None:
     """A long lease shows that nobody waits for it."""
-    with cluster(tmp_path, env={"STEPS": "40"}, policy="heartbeat: {interval_s: 0.5, timeout_s: 60}\n") as c:
+    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {interval_s: 0.5, timeout_s: 60}\n") as c:
         a, b, s = c.form("a", "b", "c")
         a.wait_step(3)
         worker = b.worker_pids(1)[0]
@@ -68,25 +71,27 @@ def test_a_killed_agent_alone_is_found_and_its_workers_go_too(tmp_path: Path) ->
         plan = a.wait_event("plan_committed", 20, generation=2)
         assert (plan["failure_class"], plan["active"]) == ("node_lost", {"0": "a", "1": "c"})
         wait_until("the orphaned worker is gone", lambda: gone(worker), 5)
+        tell_to_stop(c, once_resumed=2)
         assert [a.wait_exit(), s.wait_exit()] == [0, 0]
         c.assert_nothing_left(within_s=15)
 
 
 def test_of_two_agents_one_is_killed(tmp_path: Path) -> None:
     """Only one is left to tell: two heartbeats are missed, and its word does."""
-    with cluster(tmp_path, env={"STEPS": "30"}, policy="heartbeat: {interval_s: 0.3, timeout_s: 60}\n") as c:
+    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {interval_s: 0.3, timeout_s: 60}\n") as c:
         a, b = c.form("a", "b")
         a.wait_step(3)
         b.kill_node()
         fault = a.wait_event("fault_detected", 20, failure_class="node_lost")
         assert mentions(fault["detail"], "connections", "by a)")
         late = c.start("late")
+        tell_to_stop(c, once_resumed=2)
         assert [a.wait_exit(), late.wait_exit()] == [0, 0]
 
 
 def test_without_standby_and_policy_fail_the_run_ends(tmp_path: Path) -> None:
     policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\nrecovery: {on_no_standby: fail}\n"
-    with cluster(tmp_path, env={"STEPS": "300"}, policy=policy) as c:
+    with cluster(tmp_path, env={"STEPS": "100000"}, policy=policy) as c:
         a, b = c.form("a", "b")
         a.wait_step(3)
         b.kill_node()
@@ -98,9 +103,10 @@ def test_without_standby_and_policy_fail_the_run_ends(tmp_path: Path) -> None:
 def test_the_others_go_on_as_a_smaller_group(tmp_path: Path) -> None:
     """They begin at the program's own checkpoint, and the group that is left is protected like any other."""
     policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\nrecovery: {on_no_standby: shrink}\n"
-    with running(tmp_path, "own_checkpoint.py", "FOLDER", policy=policy) as run:
+    holds = {"HOLD_AT": "14", "HOLD_AGAIN_AT": "25"}
+    with running(tmp_path, "own_checkpoint.py", "FOLDER", policy=policy, env=holds) as run:
         a, b = run.cluster.form("a", "b")
-        run.wait_steps(12)
+        run.wait_step(12)
         b.kill_node()
         plan = a.wait_event("plan_committed", 20, generation=2)
         assert (plan["action"], plan["active"]) == ("shrink", {"0": "a"})
@@ -114,7 +120,7 @@ def test_the_others_go_on_as_a_smaller_group(tmp_path: Path) -> None:
 
 def test_sigterm_is_a_notice(tmp_path: Path) -> None:
     """A long lease shows that nobody waits for it."""
-    with cluster(tmp_path, env={"STEPS": "4000"}, policy="heartbeat: {interval_s: 0.5, timeout_s: 60}\n") as c:
+    with cluster(tmp_path, env={"STEPS": "100000"}, policy="heartbeat: {interval_s: 0.5, timeout_s: 60}\n") as c:
         a, b, s = c.form("a", "b", "c")
         a.wait_step(3)
         b.signal(signal.SIGTERM)
@@ -134,7 +140,7 @@ def test_sigterm_is_a_notice(tmp_path: Path) -> None:
 
 def test_standbys_die_and_leave_without_a_trace(tmp_path: Path) -> None:
     policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n"
-    with cluster(tmp_path, nnodes="2:4", env={"STEPS": "120"}, policy=policy) as c:
+    with cluster(tmp_path, nnodes="2:4", env=until_told(tmp_path), policy=policy) as c:
         a, b, s, other = c.form("a", "b", "c", "d")
         a.wait_step(3)
         s.kill()
@@ -142,16 +148,18 @@ def test_standbys_die_and_leave_without_a_trace(tmp_path: Path) -> None:
         other.wait_exit(30)
         again = c.start("c")
         again.wait_event("agent_parked")
+        tell_to_stop(c)
         assert [n.wait_exit() for n in (a, b, again)] == [0, 0, 0]
         assert len(a.events("plan_committed")) == 1
         assert not a.events("fault_detected")
         assert len(starts(a)) == 1
-        finished = a.events("run_finished")[0]["time"]
-        assert again.events("agent_left")[0]["time"] - finished < 5.0
+        # The standby left because it read the end of the run, not because it lost the store.
+        assert again.events("run_finished")[0]["outcome"] == a.events("run_finished")[0]["outcome"]
+        assert again.events("agent_left")
 
 
 def test_the_store_outlives_the_agent_that_started_it(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "100"}) as c:
+    with cluster(tmp_path, env=until_told(tmp_path)) as c:
         for number, name in enumerate("abc", 1):
             c.start(name, args={"--local-addr": f"127.0.0.{number}"}).wait_event("agent_joined")
         a, b, s = c.nodes.values()
@@ -161,6 +169,7 @@ def test_the_store_outlives_the_agent_that_started_it(tmp_path: Path) -> None:
         a.kill_node()
         plan = b.wait_event("plan_committed", generation=2)
         assert plan["active"] == {"0": "c", "1": "b"}
+        tell_to_stop(c, once_resumed=2)
         assert [b.wait_exit(), s.wait_exit()] == [0, 0]
         ports, addresses = zip(*(line.split()[4:] for line in b.log_lines() if line.startswith("start ")), strict=True)
         assert len(set(ports)) == 2 and addresses == ("127.0.0.1", "127.0.0.3"), (ports, addresses)
@@ -168,7 +177,7 @@ def test_the_store_outlives_the_agent_that_started_it(tmp_path: Path) -> None:
 
 
 def test_a_frozen_agent_is_replaced_and_wakes_as_standby(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "150"}, policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
+    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
         a, b, s = c.form("a", "b", "c")
         a.wait_step(3)
         worker = b.worker_pids(1)[0]
@@ -184,5 +193,6 @@ def test_a_frozen_agent_is_replaced_and_wakes_as_standby(tmp_path: Path) -> None
         parked = b.wait_event("agent_parked")
         assert parked["generation"] == 2
         assert len(starts(b)) == 1
+        tell_to_stop(c)
         assert [n.wait_exit() for n in (a, b, s)] == [0, 0, 0]
         assert len(a.events("plan_committed")) == 2

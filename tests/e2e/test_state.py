@@ -15,6 +15,7 @@ import pytest
 from lmres.adapters.enabled.files import complete
 from lmres.gemini.edge.durable import scan
 from tests.e2e.cluster import Node, cluster, wait_until, without_numpy
+from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.running import Run, ends, running
 from tests.messages import mentions
 
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.e2e
 SEEDS = int(os.environ.get("LMRES_STATE_SEEDS", "2"))
 LONG = ("epochs.py", "--epochs", "15")
 """For two standbys: on a busy machine they start longer than the twenty steps of the short run take."""
+HOLDS = {"HOLD_AT": "7", "HOLD_AGAIN_AT": "13"}
 EXACT_OR_NOT_AT_ALL = "workers: {resume: exact}\n"
 
 
@@ -32,8 +34,8 @@ EXACT_OR_NOT_AT_ALL = "workers: {resume: exact}\n"
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_worker_then_a_node_killed_at_random(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
-    with running(tmp_path, "epochs.py", preload=False) as run:
-        run.lose_a_worker_then_a_node(chance, first=(3, 6), then=(2, 5))
+    with running(tmp_path, "epochs.py", preload=False, env=HOLDS) as run:
+        run.lose_both_before_the_holds(chance, early=3)
         restored = run.cluster.all_events("checkpoint_restored")
         assert {e["generation"] for e in restored} == {2, 3}
         assert {e["source"] for e in restored if e["generation"] == 2} == {"local"}
@@ -54,8 +56,8 @@ def test_a_worker_then_a_node_killed_at_random(tmp_path: Path, seed: int) -> Non
 )
 def test_other_programs_come_back_too(tmp_path: Path, program: tuple[str, ...], nproc: int) -> None:
     chance = random.Random(str(program))
-    with running(tmp_path, *program, nproc=nproc) as run:
-        run.lose_a_worker_then_a_node(chance, first=(4, 7), then=(2, 4))
+    with running(tmp_path, *program, nproc=nproc, env=HOLDS) as run:
+        run.lose_both_before_the_holds(chance, early=3)
 
 
 @pytest.mark.parametrize("after", [6, 14, 19])
@@ -74,17 +76,17 @@ def test_a_program_with_checkpoints_of_its_own(tmp_path: Path, after: int) -> No
 
 def test_three_ranks_come_back_bitwise(tmp_path: Path) -> None:
     """Sums of three depend on their order, and DDP's buckets set it."""
-    with running(tmp_path, "cycle.py", nnodes="3:3") as run:
+    with running(tmp_path, "cycle.py", nnodes="3:3", env={"HOLD_AT": "12"}) as run:
         run.cluster.form("a", "b", "c")
-        run.wait_steps(5)
+        run.wait_step(5)
         run.kill_worker(random.Random(3))
         run.assert_bitwise()
 
 
 def test_a_worker_told_to_end_in_mid_step_stops_all_at_one_saved_step(tmp_path: Path) -> None:
-    with running(tmp_path, "epochs.py", nnodes="3:3") as run:
+    with running(tmp_path, "epochs.py", nnodes="3:3", env={"CRAWL_AT": "5"}) as run:
         run.cluster.form("a", "b", "c")
-        run.wait_steps(5)
+        run.wait_step(5)
         run.kill_worker(random.Random(5), signal.SIGTERM)
         run.assert_bitwise()
         run.assert_lost_at_most(2)
@@ -93,7 +95,7 @@ def test_a_worker_told_to_end_in_mid_step_stops_all_at_one_saved_step(tmp_path: 
 
 
 def test_the_state_is_kept_where_numpy_is_not_installed(tmp_path: Path) -> None:
-    env = {**without_numpy(tmp_path), "STEPS": "60"}
+    env = {**without_numpy(tmp_path), **until_told(tmp_path)}
     with cluster(tmp_path / "run", nnodes="2:2", env=env) as made:
         a, b = made.form("a", "b")
         a.wait_step(8)
@@ -101,13 +103,14 @@ def test_the_state_is_kept_where_numpy_is_not_installed(tmp_path: Path) -> None:
         plan = a.wait_event("plan_committed", generation=2)
         assert plan["recovery_step"] > 0, plan["reason"]
         assert {node.wait_event("checkpoint_restored")["step"] for node in (a, b)} == {plan["recovery_step"]}
+        tell_to_stop(made, once_resumed=2)
         assert [node.wait_exit() for node in (a, b)] == [0, 0]
 
 
 def test_a_state_that_the_program_prints_is_printed_once(tmp_path: Path) -> None:
-    with running(tmp_path, "epochs.py", nnodes="2:2") as run:
+    with running(tmp_path, "epochs.py", nnodes="2:2", env={"HOLD_AT": "14"}) as run:
         run.cluster.form("a", "b")
-        run.wait_steps(8)
+        run.wait_step(8)
         run.kill_worker(random.Random(1))
         run.assert_bitwise()
         log = run.cluster.nodes["a"].log
@@ -127,9 +130,9 @@ def wait_for_files(run: Run, directory: Path) -> None:
 
 def test_both_nodes_lost_the_files_are_used(tmp_path: Path) -> None:
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}, interval_steps: 4, keep: 2}}}}\n"
-    with running(tmp_path, *LONG, nnodes="2:4", policy=policy) as run:
+    with running(tmp_path, *LONG, nnodes="2:4", policy=policy, env={"HOLD_AT": "40"}) as run:
         run.cluster.form("a", "b", "s", "t")
-        run.wait_steps(9)
+        run.wait_step(9)
         wait_for_files(run, tmp_path / "files")
         for node in run.active():
             node.kill_node()
@@ -143,9 +146,9 @@ def test_both_nodes_lost_the_files_are_used(tmp_path: Path) -> None:
 
 
 def test_one_active_node_has_its_copy_on_the_standby_that_came_after_it(tmp_path: Path) -> None:
-    with running(tmp_path, "cycle.py", nnodes="1:2") as run:
+    with running(tmp_path, "cycle.py", nnodes="1:2", env={"CRAWL_AT": "5"}) as run:
         a, _ = run.cluster.form("a", "b")
-        run.wait_steps(5)
+        run.wait_step(5)
         a.kill_node()
         run.assert_bitwise()
         run.assert_lost_at_most(2)
@@ -177,9 +180,9 @@ def test_a_new_run_with_the_same_id_goes_on_from_the_files(tmp_path: Path) -> No
 
 def test_both_nodes_lost_without_files_is_an_honest_end(tmp_path: Path) -> None:
     policy = f"checkpoint: {{replicas: 2}}\n{EXACT_OR_NOT_AT_ALL}"
-    with running(tmp_path, *LONG, nnodes="2:4", policy=policy) as run:
+    with running(tmp_path, *LONG, nnodes="2:4", policy=policy, env={"HOLD_AT": "40"}) as run:
         run.cluster.form("a", "b", "s", "t")
-        run.wait_steps(6)
+        run.wait_step(6)
         for node in run.active():
             node.kill_node()
         codes = [run.cluster.nodes[name].wait_exit() for name in ("s", "t")]
@@ -201,9 +204,9 @@ def test_files_of_another_topology_are_refused(tmp_path: Path) -> None:
 
 
 def test_a_program_that_goes_another_way_is_stopped(tmp_path: Path) -> None:
-    with running(tmp_path, "other_way.py", nnodes="2:2", policy=EXACT_OR_NOT_AT_ALL) as run:
+    with running(tmp_path, "other_way.py", nnodes="2:2", policy=EXACT_OR_NOT_AT_ALL, env={"HOLD_AT": "14"}) as run:
         run.cluster.form("a", "b")
-        run.wait_steps(6)
+        run.wait_step(6)
         run.kill_worker(random.Random(0))
         assert {n.wait_exit() for n in run.cluster.nodes.values()} == {1}, run.logs()
         log = run.cluster.nodes["a"].log
@@ -215,9 +218,9 @@ def test_a_program_that_goes_another_way_is_stopped(tmp_path: Path) -> None:
 
 def test_a_state_that_turns_to_nan_is_not_used_again(tmp_path: Path) -> None:
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}, interval_steps: 3, keep: 3}}}}\n"
-    with running(tmp_path, "nan_once.py", "FOLDER", nnodes="2:2", policy=policy) as run:
+    with running(tmp_path, "nan_once.py", "FOLDER", nnodes="2:2", policy=policy, env={"HOLD_AT": "12"}) as run:
         run.cluster.form("a", "b")
-        run.wait_steps(6)
+        run.wait_step(6)
         run.kill_worker(random.Random(0))
         run.assert_bitwise()
         plans = {e["to_generation"]: e for e in run.cluster.all_events("plan_committed")}
@@ -265,9 +268,9 @@ def told(node: Node, event: str) -> list[dict[str, Any]]:
 
 
 def test_a_vault_killed_as_the_plan_is_made_costs_nothing(tmp_path: Path) -> None:
-    with running(tmp_path, "epochs.py", nnodes="2:2") as run:
+    with running(tmp_path, "epochs.py", nnodes="2:2", env={"HOLD_AT": "12"}) as run:
         nodes = run.cluster.form("a", "b")
-        run.wait_steps(4)
+        run.wait_step(4)
         vaults = vaults_of(nodes[1])
         run.kill_worker(random.Random(7))
         nodes[1].wait_event("plan_committed", to_generation=2)

@@ -7,11 +7,12 @@ import signal
 from pathlib import Path
 
 from tests.e2e.cluster import cluster, starts
+from tests.e2e.endless import tell_to_stop, until_told
 from tests.messages import mentions
 
 
 def test_sigkill_of_one_worker_restarts_in_place_and_twice_replaces(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "60"}, preload=False) as c:
+    with cluster(tmp_path, env=until_told(tmp_path), preload=False) as c:
         a, b, s = c.form("a", "b", "c")
         a.wait_step(3)
         killed = b.worker_pids(1)[0]
@@ -22,7 +23,9 @@ def test_sigkill_of_one_worker_restarts_in_place_and_twice_replaces(tmp_path: Pa
         assert first["active"] == {"0": "a", "1": "b"}
         fault = b.wait_event("fault_detected", failure_class="process_crash")
         assert fault["suspects"] == [{"node_id": "b", "rank": 1}]
-        assert first["time"] - fault["time"] < 5.0  # 0.1 s, and room for a busy machine
+        assert "report" not in first["reason"], (
+            "it was decided on the reports of all, not after waiting for one in vain"
+        )
         for node in (a, b):
             node.wait_event("training_resumed", generation=2)
             done = node.wait_event("recovery_completed", generation=2)
@@ -40,6 +43,7 @@ def test_sigkill_of_one_worker_restarts_in_place_and_twice_replaces(tmp_path: Pa
         assert second["quarantined"] == ["b"]
         s.wait_event("training_resumed", generation=3, rank=1)
         b.wait_event("agent_parked")
+        tell_to_stop(c)
         assert [n.wait_exit() for n in (a, b, s)] == [0, 0, 0]
         c.assert_nothing_left(within_s=15)
 
@@ -73,12 +77,13 @@ def test_without_restarts_the_node_is_replaced_and_without_standby_the_run_fails
 
 
 def test_without_policy_nothing_is_attached_and_a_crash_costs_only_the_victim(tmp_path: Path) -> None:
-    with cluster(tmp_path, policy=None, env={"STEPS": "30"}) as c:
+    with cluster(tmp_path, policy=None, env=until_told(tmp_path)) as c:
         a, b, _ = c.form("a", "b", "c")
         a.wait_step(3)
         os.kill(b.worker_pids(1)[0], signal.SIGKILL)
         plan = a.wait_event("plan_committed", generation=2)
         assert (plan["action"], plan["active"]) == ("restart", {"0": "a", "1": "b"})
+        tell_to_stop(c)
         assert [n.wait_exit() for n in c.nodes.values()] == [0, 0, 0]
         assert ("2", "0", "0") in starts(a)
         assert ("2", "1", "1") in starts(b)

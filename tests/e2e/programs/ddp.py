@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -19,6 +20,16 @@ def fault(name: str, step: int) -> bool:
     rank, at, *limit = (int(part) for part in value.split(":"))
     seen = int(os.environ.get("LMRES_GENERATION", "1"))
     return rank == dist.get_rank() and at == step and seen <= (limit[0] if limit else 1)
+
+
+def is_last(step: int) -> bool:
+    """Once STOP_FILE exists, rank 0 names the next step as the last. That step's all-reduce orders it for all ranks."""
+    if "STOP_FILE" not in os.environ or not os.path.exists(os.environ["STOP_FILE"]):
+        return False
+    stop = Path(os.environ["STOP_FILE"])
+    if dist.get_rank() == 0 and not any(stop.parent.glob("last-step-*")):
+        stop.with_name(f"last-step-{step + 1}").touch()
+    return stop.with_name(f"last-step-{step}").exists()
 
 
 def main() -> None:
@@ -45,6 +56,8 @@ def main() -> None:
         if rank == 0:
             print(f"step {step}", *([time.time()] if "STAMP" in os.environ else []), flush=True)
         time.sleep(STEP_S)
+        if is_last(step):
+            break
     time.sleep(float(os.environ.get("LAST_S", "0")) * rank)
     if fault("LATE", STEPS):
         os._exit(9)

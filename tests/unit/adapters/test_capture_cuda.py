@@ -20,7 +20,8 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import State
 from tests.unit.adapters import capture_kit as kit
 
-WAITED_MS = 40.0
+WAITED_MS = 3_600_000.0
+"""What the fake device says it has waited. No real time in a test comes near it."""
 
 
 class Device:

@@ -40,11 +40,14 @@ def net(width=32, dropout=0.2):
 
 def pace(step):
     """One line a step, and time enough to be hit. After step HOLD_AT the first workers wait to be killed, and after
-    step HOLD_AGAIN_AT the second ones."""
+    step HOLD_AGAIN_AT the second ones. After step CRAWL_AT the first workers take a second for each step: for tests
+    whose fault needs further steps."""
     # In one write: without buffering, ``print`` writes the line's end later, perhaps after the line of another rank.
     sys.stdout.write(f"rank {os.environ['RANK']} step {step}\n")
     sys.stdout.flush()
     time.sleep(float(os.environ.get("STEP_S", "0")))
+    if "CRAWL_AT" in os.environ and step > int(os.environ["CRAWL_AT"]) and os.environ["LMRES_GENERATION"] == "1":
+        time.sleep(1)
     for start, name in (("1", "HOLD_AT"), ("2", "HOLD_AGAIN_AT")):
         if str(step) == os.environ.get(name) and os.environ["LMRES_GENERATION"] == start:
             time.sleep(3600)
