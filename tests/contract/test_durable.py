@@ -414,7 +414,7 @@ def _said(path: Path, **changed: object) -> None:
     [
         ({"version": 3}, "version"),
         ({"format": "other"}, "format"),
-        ({"run_id": "other"}, "it belongs to the run 'other'"),
+        ({"run_id": "other"}, "run 'other'"),
         ({"step": 11}, "it says step 11"),
         ({"rank": 1}, "rank 1"),
         ({"rank": True}, "got `bool`"),

@@ -708,7 +708,7 @@ def test_a_process_that_cannot_become_the_worker_starts_cold_in_place(pair: Pair
     ran = pair.finish(worker)
     assert (ran.status, ran.out) == (0, "0 True\n")
     assert ran.reports == ["attached"]
-    assert "starts cold" in ran.err
+    assert "warm worker starts cold" in ran.err
 
 
 def test_a_standby_that_has_not_run_the_program(pair: Pair) -> None:

@@ -141,7 +141,7 @@ def test_the_trainer_begins_at_its_own_checkpoint(nursery: Nursery, tmp_path: Pa
         run.kill_worker(random.Random(1))
         run.assert_bitwise()
         run.assert_lost_at_most(2)
-        assert mentions(run.logs(), "repeats", "from 6")
+        assert mentions(run.logs(), "repeats", "steps from 6")
 
 
 def test_the_trainer_jumps_by_default(nursery: Nursery, tmp_path: Path) -> None:
@@ -220,7 +220,7 @@ def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> N
         resumed = trial.resumed(step, resume="framework")
         assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
         assert resumed.last_words == clean.last_words
-    assert mentions(resumed.err[0], "repeats", "from 16")
+    assert mentions(resumed.err[0], "repeats", "steps from 16")
 
 
 @pytest.mark.parametrize(

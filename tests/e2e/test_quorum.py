@@ -76,7 +76,7 @@ def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path
                 (tmp_path / "notes" / f"{trouble} 1").touch()
             run.wait_back(1, victim)
         run.end()
-        assert "not answered" in run.holder(first).log, "the heartbeat finds a frozen replica"
+        assert "process has not answered" in run.holder(first).log, "the heartbeat finds a frozen replica"
         assert {note["pid"] for note in run.notes(0)} == {first}
 
 
@@ -173,7 +173,7 @@ def test_a_large_state_is_sent_beside_the_training(tmp_path: Path, kind: str, np
         run.wait_back(nproc, victim)
         run.end(shards=nproc)
         log = run.holder(victim).log
-        assert log.count("beside the training") == nproc
+        assert log.count("received the state") == nproc
         assert received_at_entry(log) < 0.5
         assert {note["pid"] for note in run.notes(0)} == {first}
 
@@ -346,7 +346,7 @@ def test_an_agent_does_not_wait_for_ever_for_the_others(tmp_path: Path) -> None:
     with training(tmp_path) as run:
         alone = run.agents.start("a", conf={"join_timeout": "4"})
         assert alone.wait_exit() == 75
-        assert "1 of 2" in alone.log
+        assert "1 of 2 places" in alone.log
 
 
 def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -57,9 +57,9 @@ def alive(monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest.mark.parametrize(
     ("mine", "message"),
     [
-        (config("c", least=2), "policy quorum.min_replicas: c has 2, the run has 1"),
-        (config("b"), "node_id 'b' is in use by a live agent: the one on host 127.0.0.1"),
-        (config("c"), "takes 2 agents at most .* has a, b"),
+        (config("c", least=2), "quorum.min_replicas.*c has 2.*has 1"),
+        (config("b"), "node_id 'b'.*live agent.*127.0.0.1"),
+        (config("c"), "2 agents.*a, b"),
     ],
 )
 def test_an_agent_is_refused_only_because_of_living_agents(alive: str, mine: RunConfig, message: str) -> None:

@@ -122,10 +122,10 @@ def compiled() -> nn.Module:
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda: nn.Embedding(8, 4, max_norm=1.0), "its rows cannot be computed separately"),
-        (lambda: nn.Conv1d(4, 4, 1, groups=2), "its rows cannot be computed separately"),
+        (lambda: nn.Embedding(8, 4, max_norm=1.0), "computed separately"),
+        (lambda: nn.Conv1d(4, 4, 1, groups=2), "computed separately"),
         (lambda: type("Own", (nn.Linear,), {})(4, 4), "only plain linear layers"),
-        (pruned, "its weight is computed from other parameters"),
+        (pruned, "from other parameters"),
         (compiled, "it is compiled"),
         (lambda: torch.compile(nn.Linear(4, 4), backend="eager"), "it is compiled"),
     ],

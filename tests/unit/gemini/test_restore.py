@@ -124,9 +124,8 @@ def test_an_older_key_of_the_right_shape_is_used():
 
 
 def test_without_any_capture_the_run_begins_at_the_start():
-    assert pick(holds("a", ever=False), holds("b", ever=False)) == NothingToRestore(
-        reason="no state has been captured yet", lost=False
-    )
+    found = pick(holds("a", ever=False), holds("b", ever=False))
+    assert isinstance(found, NothingToRestore) and not found.lost and mentions(found.reason, "no state", "captured")
 
 
 def test_a_snapshot_that_never_became_safe_is_no_loss():

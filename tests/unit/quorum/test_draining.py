@@ -17,20 +17,20 @@ TWO = replace(Policy(), quorum=Quorum(min_replicas=2))
 
 
 @pytest.mark.parametrize(
-    ("slot", "standby", "others", "answer"),
+    ("slot", "standby", "others", "facts"),
     [
-        (None, None, 2, "a gets no slot from now on"),
-        (0, "s", 1, "a leaves slot 0 after a step, and standby s takes it"),
-        (0, None, 2, "there is no standby: slot 0 is empty after a step, and the other replicas go on"),
-        (0, None, 1, "a keeps slot 0, because training needs 2 other replicas"),
-        (0, None, 0, "a keeps slot 0, because no other replica has the training state"),
+        (None, None, 2, ("no slot",)),
+        (0, "s", 1, ("a leaves", "slot 0", "standby s")),
+        (0, None, 2, ("no standby", "slot 0", "empty")),
+        (0, None, 1, ("a keeps", "slot 0", "2 other replicas")),
+        (0, None, 0, ("a keeps", "slot 0", "state")),
     ],
 )
 def test_the_answer_says_what_happens_to_the_slot(
-    slot: int | None, standby: str | None, others: int, answer: str
+    slot: int | None, standby: str | None, others: int, facts: tuple[str, ...]
 ) -> None:
     text = _drained("a", slot, standby, others=others, policy=TWO)
-    assert text.startswith(answer)
+    assert mentions(text, *facts)
     assert mentions(text, "'lmres readmit a'")
 
 

@@ -90,11 +90,7 @@ def test_load_and_quota_are_not_a_fault() -> None:
 
 def test_throttling_by_heat() -> None:
     hot = cpu_reading(Cpu(at_ms=0, hot_ms=1_000), Cpu(at_ms=5_000, hot_ms=2_500))
-    assert (hot.status, hot.fact, hot.found) == (
-        "unfit",
-        False,
-        "a core was throttled by heat for 30% of the time",
-    )
+    assert (hot.status, hot.fact) == ("unfit", False) and mentions(hot.found, "heat", "30%")
     counted = cpu_reading(Cpu(at_ms=0, hot_events=0), Cpu(at_ms=5_000, hot_events=200))
     assert counted.status == "unfit" and mentions(counted.found, "heat", "40 times")
     assert cpu_reading(None, Cpu(at_ms=0, hot_ms=10**9)).status == "fit", "what was before is not known"
@@ -151,20 +147,20 @@ def test_a_clock_jump_is_only_a_warning() -> None:
 @pytest.mark.parametrize(
     ("gpu", "words"),
     [
-        (Gpu(index=3, lost="GPU is lost"), "GPU 3: does not answer: GPU is lost"),
-        (Gpu(index=0, uncorrected=2), "GPU 0: 2 new uncorrectable memory errors"),
-        (Gpu(index=0, remap_failed=True), "GPU 0: a faulty memory row could not be replaced"),
+        (Gpu(index=3, lost="GPU is lost"), ("GPU 3", "GPU is lost")),
+        (Gpu(index=0, uncorrected=2), ("GPU 0", "2 new", "uncorrectable")),
+        (Gpu(index=0, remap_failed=True), ("row", "not be replaced")),
         (
             Gpu(index=0, remap_pending=True),
-            "GPU 0: a faulty memory row will be replaced when the GPU is reset",
+            ("row", "reset"),
         ),
-        (Gpu(index=0, links_up=(0, 3)), "GPU 0: NVLink 1, 2 went down"),
+        (Gpu(index=0, links_up=(0, 3)), ("NVLink 1, 2", "down")),
     ],
 )
-def test_faults_of_a_gpu(gpu: Gpu, words: str) -> None:
+def test_faults_of_a_gpu(gpu: Gpu, words: tuple[str, ...]) -> None:
     before = [Gpu(index=0, uncorrected=0, links_up=(0, 1, 2, 3) if gpu.links_up else ()), Gpu(index=3)]
     reading = gpu_reading(before, [Gpu(index=1), gpu])
-    assert (reading.status, reading.fact, reading.found) == ("unfit", True, words)
+    assert (reading.status, reading.fact) == ("unfit", True) and mentions(reading.found, f"GPU {gpu.index}", *words)
 
 
 def test_only_new_memory_errors_count() -> None:

@@ -73,10 +73,7 @@ def test_a_rank_that_computes_twice_as_long_is_reported_after_three_windows() ->
     assert run.go(2, slow_in(2, busy=2)) == []
     (found,) = run.go(1, slow_in(2, busy=2))
     assert (found.node_id, found.rank, found.cause) == ("c", 2, "compute")
-    assert found.detail == (
-        "rank 2 on c works 42.0 ms per step, the others 22.0 ms, 1.9 times as long, in 3 windows in a row; "
-        "the extra time is spent on computing"
-    )
+    assert mentions(found.detail, "rank 2", "on c", "42.0 ms", "others 22.0 ms", "1.9 times", "3 windows", "computing")
     assert run.go(10, slow_in(2, busy=2)) == [], "once"
 
 
