@@ -29,6 +29,10 @@ the ranks involved. The first rule that applies decides:
     observed. It is at fault only if other members of its groups wait too, and ranks that make progress excuse it as in
     (c). If all ranks are quiet in the same phase, the phase is reported without a suspect.
 
+The reports are never from exactly the same moment. A long wait may end between two of them: one rank is then seen still
+waiting, and the rank that it waited for is seen after its arrival. So ranks that wait in collectives are excused while
+another member has only just arrived. If the wait does not end, that member soon waits too and raises its own alarm.
+
 Ranks of a node that sent no report are suspects only if there are no others. If a worker's page cannot be read, only
 its process state is used. Sources: PyTorch's Flight Recorder (wait-for over sequence numbers); symmetric agreement
 among peers as in arXiv 2608.11034.
@@ -93,17 +97,55 @@ def localize(sightings: Iterable[Sighting], *, unheard: Mapping[str, Sequence[in
     """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
     report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
     scene = CollectiveScene(sightings, unheard or {})
-    return (
-        _only_rank(scene)
-        or _stopped(scene, direct=True)
-        or _desync(scene)
-        or _blocking_ranks(scene)
+    certain = _only_rank(scene) or _stopped(scene, direct=True) or _desync(scene)
+    if certain is not None:
+        return certain
+    found = (
+        _blocking_ranks(scene)
         or _stopped(scene, direct=False)
         or _waiting_roots(scene)
         or _uneven_steps(scene)
         or _silent_nodes(scene)
         or _none_returns(scene)
         or _quiet_ranks(scene)
+    )
+    return replace(found, excused=True) if _wait_may_be_over(scene, found) else found
+
+
+# -- reports from different moments -----------------------------------------------------------------------------------
+
+
+def _wait_may_be_over(scene: CollectiveScene, found: Localized) -> bool:
+    """Return whether the verdict rests on ranks that wait, and that may have been released since they were observed."""
+    suspects = {s.rank for s in found.suspects}
+    if any(r.is_stopped for r in scene.ranks.values() if r.number in suspects):
+        return False
+    quiet = [r for r in scene.ranks.values() if r.is_quiet]
+    quiet = [r for r in quiet if r.number in suspects] or quiet
+    if not quiet or not all(_waits(scene, r) for r in quiet):
+        return False
+    timeout_ms = min(r.timeout_ms for r in quiet)
+    moved = {n for n, r in scene.ranks.items() if r.makes_progress and 2 * r.sight.quiet_ms < timeout_ms}
+    waiting = {r.number for r in quiet}
+    return any(_has_arrived(g, moved, waiting) for g in scene.groups)
+
+
+def _waits(scene: CollectiveScene, rank: Rank) -> bool:
+    return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in scene.groups_of(rank.number))
+
+
+def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bool:
+    """Return whether a member that has just made progress is in a collective too, or beyond that of a waiting member.
+
+    ``left`` alone does not show this: the gradient reductions of a backward pass count as completed only after it.
+    """
+    ahead = {n: sight for n, sight in group.sights.items() if n in moved}
+    behind = [n for n in group.entered if n in waiting]
+    if not ahead or not behind:
+        return False
+    entered, left = max(s.entered for s in ahead.values()), max(s.left for s in ahead.values())
+    return any(group.is_waiting(n) for n in ahead) or any(
+        entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
     )
 
 
@@ -241,23 +283,14 @@ def _blocking_ranks(scene: CollectiveScene) -> Localized | None:
         "inconclusive" if unsure else "attributed",
         named,
         "; ".join(words) + silent_nodes_text(scene),
-        excused=_excused(scene, roots) or _seen_earlier(scene, roots, waits),
+        excused=_excused(scene, roots) or _others_go_on(scene, roots, waits),
     )
 
 
-def _seen_earlier(scene: CollectiveScene, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
-    """Return whether others made progress after the roots were observed: the roots may have released them since."""
-    moved = [r for r in scene.ranks.values() if r not in roots and 2 * r.sight.quiet_ms < r.timeout_ms]
-    if not any(waits.values()):
-        return bool(moved)
-    inside = all(r.is_waiting_inside or any(g.is_waiting(r.number) for g in scene.groups_of(r.number)) for r in roots)
-    return inside and any(_is_past(scene, m, r) for m in moved for r in roots)
-
-
-def _is_past(scene: CollectiveScene, rank: Rank, other: Rank) -> bool:
-    """Return whether the rank has completed a collective that the other rank had not entered."""
-    sights = [(g.sights.get(rank.number), g.entered.get(other.number)) for g in scene.groups_of(rank.number)]
-    return any(sight is not None and entered is not None and sight.left > entered for sight, entered in sights)
+def _others_go_on(scene: CollectiveScene, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
+    """Return whether no rank waits and others have just made progress: the roots may have been observed earlier."""
+    moved = (r not in roots and 2 * r.sight.quiet_ms < r.timeout_ms for r in scene.ranks.values())
+    return not any(waits.values()) and any(moved)
 
 
 def _behind(scene: CollectiveScene, waits: Mapping[int, set[int]]) -> list[Rank]:

@@ -484,6 +484,55 @@ def test_a_rank_seen_in_its_backward_pass_before_the_others_went_on_is_not_accus
     assert not localize(sights(*(replace(w, quiet_ms=TIMEOUT_MS) for w in went_on), waits)).excused
 
 
+AFTER_AN_EVALUATION = [
+    *((entered, 46, "backward") for entered in (47, 48, 49)),
+    (49, 49, "optimizer"),
+    (49, 49, "user"),
+    (50, 46, "backward"),
+    (50, 46, "collective"),
+    (50, 46, "user"),
+    (50, 49, "collective"),
+    (50, 50, "forward"),
+    (54, 50, "backward"),
+]
+"""``entered``, ``left`` and phase of a rank that has arrived where the others wait, in operations 47 to 49."""
+
+
+def after_a_wait(rank: int, seen: tuple[int, int, str], quiet_ms: int) -> WorkerSight:
+    entered, left, phase = seen
+    return worker(rank, group(entered, left, ranks=ALL[:3]), phase=phase, quiet_ms=quiet_ms)
+
+
+@pytest.mark.parametrize("waited_ms", [2 * TIMEOUT_MS, 100 * TIMEOUT_MS], ids=["evaluation", "checkpoint"])
+@pytest.mark.parametrize("phase", ["backward", "collective"])
+def test_a_wait_that_ends_between_two_reports_is_no_hang(phase: str, waited_ms: int) -> None:
+    """Rank 2 is observed while it waits for rank 1, rank 1 at any moment after its arrival, and rank 0 at either."""
+    waits = (49, 46, phase)
+    thirds = [after_a_wait(0, waits, waited_ms), *(after_a_wait(0, seen, 3) for seen in AFTER_AN_EVALUATION)]
+    for seen in AFTER_AN_EVALUATION:
+        for third in thirds:
+            found = localize(sights(third, after_a_wait(1, seen, 5), after_a_wait(2, waits, waited_ms)))
+            assert found.excused, (seen, third, found)
+
+
+@pytest.mark.parametrize("seen", AFTER_AN_EVALUATION, ids=str)
+def test_a_wait_that_does_not_end_after_an_arrival_is_a_hang(seen: tuple[int, int, str]) -> None:
+    waits = (after_a_wait(r, (49, 46, "backward"), 3 * TIMEOUT_MS) for r in (0, 2))
+    assert not localize(sights(*waits, after_a_wait(1, seen, TIMEOUT_MS))).excused
+
+
+@pytest.mark.parametrize("fields", [{"phase": "loader"}, {"phase": "user"}, {"state": "T"}], ids=str)
+def test_an_arrival_does_not_excuse_a_rank_that_is_missing(fields: dict[str, str]) -> None:
+    found = localize(sights(waiting(0), waiting(1, quiet_ms=5), late(2, **fields), waiting(3)))
+    assert (found.verdict, named(found), found.excused) == ("attributed", [("c", 2)], False)
+
+
+def test_progress_in_another_group_does_not_excuse_a_group_where_none_returns() -> None:
+    stuck = (worker(r, group(9, ranks=ALL), group(4, 3, name="7", ranks=(0, 1))) for r in (0, 1))
+    busy = (worker(r, group(9, ranks=ALL), group(80, 79, name="8", ranks=(2, 3)), quiet_ms=5) for r in (2, 3))
+    assert not localize(sights(*stuck, *busy)).excused
+
+
 def calls_per_rank(size: int) -> float:
     """Return how many calls it takes to find one late rank among ``size`` ranks, each in eight small groups."""
     workers = [
