@@ -19,6 +19,7 @@ from lmres.scout.edge import health, readers
 from lmres.scout.edge.readers import CannotRead
 from lmres.scout.health import Judge, MemoryReading
 from tests.contract.test_crew import ME, context, eventually
+from tests.messages import mentions
 
 
 class Events:
@@ -150,7 +151,7 @@ def test_a_hanging_command_blocks_nothing_and_is_reported_once(tmp_path: Path, m
     time.sleep(1.5)
     patient.fitness.close()
     (off,) = patient.events.named("protection_off")
-    assert off["parts"] == ["command"] and "did not end within 0.5 s" in off["reason"]
+    assert off["parts"] == ["command"] and "within 0.5 s" in off["reason"]
     assert patient.fitness.record is None
     eventually(
         lambda: all(p.status() == psutil.STATUS_ZOMBIE for p in psutil.Process().children() if p not in of_other_tests)
@@ -174,7 +175,7 @@ def test_a_check_that_never_answers_is_skipped_and_others_continue(
     patient.fitness.start()
     eventually(lambda: patient.events.named("protection_off"))
     (off,) = patient.events.named("protection_off")
-    assert (off["parts"], off["reason"]) == (["disk"], "it has not answered for 0.5 s")
+    assert off["parts"] == ["disk"] and mentions(off["reason"], "not answered", "0.5 s")
     sick.write_text("")
     eventually(lambda: patient.fitness.record is not None and not patient.fitness.record.fit)
     released.set()
@@ -194,14 +195,14 @@ def test_a_watch_costs_little(tmp_path: Path) -> None:
 def test_closing_leaves_nothing_of_the_command_even_in_the_first_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(watching, "CLOSE_S", 3600)  # so closing returns only if it ends the command
+    monkeypatch.setattr(health, "LEAST_TIMEOUT_S", 3600)
     pids = tmp_path / "pids"
-    command = f"setsid sh -c 'echo $$ >> {pids}; exec sleep 60' & sleep 0.3; echo $$ >> {pids}; sleep 60"
+    command = f"setsid sh -c 'echo $$ >> {pids}; exec sleep 3600' & sleep 0.3; echo $$ >> {pids}; sleep 3600"
     patient = Patient(tmp_path, HealthPolicy(interval_s=60, checks=("disk",), command=command))
     threading.Thread(target=patient.fitness.start, daemon=True).start()
     eventually(lambda: pids.exists() and len(pids.read_text().split()) == 2)
-    began = time.monotonic()
     patient.fitness.close()
-    assert time.monotonic() - began < 5.0
     assert not [p for p in pids.read_text().split() if _is_running(int(p))]
     assert patient.events.all == []
 

@@ -15,6 +15,7 @@ import psutil
 from lmres.cli.main import main
 from tests.e2e.cluster import Node
 from tests.e2e.running import Run, running
+from tests.messages import mentions
 
 LONG = ("epochs.py", "--epochs", "15")
 
@@ -60,9 +61,7 @@ def ended(run: Run, how: Callable[[Run], None]) -> int:
     how(run)
     nodes = run.cluster.nodes.values()
     assert [node.wait_exit(40) for node in nodes] == [1, 1], run.logs()
-    assert all(
-        "all files are written, and the next run with this --rdzv-id continues from them" in node.log for node in nodes
-    )
+    assert all(mentions(node.log, "all files", "--rdzv-id") for node in nodes)
     run.cluster.assert_nothing_left()
     return max(printed(run))
 
@@ -94,9 +93,11 @@ def test_workers_that_are_killed_by_the_signal_leave_their_newest_captured_step(
 
 
 def test_one_of_three_is_told_to_end_and_comes_back(tmp_path: Path) -> None:
-    with running(tmp_path, *LONG, nnodes="3:3", policy="checkpoint: {interval_steps: 50}\n") as run:
+    with running(
+        tmp_path, *LONG, nnodes="3:3", policy="checkpoint: {interval_steps: 50}\n", env={"CRAWL_AT": "3"}
+    ) as run:
         _, b, _ = run.cluster.form("a", "b", "c")
-        run.wait_steps(3)
+        run.wait_step(3)
         b.signal(signal.SIGTERM)
         assert b.wait_exit(40) == 1, run.logs()
         run.cluster.start("b")

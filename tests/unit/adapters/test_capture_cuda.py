@@ -20,7 +20,8 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import State
 from tests.unit.adapters import capture_kit as kit
 
-WAITED_MS = 40.0
+WAITED_MS = 3_600_000.0
+"""What the fake device says it has waited. No real time in a test comes near it."""
 
 
 class Device:
@@ -133,7 +134,7 @@ def test_an_untracked_change_is_found_on_the_device(device: Device) -> None:
     pending = program.start()
     pending._join()
     program.model[1].weight.data[3, 3] += 1
-    assert "in a way that torch does not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn
     assert program.copier.blocking
     assert program.start().finish().torn == ""
 
