@@ -89,7 +89,7 @@ def test_paths_may_be_given_by_name(tmp_path: Path) -> None:
     code = """
 effects.hold_back()
 os.mkdir(path="new"); assert os.listdir("new") == []
-assert shutil.copy(src="program.py", dst="copied") == "copied" and not os.path.exists("copied")
+assert shutil.copy(src="program.py", dst="copied") == "copied" and os.path.exists("copied")
 folder = tempfile.mkdtemp()
 os.mkdir(path=folder + "/real"); os.symlink(src="real", dst=folder + "/link")
 os.replace(src=folder + "/link", dst=folder + "/moved")
@@ -123,8 +123,9 @@ def test_a_folder_that_was_not_really_created_appears_empty(tmp_path: Path) -> N
     code = """
 effects.hold_back()
 os.makedirs("step-1/model")
-assert os.listdir("step-1/model") == [] == list(pathlib.Path("step-1").iterdir()) == list(os.walk("step-1/model"))[1:]
-with os.scandir(pathlib.Path("step-1")) as found: assert list(found) == []
+assert os.listdir("step-1/model") == []
+assert list(os.walk("step-1")) == [("step-1", ["model"], []), ("step-1/model", [], [])]
+with os.scandir(pathlib.Path("step-1/model")) as found: assert list(found) == []
 try: os.listdir("step-2")
 except FileNotFoundError: pass
 else: raise AssertionError

@@ -46,6 +46,8 @@ _SAVES = {
     "soundfile": ("write",),
     "pyarrow.parquet": ("write_table", "write_to_dataset"),
 }
+_LOADS = {"torch": "load", "safetensors.torch": "load_file", "numpy": "load"}
+_TRACKERS = ("wandb", "mlflow")
 _EXECUTORS = ("_ThreadBasedAsyncCheckpointExecutor", "_ProcessBasedAsyncCheckpointExecutor")
 """They write for ``async_save``. That function itself runs, because programs wait for what it returns."""
 
@@ -60,7 +62,7 @@ class Effects:
         self._undo: list[Callable[[], None]] = []
         self._streams: list[tuple[int, int]] = []
         self._writers: list[weakref.ref[Any]] = []
-        self._files = Files()
+        self.files = Files()
         self._main = threading.get_ident()
         engine.on_return.append(self.hold_back)
         engine.on_arrival.append(self.let_go)
@@ -69,8 +71,10 @@ class Effects:
         for module_name, names in _SAVES.items():
             module = sys.modules.get(module_name)
             for name in names if module is not None else ():
-                fake = _succeeded if module_name == "cv2" else _saves_in_memory(getattr(module, name, None))
-                self._replace(module, name, fake)
+                self._replace(module, name, self._saving(getattr(module, name, None), module_name))
+        for module_name, name in _LOADS.items():
+            if (module := sys.modules.get(module_name)) is not None:
+                self._replace(module, name, self.files.loading(getattr(module, name)))
         saver = sys.modules.get("torch.distributed.checkpoint.state_dict_saver")
         for name in _EXECUTORS:
             self._replace(getattr(saver, name, None), "execute_save", _saved_already)
@@ -80,14 +84,14 @@ class Effects:
                 if name.startswith("add_") or name == "flush":
                     self._replace(module.SummaryWriter, name, _nothing)  # type: ignore[union-attr]
         self._replace(time, "sleep", self._sleeping(time.sleep))
-        self._files.hold_back(self._replace)
+        self.files.hold_back(self._replace)
         self._mute()
 
     def let_go(self) -> None:
         """Restore all functions and streams. May be called more than once."""
         while self._undo:
             self._undo.pop()()
-        self._files.put_back()
+        self.files.put_back()
         self._unmute()
 
     def _replace(self, owner: Any, name: str, value: Any) -> None:
@@ -96,6 +100,23 @@ class Effects:
             return
         self._undo.append(lambda: setattr(owner, name, original))
         setattr(owner, name, value)
+
+    def _saving(self, original: Any, module_name: str) -> Any:
+        """Return a function that saves nothing in files. It does save in memory, which Python needs to pickle a
+        tensor."""
+
+        def save(*args: Any, **kwargs: Any) -> Any:
+            given = (*args, *kwargs.values())
+            if any(isinstance(each, io.BytesIO) for each in given):
+                return original(*args, **kwargs)
+            names = (each.name if isinstance(each, io.IOBase) and hasattr(each, "name") else each for each in given)
+            paths = {at: name for at, name in enumerate(names) if isinstance(name, (str, os.PathLike))}
+            if paths and module_name not in _TRACKERS:
+                content = next((each for at, each in enumerate(given) if at not in paths), None)
+                self.files.saved(paths[min(paths)], content, is_folder="checkpoint" in module_name)
+            return True if module_name == "cv2" else None
+
+        return save
 
     def _sleeping(self, original: Any) -> Any:
         """Skip sleeps of the program's own loop. Other threads, and libraries that wait for something, still sleep."""
@@ -110,7 +131,7 @@ class Effects:
     # -- streams, at the level of file descriptors ---------------------------------------------------------------------
 
     def _mute(self) -> None:
-        numbers = [1, 2, *_open_for_appending()]
+        numbers = [1, 2, *open_files(os.O_APPEND)]
         self._writers = _writers_to(numbers)
         self._flush()
         with contextlib.suppress(OSError):
@@ -142,15 +163,15 @@ class Effects:
         say(text, kept)
 
 
-def _open_for_appending() -> list[int]:
-    """Return the descriptors of the files that this process has open for appending."""
-    found = []
+def open_files(flags: int) -> dict[int, str]:
+    """Return the files that this process has open with one of these flags, by descriptor."""
+    found = {}
     for name in os.listdir("/proc/self/fd"):  # noqa: PTH208
         with contextlib.suppress(OSError):  # the descriptor of the listing itself
-            if int(name) > 2 and fcntl.fcntl(int(name), fcntl.F_GETFL) & os.O_APPEND:
+            if int(name) > 2 and fcntl.fcntl(int(name), fcntl.F_GETFL) & flags:
                 path = os.readlink(f"/proc/self/fd/{name}")  # noqa: PTH115
                 if os.path.isfile(path):  # noqa: PTH113 (not in memory, as our own)
-                    found.append(int(name))
+                    found[int(name)] = path
     return found
 
 
@@ -171,19 +192,5 @@ def _saved_already(*args: Any, **kwargs: Any) -> Future[None]:
     return saved
 
 
-def _saves_in_memory(original: Any) -> Callable[..., Any]:
-    """Return a function that saves nothing in files. It does save in memory, which Python needs to pickle a tensor."""
-
-    def save(*args: Any, **kwargs: Any) -> Any:
-        is_in_memory = any(isinstance(each, io.BytesIO) for each in (*args, *kwargs.values()))
-        return original(*args, **kwargs) if is_in_memory else None
-
-    return save
-
-
 def _nothing(*args: Any, **kwargs: Any) -> None:
     return None
-
-
-def _succeeded(*args: Any, **kwargs: Any) -> bool:
-    return True
