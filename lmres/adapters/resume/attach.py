@@ -25,6 +25,7 @@ from lmres.adapters.resume.patches import (
     loaders,
     loads,
     orders,
+    outputs,
     scalars,
     steps,
 )
@@ -95,6 +96,7 @@ def build(
         loads.watch(engine)
     keeper = StateKeeper(engine, settings, vault, restored, noted, report)
     keeper.prepare()
+    outputs.Outputs(engine, muted)
     engine.keeper = keeper
     if settings.adapter is not None:
         own.add(settings.adapter, engine, forwards)

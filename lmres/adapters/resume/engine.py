@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -50,6 +51,8 @@ MAX_REAL_STEPS = 16
 ASIDE = 1 << 30  # more than any depth of calls
 _NO_LINE = 0
 _OWN = -1
+LOOP_BEGAN = "time at which the loop first began"
+_FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which files get their times
 
 Phase = Literal["setup", "real", "skip", "live"]
 
@@ -278,6 +281,7 @@ class ResumeEngine:
 
     def _begin(self, arguments: tuple[Any, Any]) -> None:
         """Handle the first training forward, which ends the program's set-up."""
+        self.learned.setdefault(LOOP_BEGAN, time.clock_gettime(_FILE_CLOCK))
         self._rounds, self._stepped_by = Rounds(), 0
         if self.keeper is not None and self._refused is not None and not self.resume_step:
             self.give_up(self._refused)

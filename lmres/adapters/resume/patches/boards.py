@@ -16,7 +16,7 @@ import functools
 import os
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ MAX_EVENTS = 64
 MAX_EVENT_BYTES = 256
 MAX_OTHER_BYTES = 1 << 20
 """Larger files of other writers are not searched, and prevent the purge."""
+_HIGHEST = "highest step in "
 _WRITERS = "processes that wrote to TensorBoard"
 _HEAD_BYTES, _TAIL_BYTES = 12, 4
 """Around each event in a file: its length in 8 bytes and a checksum, and another checksum."""
@@ -37,6 +38,15 @@ def install(engine: ResumeEngine) -> None:
     if os.environ.get("RANK", "0") == "0":
         patch = functools.partial(_purge_lost_steps, engine)
         when_imported("torch.utils.tensorboard.writer", patch, "TensorBoard may show lost steps twice")
+
+
+def follow(engine: ResumeEngine, new_place: Callable[[str], str]) -> None:
+    """Purge in the folders to which the earlier events were copied. ``new_place`` maps absolute paths."""
+    for name in [name for name in engine.learned if name.startswith(_HIGHEST)]:
+        old = os.path.abspath(name.removeprefix(_HIGHEST))  # noqa: PTH100
+        if (new := new_place(old)) != old:
+            highest = engine.learned.pop(name)
+            engine.learned |= {_HIGHEST + new: highest, _HIGHEST + os.path.relpath(new): highest}
 
 
 def _purge_lost_steps(engine: ResumeEngine, module: Any) -> None:
@@ -49,7 +59,7 @@ def _purge_lost_steps(engine: ResumeEngine, module: Any) -> None:
     def add_event(self: Any, event: Any, step: Any = None, walltime: Any = None) -> Any:
         if step is None or engine.is_followed:
             return original(self, event, step, walltime)
-        name, journal = f"highest step in {os.path.normpath(self.get_logdir())}", engine.journal
+        name, journal = _HIGHEST + os.path.normpath(self.get_logdir()), engine.journal
         step = step if type(step) is int else _number(engine, step)
         highest, events = engine.learned.get(name, (-1, None))
         if engine.phase == "setup":
