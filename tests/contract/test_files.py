@@ -21,7 +21,7 @@ from lmres.gemini.session import SetAside
 from lmres.policy import parse_policy
 from lmres.rendezvous.edge.events import EventLog
 from lmres.rendezvous.vault_orders import VaultScene
-from tests.contract.durable_kit import TOPOLOGY, make
+from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.contract.test_safekeeping import FIRST, SECOND, Agent
 from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
@@ -194,6 +194,29 @@ def test_a_new_job_takes_the_history_that_was_continued_last(stack: ExitStack, t
     write(tmp_path / "files", 20, 2, history=2)
     write(tmp_path / "files", 5, 3, history=3, ranks=(0,))
     assert chosen(listed(agent_of(stack, tmp_path, tmp_path / "files"))) == (20, 2)
+
+
+def test_manifests_of_the_versions_1_and_2_are_read(stack: ExitStack, tmp_path: Path) -> None:
+    """Names and check sums are those that the releases f634b89 (version 1) and c543680 (both) wrote."""
+    folder = tmp_path / "files" / "run-1-4e65d3fbe8ad6535681b021b" / "step-000000000007-g000001"
+    folder.mkdir(parents=True)
+    parts = {name: {"xxh3_128": part(name.encode()).digest, "length": len(name)} for name in ("shared", "own", "log")}
+    same = {"format": "lmres-image", "run_id": RUN, "step": 7, "origin": 1, "topology": TOPOLOGY, "parts": parts}
+    for rank, check, name, data in (
+        (0, "8b91585bfe60a8e6", "safetensors", "ownshared"),
+        (1, "b6bf90575feefad9", "own", "own"),
+    ):
+        fields = {**same, "version": rank + 1, "rank": rank, "finite": True, "trust": "unverified", "check": check}
+        (folder / f"rank-00000{rank}.json").write_text(json.dumps(fields))
+        (folder / f"rank-00000{rank}.{name}").write_text(data)
+        (folder / f"rank-00000{rank}.log").write_text("log")
+    node = node_of(stack, tmp_path, tmp_path / "files")
+    copies = node.vault.freeze(0)
+    assert [(copy.key, copy.for_all) for copy in copies] == [((7, 1), True)]
+    restore(node, 2, copies, (7, 1), (1,))
+    found = worker_of(stack, node, 2, rank=1).await_restore(BOUND_S)
+    assert found is not None
+    assert (bytes(found.shared), bytes(found.own)) == (b"shared", b"own")
 
 
 # -- pruning
