@@ -5,15 +5,15 @@ the same key, so states of different steps or generations never mix. A key is sk
 
 - it is banned, because it led to a failure before;
 - it holds values that are not finite;
-- it is doubted, because silent corruption may have reached it;
+- it is doubted, because silent corruption may have reached it, unless nothing else is left (``choose_despite``);
 - its replicas differ, and the group had no time to compare them;
 - it belongs to a group of another shape.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
 from lmres.gemini.inventory import PART_NAMES, Copy, Doubt, Holdings, Key, StatePart, Trust, newest_first
@@ -89,6 +89,25 @@ def choose(
             return _choice(key, found, slots, local_world_size, refused)
         refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
     return _nothing(stock, topology, refused)
+
+
+def choose_despite(
+    choose_with: Callable[[tuple[Doubt, ...]], RestoreChoice | NothingToRestore],
+    earlier: tuple[Doubt, ...],
+    doubts: tuple[Doubt, ...],
+) -> tuple[RestoreChoice, tuple[Doubt, ...]] | None:
+    """Return a doubted state and the doubts that remain, if no other state is left. That is better than step 0.
+
+    A state that only the newest doubt covers is preferred to one that an ``earlier`` doubt has rolled back. States that
+    the run has given up, with a doubt about all steps, are never taken.
+    """
+    for kept in (earlier, tuple(d for d in earlier if not d.step)):
+        found = choose_with(kept)
+        if isinstance(found, RestoreChoice):
+            left = tuple(d for d in dict.fromkeys((*earlier, *doubts)) if not d.covers((found.step, found.origin)))
+            reason = f"{found.reason}; it is unverified and may be corrupt, but no trusted state is left"
+            return replace(found, trust="unverified", reason=reason), left
+    return None
 
 
 def copies_of(holdings: Iterable[Holdings], key: tuple[int, int], ranks: Iterable[int]) -> tuple[Copy, ...]:

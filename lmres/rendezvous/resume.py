@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from lmres.gemini.inventory import Doubt, Holdings, topology_text
-from lmres.gemini.restore import NothingToRestore, RestoreChoice, Stock, choose
+from lmres.gemini.restore import NothingToRestore, RestoreChoice, Stock, choose, choose_despite
 from lmres.policy import Policy
 from lmres.rendezvous.plan import ActiveNode, Plan
 from lmres.rendezvous.records import Formed, Member, RunConfig
@@ -134,7 +134,12 @@ def newest_trusted(view: View, head: Plan) -> tuple[int, int] | None:
     """Return the newest state that may be restored according to the evidence of this generation. None: any state
     may."""
     limits = [e.trusted for e in view.evidence(head.generation) if e.reaction == "recover" and e.trusted is not None]
-    return min(limits, default=None)
+    return min((limit for limit in limits if limit[0]), default=None)  # a doubt never leads back to step 0
+
+
+def _is_corrupt(view: View, head: Plan) -> bool:
+    found = view.evidence(head.generation)
+    return any(e.reaction == "recover" and e.cause.failure_class == "silent_corruption" for e in found)
 
 
 def doubts_of(head: Plan | None, trusted: tuple[int, int] | None) -> tuple[Doubt, ...]:
@@ -166,16 +171,23 @@ def resume(
     held, doubts = known.held, doubts_of(head, trusted)
     newest = max((key.origin for key in known.stock.copies), default=0)
     origin = 1 + max(newest, head.origin if head is not None else 0)
-    found = choose(
-        known.stock,
-        slots=slots,
-        local_world_size=config.local_world_size,
-        topology=topology_text(nodes=len(slots), local_world_size=config.local_world_size),
-        banned=frozenset((b.step, b.origin) for b in view.banned()),
-        trusted=trusted,
-        doubts=doubts,
-    )
-    silence = _without(view, held)
+
+    def pick(doubts: tuple[Doubt, ...], trusted: tuple[int, int] | None = None) -> RestoreChoice | NothingToRestore:
+        return choose(
+            known.stock,
+            slots=slots,
+            local_world_size=config.local_world_size,
+            topology=topology_text(nodes=len(slots), local_world_size=config.local_world_size),
+            banned=frozenset((b.step, b.origin) for b in view.banned()),
+            trusted=trusted,
+            doubts=doubts,
+        )
+
+    found, silence = pick(doubts, trusted), _without(view, held)
+    if head is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and not silence:
+        found, doubts = choose_despite(pick, head.doubts, doubts) or (found, doubts)
+    elif head is not None and isinstance(found, RestoreChoice) and trusted is None and _is_corrupt(view, head):
+        found = replace(found, trust="unverified")
     match found:
         case RestoreChoice():
             return Resume(

@@ -183,6 +183,16 @@ def corruption_and_nothing_is_trusted() -> Story:
     return story
 
 
+def corruption_and_the_trusted_state_is_gone() -> Story:
+    story = watched(nodes="ab", checkpointing=True)
+    story.finds("a", "silent_corruption", "b", "its computation differs", trusted=(4, 1))
+    story.holds("a", "0@4/1", "0@9/1").holds("b", "1@9/1").commits()
+    story.forms()
+    story.exits("b", -9, step=9)
+    story.holds("a", "0@9/1").holds("b", "1@9/1").commits()
+    return story
+
+
 def corruption_in_files_is_not_taken_later() -> Story:
     story = watched(nodes="ab", checkpointing=True)
     story.finds("a", "silent_corruption", "b", "its parameters differ", evict=True, trusted=(8, 1))

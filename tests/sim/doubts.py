@@ -14,6 +14,7 @@ from lmres.gemini.inventory import Key
 from lmres.rendezvous.plan import Cause, Plan
 from lmres.rendezvous.records import Evidence, HostHealth
 from lmres.scout.localize import Suspect
+from tests.sim.invariants import truth
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -97,8 +98,20 @@ class Doubts:
         if plan.fallback.reason and before is not None:
             self.taints.append(Taint(oracle.epoch, Key(0, 0), before.origin, plan))
         for evidence in oracle.read(plan).evidence if before is not None else ():
-            if evidence.reaction == "recover" and evidence.trusted is not None and before is not None:
+            if evidence.reaction == "recover" and evidence.trusted not in (None, (0, 0)) and before is not None:
                 self.taints.append(Taint(oracle.epoch, Key(*evidence.trusted), before.origin))
+        if plan.action != "stop" and self._is_last_resort(plan):
+            left = {(d.step, d.origin, d.until) for d in plan.doubts}
+            self.taints = [t for t in self.taints if t.given_up_by is not None or (*t.trusted, t.origin) in left]
+
+    def _is_last_resort(self, plan: Plan) -> bool:
+        """Whether the plan restores a doubted state, says so, and no trusted one is left."""
+        states, read = self.world.states, self.world.oracle.read(plan)
+        if "it is unverified" not in plan.reason or plan.trust != "unverified":
+            return False
+        vaults = truth.vaults_of(self.world, read.told)
+        trusted = (key for key in states.keys(vaults) - read.banned if not self.is_distrusted(key))
+        return not any(states.is_whole(key, len(plan.active), vaults) for key in trusted)
 
     def is_distrusted(self, key: Key, *, before: Plan | None = None) -> bool:
         """Whether this state must not be restored any more. ``before``: what this plan gives up does not count."""

@@ -1,5 +1,5 @@
 """Once a plan was made from evidence that casts doubt on all states newer than one, none of those is ever restored, by
-that plan or by a later one."""
+that plan or by a later one, unless no other state is left and the plan says that it is unverified."""
 
 from lmres.gemini.inventory import Key
 from lmres.rendezvous.plan import Plan
