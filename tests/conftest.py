@@ -1,18 +1,21 @@
-"""What holds for all tests: each is marked with its part of the check (``parts``)."""
+"""What holds for all tests: each is marked with its part of the check (``parts``), and ends what it starts
+(``leaks``)."""
 
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterator
 
 import pytest
 
-from tests import parts
+from tests import leaks, parts
 
 
 def pytest_configure(config: pytest.Config) -> None:
     for name, holds in parts.PARTS.items():
         config.addinivalue_line("markers", f"{name}: {holds}")
     config.addinivalue_line("markers", "alone: a test of detection, beside which no other test may run")
+    leaks.mark_descendants()
     # A shell makes its background jobs ignore SIGINT, and all programs that they start.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -28,3 +31,24 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("e2e")
         if parts.runs_alone(test):
             item.add_marker("alone")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def module_leaves_nothing() -> Iterator[leaks.Owners]:
+    """Check after the fixtures of a module have ended. Yields the tests that started what was left to this check."""
+    before, owners = leaks.running(), leaks.Owners()
+    yield owners
+    leaks.fail_if_left(before, owners)
+
+
+@pytest.fixture(autouse=True)
+def leaves_nothing(request: pytest.FixtureRequest, module_leaves_nothing: leaks.Owners) -> Iterator[None]:
+    """Fail a test that leaves a thread or a process behind, after all its other fixtures have ended."""
+    before = leaks.running()
+    yield
+    fixtures = request._fixture_defs.values()  # also those that were requested while the test ran
+    if any(f.scope in ("class", "module") and f.argname != "module_leaves_nothing" for f in fixtures):
+        # A fixture that tests share may start something for a later test.
+        module_leaves_nothing.update(dict.fromkeys(leaks.running() - before, request.node.name))
+    else:
+        leaks.fail_if_left(before, {})

@@ -205,6 +205,7 @@ def test_closing_leaves_nothing_of_the_command_even_in_the_first_round(
     patient.fitness.close()
     assert not [p for p in pids.read_text().split() if _is_running(int(p))]
     assert patient.events.all == []
+    patient.fitness._first_round.set()  # the start still waits for it
 
 
 def _is_running(pid: int) -> bool:

@@ -97,6 +97,7 @@ def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None
             config={"state_dir": str(tmp_path / "state"), "timeout": "10"},
         )
         handler = LmresHandler(options, None)
+        events = handler._pending.events
 
         def send() -> None:
             with silent.accept()[0]:
@@ -107,6 +108,7 @@ def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None
         with pytest.raises(SystemExit) as ended:
             handler.next_rendezvous()
         sender.join()
+        events.close()  # an agent that has not started leaves this to the end of its process
         assert ended.value.code == 1
 
 

@@ -50,6 +50,8 @@ NOT_READ = {*LAUNCH_VARIABLES, "PYTHONHASHSEED", "TORCHELASTIC_SIGNALS_TO_HANDLE
 READ_BY_IMPORTS = ("PYTHON", "PYTORCH", "TORCH", "OMP_", "KMP_", "MKL_", "OPENBLAS", "LD_", "LOGLEVEL", "TMPDIR")
 """Variables that begin so may have an effect while Python starts or modules are imported."""
 IN_NETWORK = ["ip", "netns", "exec"]
+HELPERS: set[int] = set()
+"""The pids of the helpers. They outlive the test that starts them."""
 _CLONE_NEWNET = 0x4000_0000
 _MAX_BYTES = 1 << 20
 _START_S = 60.0
@@ -146,7 +148,8 @@ def _helper(python: str, imported: tuple[str, ...]) -> tuple[socket.socket, dict
     with theirs:
         imports = (*IMPORTS, COMPILER) if python == sys.executable else IMPORTS
         command = [python, "-u", "-c", PROGRAM.format(theirs.fileno()), *imports, *imported]
-        subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env, start_new_session=True)
+        helper = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env, start_new_session=True)
+    HELPERS.add(helper.pid)
     return ours, _import_settings(env)
 
 

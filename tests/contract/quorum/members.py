@@ -75,10 +75,6 @@ class Members:
         for members, _ in self._created:
             members.leave(has_finished=False)
         self.pulse.close()
-        for _, replicas in self._created:  # each group has a thread that polls, which would slow all later tests
-            for each in filter(None, (replicas._now, replicas._met, replicas._newest, replicas.local)):
-                each.leave()
-                each.free()
 
     def create(self, slot: int, rank: int = 0) -> tuple[Membership, Replicas]:
         """Return what a process has of its replicas. Waits for the other ranks of this one."""

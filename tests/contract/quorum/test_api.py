@@ -22,6 +22,7 @@ from lmres.quorum.checkpointing.http_transport import HTTPTransport
 from lmres.quorum.checkpointing.pg_transport import PGTransport
 from lmres.quorum.manager import WorldSizeMode
 from lmres.quorum.process_group import ManagedProcessGroup
+from tests import leaks
 from tests.e2e.cluster import free_port
 
 NAMES = {
@@ -95,7 +96,9 @@ def test_a_replica_alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_diloco_moves_the_shards_of_a_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LMRES_QUORUM_ENDPOINT", f"127.0.0.1:{free_port()}")
+    earlier = leaks.running()
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    leaks.excuse_gloo(earlier)  # torch keeps the group of a sharded model, also after it is destroyed
     try:
         model = torch.nn.Linear(2, 1, bias=False)
         fully_shard(model, mesh=init_device_mesh("cpu", (1,)))

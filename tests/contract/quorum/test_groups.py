@@ -381,7 +381,8 @@ def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.M
 
     other = threading.Thread(target=freeze)
     other.start()
-    here = Replicas(me, 2, Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"))
+    epochs = Epochs(me)
+    here = Replicas(me, 2, epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"))
     here.enter(1, Holds.ALIKE, least=1)
     RunStore(store.clone(), "/2/0/control/").wait(["0/0"])
     time.sleep(0.2)
@@ -389,6 +390,7 @@ def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.M
     Frozen.thaw.set()
     assert [each.name for each in threading.enumerate() if each.name == "lmres-prepare"] == []
     other.join()
+    epochs.epochs.append(Epoch(number=3, members=(me,)))  # ends the thread that waits for one
 
 
 def test_ranks_agree_on_a_step_also_if_none_trains_at_first() -> None:

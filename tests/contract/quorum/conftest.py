@@ -1,0 +1,61 @@
+"""These tests play whole processes in threads. What a replica keeps until its process ends is ended here."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from lmres.quorum.edge.gloo import GlooGroup
+from lmres.quorum.edge.membership import Membership
+from lmres.quorum.edge.pulse import Pulse
+from lmres.quorum.edge.replicas import Replicas
+from tests import leaks
+
+END_S = 5.0
+
+
+@pytest.fixture(autouse=True)
+def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Iterator[None]:
+    """Do what the end of a process does: end its pulse, its waits for epochs and its groups, whose threads poll."""
+    before, threads = leaks.running(), set(threading.enumerate())
+    pulses, memberships, replicas, groups, left_behind = [], [], [], weakref.WeakSet(), []
+
+    def after(kind: type, method: str, note: Any) -> None:
+        original = getattr(kind, method)
+
+        def noting(self: Any, *args: Any, **kwargs: Any) -> None:
+            original(self, *args, **kwargs)
+            note(self)
+
+        monkeypatch.setattr(kind, method, noting)
+
+    after(Pulse, "__init__", pulses.append)
+    after(Membership, "__init__", memberships.append)
+    after(Replicas, "__init__", replicas.append)
+    after(GlooGroup, "__init__", groups.add)
+    after(GlooGroup, "_leave_behind", lambda group: left_behind.append(True))
+    yield
+    for each in replicas:
+        each.stop()
+    report = threading.excepthook
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(threading, "excepthook", lambda error: error.exc_type is SystemExit or report(error))
+        for each in (*replicas, *memberships):
+            with each._changed:
+                each._changed.wait = lambda timeout=None: sys.exit()
+                each._changed.notify_all()
+        for thread in set(threading.enumerate()) - threads:
+            if "enter" in thread.name:
+                thread.join(END_S)
+    for pulse in pulses:
+        pulse.close()
+    for group in list(groups):
+        group.leave()
+        group.free()
+    if left_behind:  # gloo can not end a group in which a collective was cut at a bad moment
+        leaks.excuse_gloo(before)
