@@ -52,7 +52,7 @@ def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
     rows = [["ID", "CLASS", "ACTION", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
     for i in incidents:
         total = "-" if i.total_s is None else f"{i.total_s:.2f} s"
-        rows.append([i.name, i.failure_class, i.action, total, *level_cells(i), i.cause])
+        rows.append([i.name, i.kind, i.action, total, *level_cells(i), i.cause])
     return table(rows, width=width, shrink=(6,))
 
 
@@ -81,7 +81,7 @@ def _level_lines(incident: Incident, width: int) -> list[str]:
 def render_timeline(incident: Incident, width: int) -> list[str]:
     """Format the evidence, the plan and the phases of one incident."""
     total = {"stop": "the run was stopped", PENDING: "no plan yet"}.get(incident.action, _result_text(incident))
-    head = f"incident {incident.name}: {incident.failure_class}, {incident.action}, {total}"
+    head = f"incident {incident.name}: {incident.kind}, {incident.action}, {total}"
     lines = [
         cut(head, width),
         *_level_lines(incident, width),

@@ -108,9 +108,7 @@ def _incident_lines(incidents: Sequence[Incident], width: int) -> list[tuple[str
     rows = [["INCIDENT", "CLASS", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
     for i in incidents[::-1][:MAX_INCIDENTS]:
         name = str(i.id) if i.replica is None else f"{i.id} of replica {i.replica}"
-        rows.append(
-            [name, i.failure_class, i.action if i.total_s is None else f"{i.total_s:.2f} s", *level_cells(i), i.cause]
-        )
+        rows.append([name, i.kind, i.action if i.total_s is None else f"{i.total_s:.2f} s", *level_cells(i), i.cause])
     head, *lines = _table(rows if width >= WIDE else [row[:3] for row in rows], width)
     earlier = len(incidents) - len(lines)
     return [(head, "dim"), *((line, "") for line in lines), *([(f"and {earlier} earlier", "dim")] if earlier else [])]

@@ -96,12 +96,12 @@ function incidentItem(incident) {
   const replica = known(incident.replica) ? ` of replica ${incident.replica}` : "";
   const when = known(incident.time) ? new Date(incident.time * 1000).toLocaleString() : "";
   const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
-  const result = RESULTS[incident.action] || incident.action;
+  const result = incident.rehearsal ? "rehearsal" : RESULTS[incident.action] || incident.action;
   const took = incident.result === "failed" ? ", no step before the next plan"
     : known(incident.result) ? `, ${incident.result} in ${seconds(incident.total_s)}` : "";
   const level = [known(incident.level) && `level ${words(incident.level)}`, lost(incident.steps_lost)];
   const title = incident.failure_class === "none"
-    ? h("strong", null, result)
+    ? [h("strong", null, result), took]
     : [h("strong", null, words(incident.failure_class)), `: ${result}${took}`];
   return h("details.incident", {id: `incident-${incident.replica ?? ""}-${incident.id}`},
     h("summary", null,

@@ -139,6 +139,12 @@ class Incident:
     level: str | None = None
     level_reason: str = ""
     steps_lost: int | None = None
+    rehearsal: bool = False
+
+    @property
+    def kind(self) -> str:
+        """The failure class for people. A rehearsal has none."""
+        return "rehearsal" if self.rehearsal else self.failure_class
 
     @property
     def name(self) -> str:
@@ -194,6 +200,7 @@ def planned_incident(
         run_s=run_s,
         time=time,
         rank0_output=rank0_output,
+        rehearsal=plan.rehearsal,
         result=_result(worst) if worst is not None else "failed" if has_failed else None,
         level=worst.level or None if worst is not None else None,
         level_reason=worst.reason if worst is not None else "",

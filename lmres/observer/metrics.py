@@ -72,7 +72,7 @@ METRICS = (
     ),
     Metric(
         name="lmres_recoveries_total",
-        help="Recovery plans of the run, without its start and its end.",
+        help="Recovery plans of the run, without its start, its end and rehearsals.",
         labels={"failure_class": CLASSES, "action": ACTIONS},
     ),
     Metric(
@@ -137,7 +137,7 @@ class Figures:
                 self._steps.resume(event["generation"], event["step"])
             case "fault_detected":
                 self._count("lmres_faults_total", _known(event["failure_class"]), event["verdict"])
-            case "plan_committed" if event["action"] in ACTIONS:
+            case "plan_committed" if event["action"] in ACTIONS and not event.get("rehearsal"):
                 failure_class = self._classes[event["to_generation"]] = _known(event["failure_class"])
                 self._count("lmres_recoveries_total", failure_class, event["action"])
             case "recovery_completed":

@@ -83,6 +83,8 @@ def plan_note(plan: Plan) -> Note:
             "recovery_step": plan.recovery_step,
             "recovery_origin": plan.recovery_origin,
             "recovery_source": plan.recovery_source,
+            "steps_made": plan.steps_made,
+            "rehearsal": plan.rehearsal,
             "trust": plan.trust,
             "charged": list(plan.charged),
             "dismissed": plan.dismissed,

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import os
 import random
+import signal
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.cluster import cluster, wait_until
+from tests.e2e.replicas import training
 from tests.e2e.running import running
-from tests.e2e.test_cli import value_of
+from tests.e2e.test_cli import lmres, value_of
 
 pytestmark = pytest.mark.e2e
 
@@ -21,6 +25,89 @@ def alarms(node):
 
 def not_covered(made):
     return " ".join(value_of(made, "status")["not_covered"])
+
+
+def incidents_in_files(made):
+    folders = [str(node.state_dir) for node in made.nodes.values()]
+    found = json.loads(lmres(made, "incidents", "--json", "--events", *folders))["incidents"]
+    return [(i["result"], i["level"], i["steps_lost"]) for i in found]
+
+
+def killed_at_the_hold(run):
+    """Return the agents, and the step that the first plan after the kill restores."""
+    nodes = run.cluster.form("a", "b")
+    run.wait_held()
+    run.kill_worker(random.Random(1))
+    return nodes, nodes[0].wait_event("plan_committed", generation=2)["recovery_step"]
+
+
+@pytest.mark.parametrize(("program", "level"), [("faulty.py", "exact"), ("other_way.py", "state")])
+def test_the_level_and_the_lost_steps_come_from_the_workers(tmp_path: Path, program: str, level: str) -> None:
+    env, policy = {"HOLD_AT": "14", "HOLD_AGAIN_AT": "20"}, "checkpoint: {interval_steps: 4}\n"
+    with running(tmp_path, program, nnodes="2:2", env=env, policy=policy) as run:
+        nodes, restored = killed_at_the_hold(run)
+        run.wait_step(20)
+        lost = 14 - restored
+        assert restored in (8, 12)
+        for node in nodes:
+            done = node.wait_event("recovery_completed", generation=2)
+            assert (done["exact"], done["level"], done["steps_lost"]) == (level == "exact", level, lost)
+            told = node.events("resume_degraded")
+            assert [(e["from"], e["to"], e["steps_lost"]) for e in told] == [("exact", level, lost)] * (
+                level != "exact"
+            )
+            assert all("weight" in e["reason"] and e["reason"] in node.log for e in told)
+        wait_until("the try in the status", lambda: value_of(run.cluster, "status")["way_back"]["generation"])
+        back = value_of(run.cluster, "status")["way_back"]
+        assert (back["level"], back["steps_lost"], bool(back["reason"])) == (level, lost, level != "exact")
+        assert back["total_s"] > 0
+        (incident,) = value_of(run.cluster, "incidents")["incidents"]
+        assert (incident["result"], incident["level"], incident["steps_lost"]) == ("recovered", level, lost)
+        assert incidents_in_files(run.cluster) == [("recovered", level, lost)]
+
+
+def test_attempts_that_fail_are_no_recoveries_and_hide_no_lost_steps(tmp_path: Path) -> None:
+    env, policy = {"HOLD_AT": "14", "PLANT": "restore:raises"}, "checkpoint: {interval_steps: 4}\n"
+    with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=policy) as run:
+        nodes, _ = killed_at_the_hold(run)
+        run.assert_bitwise()
+        last = run.generation()
+        assert last > 2
+        for node in nodes:
+            assert [(e["generation"], e["exact"]) for e in node.events("recovery_completed")] == [(last, False)]
+            told = [(e["generation"], e["from"], e["to"], e["steps_lost"]) for e in node.events("resume_degraded")]
+            assert told == [(last, "exact", "own_checkpoint", 4)] and "recovered" not in node.log
+        failed = [("failed", None, None)] * (last - 2)
+        assert incidents_in_files(run.cluster) == [*failed, ("restarted", "own_checkpoint", 4)]
+
+
+def test_a_new_job_says_at_which_level_it_continues_from_files(tmp_path: Path) -> None:
+    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    settings = {"nnodes": "2:2", "policy": policy, "run_id": "again"}
+    with running(tmp_path / "one", "unprotected.py", **settings) as run:
+        nodes = run.cluster.form("a", "b")
+        run.wait_step(5)
+        lmres(run.cluster, "stop")
+        assert [node.wait_exit() for node in nodes] == [1, 1]
+    with running(tmp_path / "two", "unprotected.py", env={"LR": "0.001"}, **settings) as run:
+        for node in run.cluster.form("a", "b"):
+            told = node.wait_event("resume_degraded")
+            assert (told["generation"], told["from"], told["to"], told["steps_lost"]) == (1, "exact", "state", 0)
+        wait_until("the level in the status", lambda: value_of(run.cluster, "status")["way_back"]["level"] == "state")
+        assert not run.cluster.all_events("recovery_completed")
+
+
+def test_a_replica_that_comes_back_to_the_others_loses_no_step(tmp_path: Path) -> None:
+    with training(tmp_path, "a", "b") as run:
+        run.lost = (pid := run.pid(1),)
+        os.kill(pid, signal.SIGKILL)
+        run.wait_back(1, pid)
+        (done,) = wait_until("the report", lambda: run.agents.all_events("recovery_completed"))
+        assert (done["level"], done["steps_lost"]) == ("exact", 0)
+        wait_until("the level in the status", lambda: value_of(run.agents, "status")["way_back"]["level"] == "exact")
+        assert not run.agents.all_events("resume_degraded") and not run.agents.all_events(
+            "protection_off", adapter="agent"
+        )
 
 
 def test_nan_on_all_ranks_is_named_with_its_step(tmp_path: Path) -> None:
