@@ -18,11 +18,12 @@ import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters import rng
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import local
 from lmres.adapters.interrupts import pass_on
-from lmres.adapters.resume import frames, generators, tuning
+from lmres.adapters.resume import frames, generators, ranks, tuning
 from lmres.adapters.resume.bundles import unbundle
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.certificate import Difference, one_of_each, variable
@@ -133,7 +134,7 @@ class Arrival:
                 engine.differences += map(str, comparison.of_tensors(places))
         afterwards = self._own_generators(held) if self._is_others else []
         with self._part("the new settings"):
-            afterwards += self._weigh(differing, has_variables=is_compared)
+            afterwards += self._weigh(differing)
         if self._is_others:
             self._restore_unshared(held)
         self._apply(held, places)
@@ -148,7 +149,7 @@ class Arrival:
             engine.iterators = int(notes.get("iterators", engine.iterators))
         del self.captured  # the state of another replica lies in this process's memory
 
-    def _weigh(self, differing: Sequence[Difference], *, has_variables: bool) -> list[Callable[[], object]]:
+    def _weigh(self, differing: Sequence[Difference]) -> list[Callable[[], object]]:
         """Hand the differences to the verdict. Return what lets new settings take effect after the restore."""
         engine, verdict = self._engine, self._verdict
         built = tuning.changes(self.captured.built, self._contents.built)
@@ -163,8 +164,8 @@ class Arrival:
         verdict.doubts += map(str, one_of_each(each for each in differing if each.kind == "value"))
         if verdict.first_step_differs and not engine.differences and not settings:
             verdict.doubts += ["the program's first step gives other parameters than before", *map(str, names)]
-        elif names and self._is_new_job and has_variables:
-            log.warning("lmres: this job continues with other names: %s", sentence(names))
+        elif names and self._is_new_job and ranks.decides():
+            say(f"lmres: this job continues with other names: {sentence(names)}")
         is_elsewhere = self._is_direct and any(each.kind == "loop" for each in differing)
         is_tuned = built or is_elsewhere or (settings and self._is_new_job)
         return [tuning.keep(engine, built, follows_loop=is_elsewhere)] if is_tuned else []
@@ -236,7 +237,7 @@ class Arrival:
             is_plain = type(place) is torch.Tensor and path in tensors and path not in held.bundled
             if is_plain and not self._is_others and (list(place.shape) != shape or (has_moved and is_data)):
                 with torch.inference_mode(place.is_inference()):
-                    place.data = place.new_empty(shape)
+                    place.data = place.new_zeros(shape)
             if list(place.shape) == shape:
                 places[path] = place.detach()
         return places

@@ -28,7 +28,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
@@ -90,8 +89,8 @@ class ResumeEngine:
         self.optimizers = Living()
         self.schedulers = Living()
         self.scalers = Living()
-        self.built: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
-        """The settings with which each optimizer and scheduler was built."""
+        self.built: dict[tuple[Living, int], dict[str, Any]] = {}
+        """The settings with which the set-up has built each optimizer and scheduler, by its number."""
         self.differences: list[str] = []
         """Why the run will differ from the one before the restart."""
         self.after_step: list[Callable[[], None]] = []  # called once, after the next step
@@ -126,7 +125,7 @@ class ResumeEngine:
         self.is_followed = False  # other processes may repeat this one's steps alone, with its log
         self.fetches = False  # fetch real batches during fast-forward, because its end is near
         self.on_aside: Callable[[], None] | None = None
-        """If set, protection ends with the first step after the restore, and this is called."""
+        """If set, protection ends after the first step after the restore, and this is called."""
         self._main = threading.get_ident()
         self._on_step = on_step
         self._on_problem = on_problem
@@ -201,9 +200,6 @@ class ResumeEngine:
             self._call_after_step()
         if self.phase in ("live", "setup"):
             self._on_step(self.steps)
-            if self.on_aside is not None and self.resume_step and self.phase == "live":
-                self.step_aside()
-                self.on_aside()
         elif self.on_skipped is not None and self.skipping:
             self.on_skipped(self.steps)
 
@@ -380,6 +376,9 @@ class ResumeEngine:
         after, self._stepped_by = self._stepped_by, 0
         if self.phase == "live":
             self._report_boundary(arguments)
+            if self.on_aside is not None and self.resume_step and not self.after_step:  # the level is reported
+                self.step_aside()
+                self.on_aside()
         if self.keeper is None:
             return
         if self.phase == "live":

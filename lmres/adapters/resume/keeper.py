@@ -35,7 +35,7 @@ from lmres.adapters.resume.position import Counted, is_at_beginning, start_of
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.standing import CanNotSave, WorkerPause
 from lmres.adapters.resume.verdict import Verdict
-from lmres.errors import LmresError, VaultAway, VaultError
+from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
 
 if TYPE_CHECKING:
     from lmres.adapters.bootstrap.protect import Reporter
@@ -168,12 +168,17 @@ class StateKeeper:
         engine, fingerprint = self._engine, self._contents.fingerprint()
         has_stepped = any(optimizer.state for optimizer in engine.optimizers)
         is_loaded = engine.has_loaded or has_stepped
-        known = [*((mark.step, mark.fingerprint) for mark in marks), *self._verdict.expected.items()]
+        decides = self._restored is None or ranks.decides()
+        later = self._verdict.expected if decides else {}  # not every host has these, so only one rank may use them
+        known = [*((mark.step, mark.fingerprint) for mark in marks), *later.items()]
         alike = sorted({step for step, each in known if each == fingerprint})
         if len(alike) == 1 or (alike and not is_loaded):
             return alike[0]
-        if self._restored is not None and not ranks.decides():
-            return ranks.ask()
+        if not decides and not is_loaded:
+            return ranks.ask(is_patient=not engine.is_followed)
+        if not decides and not engine.is_followed:
+            with contextlib.suppress(ResumeError):  # rank 0 may be a later stage of a pipeline
+                return ranks.ask()
         if engine.is_followed and is_loaded and not alike:  # the counters of a replica that trains know better
             return UNKNOWN
         beginning = min(engine.steps, marks[0].step) if marks else 0

@@ -29,10 +29,12 @@ def tell(step: int) -> None:
         _store().set(BEGINS, str(step))
 
 
-def ask() -> int:
-    """Return what rank 0 has told. Its first batch may take minutes, so this waits as long as a collective would.
-    Raises ResumeError."""
+def ask(*, is_patient: bool = False) -> int:
+    """Return what rank 0 has told. ``is_patient``: wait as long as a collective would, since the first batch of rank 0
+    may take minutes. Raises ResumeError."""
     try:
+        if not is_patient:
+            _store().wait([BEGINS], WAIT)
         return int(_store().get(BEGINS))
     except RuntimeError as error:
         raise ResumeError(f"rank 0 did not say at which step the program begins: {error}") from error

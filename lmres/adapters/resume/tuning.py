@@ -22,7 +22,7 @@ def settings_of(built: Any) -> dict[str, Any]:
     """Return the plain settings of a new scheduler, or of each group of a new optimizer."""
     groups = getattr(built, "param_groups", None)
     if groups:
-        found = {key: [group.get(key) for group in groups] for key in groups[0] if not key.startswith("param")}
+        found = {key: [group.get(key) for group in groups] for key in groups[0] if not str(key).startswith("param")}
         found = {key: values[0] if len(values) == 1 else values for key, values in found.items()}
     else:
         found = {key: value for key, value in vars(built).items() if not key.startswith(("_", "last_"))}
@@ -32,10 +32,10 @@ def settings_of(built: Any) -> dict[str, Any]:
 def built_settings(engine: ResumeEngine) -> dict[str, Any]:
     """Return the settings with which the program's optimizers and schedulers were built, by a name for messages."""
     return {
-        f"{key}{_OF}{kind} {number}": value
+        f"{key}{_OF}{kind} {place}": value
         for kind, living in (("optimizer", engine.optimizers), ("scheduler", engine.schedulers))
-        for number, each in enumerate(living)
-        for key, value in engine.built.get(each, {}).items()
+        for place, (number, _, _) in enumerate(living.all())
+        for key, value in engine.built.get((living, number), {}).items()
     }
 
 

@@ -9,10 +9,10 @@ compared too, and may lower the level afterwards.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine
@@ -124,5 +124,5 @@ def _of_any_rank(findings: list[str]) -> list[str]:
     try:
         return ranks.first_texts(findings)
     except RuntimeError as error:  # a rank has died, which the agents handle
-        logging.getLogger("lmres").warning("the ranks could not agree on the level of the restore: %s", error)
+        say(f"lmres: the ranks could not agree on the level of the restore: {error}")
         return findings

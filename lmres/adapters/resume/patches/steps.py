@@ -37,9 +37,9 @@ def _register(engine: ResumeEngine, kind: Any, living: Living) -> None:
     @functools.wraps(make)
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         make(self, *args, **kwargs)
-        living.use(self, engine.steps)
-        if living is not engine.scalers:
-            engine.built[self] = settings_of(self)
+        number = living.use(self, engine.steps)
+        if engine.phase == "setup" and living is not engine.scalers:
+            engine.built[living, number] = settings_of(self)
 
     kind.__init__ = __init__
 
