@@ -28,7 +28,7 @@ from torch.distributed.elastic.rendezvous import (
 from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.policy import Policy, diff_policies, policy_to_dict
 from lmres.rendezvous.edge import torch_agent
-from lmres.rendezvous.edge.log_lines import setup_logging
+from lmres.rendezvous.edge.log_lines import report_dropped, setup_logging, when_dropped
 from lmres.rendezvous.edge.node import AgentNode
 from lmres.rendezvous.edge.plugin import BACKEND
 from lmres.rendezvous.edge.policy_file import load_policy, unavailable
@@ -50,6 +50,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         self._node: AgentNode | None = None
         self._agent: Any | None = None
         self._pending: AgentNode | None = AgentNode(options, policy)
+        when_dropped(self._lines_dropped)
         torch_agent.install_signal_handlers(self._on_signal)
 
     @classmethod
@@ -131,6 +132,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return int(verdict)
 
     def shutdown(self) -> bool:
+        report_dropped()
         if self._node is not None:
             self._node.close(torch_agent.group_state(self._agent))
         return True
@@ -163,6 +165,11 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
                 launch=torch_agent.expected_launch(self._agent),
             )
         return self._node
+
+    def _lines_dropped(self, stream: str, lines: int) -> None:
+        node = self._node or self._pending
+        if node is not None:
+            node.events.emit("output_dropped", node.generation, stream=stream, lines=lines)
 
     def _on_signal(self, name: str) -> bool:
         return self._node is not None and self._node.leave_on_signal(name)

@@ -1,46 +1,158 @@
-"""The agent's log lines, on its standard error.
+"""The agent's standard output and error, which never make it wait.
 
-A thread writes them. If the standard error is blocked (a full disk behind a pipe, a paused terminal), the agent still
-sends its heartbeats. Lines are dropped when the queue is full.
+Nobody may read them for a long time: a pipe to a collector that has died, a paused terminal, a file on a disk that does
+not answer. So a thread writes each stream. This holds for all that Python prints in the agent: our log, torch's log and
+the lines of ``--tee``. Lines that find no room in the queue, or that can not be written, are dropped and counted.
+
+The descriptors stay as they are, because the workers inherit them.
 """
 
 from __future__ import annotations
 
 import atexit
-import contextlib
+import io
 import logging
-import queue
-import time
-from logging.handlers import QueueHandler, QueueListener
+import os
+import select
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Any, TextIO
 
-MAX_QUEUED = 10_000
-EXIT_S = 2.0
-"""How long the agent's exit waits for lines to be written."""
+MAX_QUEUED_BYTES = 4 << 20
+STALLED_S = 2.0
+"""The agent's exit waits for queued lines, until nothing was written for this long."""
 
 log = logging.getLogger("lmres")
 
+OnDropped = Callable[[str, int], None]
+"""Gets the name of a stream and a number of dropped lines. It must return at once."""
 
-class _NeverWaits(QueueHandler):
-    def enqueue(self, record: logging.LogRecord) -> None:
-        with contextlib.suppress(queue.Full):
-            self.queue.put_nowait(record)
+
+class QueuedOutput(io.RawIOBase):
+    """Writes to a descriptor in a thread. Any thread may call ``write``, and so may a signal handler."""
+
+    def __init__(self, descriptor: int, name: str) -> None:
+        self.name = name
+        self.on_dropped: OnDropped = lambda name, lines: None
+        self._descriptor = descriptor
+        self._pid = os.getpid()
+        self._changed = threading.Condition(threading.RLock())
+        self._queue: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._dropped = 0
+        threading.Thread(target=self._run, name=f"lmres-{name}", daemon=True).start()
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        text = bytes(data)
+        if os.getpid() != self._pid:  # a fork has no thread: it is a worker that runs a function
+            self._write_all(text)
+            return len(text)
+        with self._changed:
+            if self._queued_bytes < MAX_QUEUED_BYTES:
+                self._queue.append(text)
+                self._queued_bytes += len(text)
+                self._changed.notify_all()
+            else:
+                self._dropped += text.count(b"\n")
+        return len(text)
+
+    def report_dropped(self) -> None:
+        """Report the lines that were dropped since the last report, if there are any."""
+        with self._changed:
+            lines, self._dropped = self._dropped, 0
+        if lines:
+            log.warning("%d lines of this agent's %s were dropped, because nothing read them", lines, self.name)
+            self.on_dropped(self.name, lines)
+
+    def wait_until_written(self) -> None:
+        with self._changed:
+            while self._queued_bytes and os.getpid() == self._pid and self._changed.wait(STALLED_S):
+                pass
+
+    def _run(self) -> None:
+        while True:
+            text = self._take()
+            rest = self._write_all(text)
+            if not rest and not self._queue:
+                self.report_dropped()
+            with self._changed:
+                self._dropped += rest.count(b"\n")
+                self._queued_bytes -= len(text)
+                self._changed.notify_all()
+
+    def _take(self) -> bytes:
+        """Wait for text. Return as many lines as a pipe takes in one piece, so that no worker writes between them."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._queue)
+            text = self._queue.popleft()
+            while self._queue and len(text) + len(self._queue[0]) <= select.PIPE_BUF:
+                text += self._queue.popleft()
+        return text
+
+    def _write_all(self, rest: bytes) -> bytes:
+        """Write, however long it takes. Return what could not be written."""
+        while rest:
+            try:
+                rest = rest[os.write(self._descriptor, rest) :]
+            except BlockingIOError:  # another process has made it non-blocking
+                select.select([], [self._descriptor], [])
+            except OSError:  # the reader is gone, or the disk is full
+                break
+        return rest
+
+
+_outputs: list[QueuedOutput] = []
 
 
 def setup_logging(level: str) -> None:
-    """Send the log lines of this package to standard error, unless the site has its own handlers."""
+    """Queue this process's output. Send the log of this package to standard error, unless the site has handlers."""
+    if not _outputs:
+        _queue(sys.__stderr__, "stderr")
+        if sys.stdout is sys.__stdout__:  # else other code has taken it over, and may move its descriptor
+            _queue(sys.__stdout__, "stdout")
     log.setLevel(level.upper())
-    if log.handlers:
+    if not log.handlers:
+        writer = logging.StreamHandler()
+        writer.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", datefmt="%H:%M:%S"))
+        log.addHandler(writer)
+        log.propagate = False
+
+
+def when_dropped(call: OnDropped) -> None:
+    """Call this when output flows again after lines were dropped, and in ``report_dropped``."""
+    for output in _outputs:
+        output.on_dropped = call
+
+
+def report_dropped() -> None:
+    """Report dropped lines now, because the agent ends."""
+    for output in _outputs:
+        output.report_dropped()
+
+
+def _queue(stream: TextIO | None, name: str) -> None:
+    if not isinstance(stream, io.TextIOWrapper) or stream.closed:
         return
-    lines: queue.Queue[logging.LogRecord] = queue.Queue(MAX_QUEUED)
-    writer = logging.StreamHandler()
-    writer.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", datefmt="%H:%M:%S"))
-    QueueListener(lines, writer).start()
-    log.addHandler(_NeverWaits(lines))
-    log.propagate = False
-    atexit.register(_wait_until_written, lines)
+    output = QueuedOutput(stream.fileno(), name)
+    stream.flush()
+    # The object stays the same, because torch's log handlers already refer to it.
+    io.TextIOWrapper.__init__(stream, output, stream.encoding, stream.errors, "\n", line_buffering=True)
+    atexit.register(_finish, stream, output)
+    _outputs.append(output)
 
 
-def _wait_until_written(lines: queue.Queue[logging.LogRecord]) -> None:
-    end = time.monotonic() + EXIT_S
-    while lines.unfinished_tasks and time.monotonic() < end:
-        time.sleep(0.01)
+def _finish(stream: TextIO, output: QueuedOutput) -> None:
+    if not stream.closed:
+        stream.flush()
+    output.wait_until_written()
