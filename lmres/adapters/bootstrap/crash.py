@@ -18,6 +18,7 @@ import os
 import sys
 import time
 
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.bootstrap.session import WorkerSession, hold_s
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
@@ -77,9 +78,7 @@ def _crashed(
         if session.attachment is not None:
             session.attachment.settle()
     with contextlib.suppress(Exception):
-        lines = _format(kind, value, trace)
-        session.send(report(session.step, monotonic_ms, f"{kind.__module__}.{kind.__qualname__}", _text(value), lines))
-        _write_error_file(kind, value, lines)
+        _report(session, _own_error(value), monotonic_ms)
     leave = _run(previous, kind, value, trace)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
@@ -87,6 +86,20 @@ def _crashed(
     hold(session)
     if leave is not None:
         raise leave
+
+
+def _own_error(error: BaseException) -> BaseException:
+    """Return the program's exception. torch's ``@record`` raises another one if its folder was removed."""
+    if isinstance(error, OSError) and error.filename == os.environ.get(ERROR_FILE_VARIABLE, ""):
+        return error.__context__ or error
+    return error
+
+
+def _report(session: WorkerSession, error: BaseException, monotonic_ms: int) -> None:
+    kind = type(error)
+    lines = _format(kind, error, error.__traceback__)
+    session.send(report(session.step, monotonic_ms, f"{kind.__module__}.{kind.__qualname__}", _text(error), lines))
+    _write_error_file(kind, error, lines)
 
 
 def hold(session: WorkerSession) -> None:
@@ -108,9 +121,9 @@ def _run(
         import contextlib
 
         with contextlib.suppress(Exception):
-            sys.stderr.write("Error in sys.excepthook:\n")
+            say("Error in sys.excepthook:")
             sys.__excepthook__(type(error), error, error.__traceback__)
-            sys.stderr.write("\nOriginal exception was:\n")
+            say("\nOriginal exception was:")
             sys.__excepthook__(kind, value, trace)
     return None
 

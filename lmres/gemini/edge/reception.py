@@ -45,7 +45,7 @@ class Reception:
     def __init__(self, services: Services, core: VaultCore, *, private: socket.socket, control: socket.socket) -> None:
         self._services = services
         self._core = core
-        self._private = private
+        self._private: list[socket.socket] = []
         self._control = control
         self._early: list[tuple[VaultChannel, session.WorkerHello, int]] = []
         self._agent: VaultChannel | None = None
@@ -53,9 +53,17 @@ class Reception:
         self._vaults: dict[VaultChannel, str] = {}
         """Connections of other vaults, with their node ids after the hello."""
         self._entrance = Entrance(services.loop, services.secret, admit=self._admit_vault, log=services.log)
-        for listener in (private, control):
-            listener.setblocking(False)
-            services.loop.watch(listener, partial(self._accept, listener))
+        self._watch(control)
+        self.add_private(private)
+
+    def add_private(self, listener: socket.socket) -> None:
+        """Accept the agent and the workers of this host at this socket too."""
+        self._private.append(listener)
+        self._watch(listener)
+
+    def _watch(self, listener: socket.socket) -> None:
+        listener.setblocking(False)
+        self._services.loop.watch(listener, partial(self._accept, listener))
 
     def emit(self, kind: str, fields: dict[str, Any]) -> None:
         """Send an event to the agent, if one is connected."""
@@ -73,7 +81,7 @@ class Reception:
         return any(self._vaults.values())
 
     def close(self) -> None:
-        for listener in (self._private, self._control):
+        for listener in (*self._private, self._control):
             self._services.loop.unwatch(listener)
             listener.close()
         self._entrance.close()
@@ -86,7 +94,7 @@ class Reception:
         except OSError:
             return
         loop = self._services.loop
-        if listener is self._private:
+        if listener in self._private:
             hello = partial(self._greet_host, unix.peer(sock))
             VaultChannel(loop, sock, on_message=hello, on_close=lambda _, __: None)
         elif len(self._vaults) < MAX_VAULTS:

@@ -1,7 +1,15 @@
-"""Unix sockets at paths of any length. Longer paths than 107 bytes go through a descriptor of their folder."""
+"""Unix sockets at paths of any length. Longer paths than 107 bytes go through a descriptor of their folder.
+
+A socket's file may be removed during a run, by a cleaner of temporary folders or at a logout. So each path has a second
+address, in Linux's abstract namespace, which needs no file. Any user can use such an address, so both ends check the
+user at the other end.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import hashlib
 import os
 import socket
 import struct
@@ -12,11 +20,22 @@ _MAX_PATH_BYTES = 107
 
 
 def connect(path: Path, timeout_s: float) -> socket.socket:
-    """Connect to the socket at this path. Raises OSError."""
+    """Connect to the socket of this user at this path, or else at its second address. Raises OSError."""
+    try:
+        return _connect(lambda sock: _at(path, sock.connect), timeout_s)
+    except (FileNotFoundError, NotADirectoryError, PermissionError, ConnectionRefusedError):
+        with contextlib.suppress(OSError):  # the error about the path says more
+            return _connect(lambda sock: sock.connect(_second_address(path)), timeout_s)
+        raise
+
+
+def _connect(call: Callable[[socket.socket], None], timeout_s: float) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         sock.settimeout(timeout_s)
-        _at(path, sock.connect)
+        call(sock)
+        if (uid := peer(sock)[1]) != os.geteuid():
+            raise PermissionError(errno.EACCES, f"user {uid} listens there")
     except BaseException:
         sock.close()
         raise
@@ -35,6 +54,24 @@ def listen(path: Path, backlog: int = 128) -> socket.socket:
         sock.close()
         raise
     return sock
+
+
+def listen_without_file(path: Path, backlog: int = 128) -> socket.socket:
+    """Listen at the second address of this path. The caller must check the user of each ``peer``. Raises OSError."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        sock.bind(_second_address(path))
+        sock.listen(backlog)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def _second_address(path: Path) -> bytes:
+    """Containers that share a network have different files at the same path, so their mounts are part of it."""
+    mounts = Path("/proc/self/ns/mnt").readlink()
+    return b"\0lmres-" + hashlib.sha256(os.fsencode(f"{os.geteuid()} {mounts} {path}")).hexdigest()[:32].encode()
 
 
 def peer(sock: socket.socket) -> tuple[int, int]:

@@ -292,16 +292,19 @@ def _hello(sock: socket.socket, options: VaultOptions, timeout_s: float) -> tupl
 def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
     """Start the process. The socket is bound here, so that early connections wait in the listen queue."""
     try:
-        listener = unix.listen(path)
-    except OSError as error:
-        raise VaultError(f"the vault's socket {path} cannot be created: {error.strerror or error}") from error
+        listener, log_path = unix.listen(path), path.parent / LOG_NAME
+    except OSError as error:  # its folder was removed, or the disk is full
+        try:
+            listener, log_path = unix.listen_without_file(path), Path(os.devnull)
+        except OSError:
+            raise VaultError(f"the vault's socket {path} cannot be created: {error.strerror or error}") from error
     try:
         return start_detached(
             "lmres.gemini.edge.vault_main",
             [str(listener.fileno()), str(path), msgspec.json.encode(options).decode()],
             libraries=[msgspec, psutil, xxhash],
             listener=listener,
-            log_path=path.parent / LOG_NAME,
+            log_path=log_path,
             oom_score=oom_score.VAULT,
         )
     except OSError as error:

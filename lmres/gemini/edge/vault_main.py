@@ -26,6 +26,7 @@ from typing import Any
 import msgspec
 
 from lmres.detached import MAX_LOG_LINE, begin, log
+from lmres.gemini.edge import unix
 from lmres.gemini.edge.core import VaultCore
 from lmres.gemini.edge.loop import Loop, Threads
 from lmres.gemini.edge.memory import PartIndex, SegmentPool, host_room
@@ -46,7 +47,7 @@ _WANTED_FILES = 16384
 
 def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     """Run until the vault is no longer needed. ``path``: the socket's file, which is removed at the end."""
-    file = (path.stat().st_dev, path.stat().st_ino)
+    file = _identity(path)
     loop = Loop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
     cores = len(os.sched_getaffinity(0))
 
@@ -89,6 +90,14 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
             loop.stop()
         loop.after(_LOOK_S, check_agent)
 
+    def listen_without_file() -> None:
+        try:
+            reception.add_private(unix.listen_without_file(path))
+        except OSError:  # the vault before this one has not ended yet
+            loop.after(_LOOK_S, listen_without_file)
+
+    if isinstance(private.getsockname(), str):  # else it has no file from the start
+        listen_without_file()
     check_agent()
     log(f"vault of {options.node_id} for run {options.run_id}: process {os.getpid()}, port {control.getsockname()[1]}")
     # The loaded modules stay for good, so the garbage collector need not check them again.
@@ -96,13 +105,21 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     gc.freeze()
     loop.run()
     with contextlib.suppress(OSError):
-        if (path.stat().st_dev, path.stat().st_ino) == file:  # it may belong to another vault by now
+        if _identity(path) == file:  # it may belong to another vault by now
             path.unlink()
     reception.close()
     core.close()
     parts.close()
     services.writing.join(_WRITER_S)
     log("the vault process ends")
+
+
+def _identity(path: Path) -> tuple[int, int] | None:
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino
 
 
 def main(argv: list[str]) -> None:
