@@ -77,6 +77,7 @@ def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
     node = next((n for n in head.active if n.node_id == node_id), None)
     step = _step(sights)
     is_stopped = any(sights[s.rank][1].state in ("T", "t") for s in found.suspects if s.rank in sights)
+    lowest = min((sights[s.rank][1].step for s in found.suspects if s.rank in sights), default=step)
     cause = Cause(
         failure_class=found.failure_class,
         node_id=node_id,
@@ -89,7 +90,7 @@ def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
         step=step,
         detect_ms=max((w.quiet_ms for _, w in sights.values()), default=None),
         suspects=found.suspects,
-        on_way_back=not is_stopped and step is not None and step <= head.recovery_step,
+        on_way_back=not is_stopped and lowest is not None and lowest <= head.recovery_step,
     )
     return FaultWitness(
         weight="primary",

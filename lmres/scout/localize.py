@@ -33,6 +33,9 @@ The reports are never from exactly the same moment. A long wait may end between 
 waiting, and the rank that it waited for is seen after its arrival. So ranks that wait in collectives are excused while
 another member has only just arrived. If the wait does not end, that member soon waits too and raises its own alarm.
 
+Two things excuse any hang, unless a process is stopped. A rank makes progress on its way back to a restored step,
+however long that takes. Or, with ``auto``, all ranks have waited for their data loaders for less than ten minutes.
+
 Ranks of a node that sent no report are suspects only if there are no others. If a worker's page cannot be read, only
 its process state is used. Sources: PyTorch's Flight Recorder (wait-for over sequence numbers); symmetric agreement
 among peers as in arXiv 2608.11034.
@@ -45,6 +48,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from lmres.scout.hangs import SLOW_LEAST_MS
 from lmres.scout.scene import (
     DOING_ALL,
     MAX_NAMED,
@@ -69,6 +73,8 @@ MAX_EXCUSES = 4
 AUTO_EXCUSE_MS = 1_800_000
 """Without a timeout from the user, a rank that makes progress may keep the others waiting for this long."""
 _MAY_WAIT = frozenset({"start", "user", "collective", "end"})
+_MOVING_MS = 5_000
+"""A rank whose last event is younger than this does not wait."""
 MAX_DETAIL = 1200
 _FREE_SHAPES = frozenset({"gather", "scatter", "alltoall", "alltoall_base", "allgather", "reduce_scatter"})
 """Operations on lists of tensors, whose sizes may differ; not the single-tensor variants (``_allgather_base``)."""
@@ -99,7 +105,7 @@ def localize(sightings: Iterable[Sighting], *, unheard: Mapping[str, Sequence[in
     scene = CollectiveScene(sightings, unheard or {})
     certain = _only_rank(scene) or _stopped(scene, direct=True) or _desync(scene)
     if certain is not None:
-        return certain
+        return _with_excuses(scene, certain)
     found = (
         _blocking_ranks(scene)
         or _stopped(scene, direct=False)
@@ -109,7 +115,7 @@ def localize(sightings: Iterable[Sighting], *, unheard: Mapping[str, Sequence[in
         or _none_returns(scene)
         or _quiet_ranks(scene)
     )
-    return replace(found, excused=True) if _wait_may_be_over(scene, found) else found
+    return replace(found, excused=True) if _wait_may_be_over(scene, found) else _with_excuses(scene, found)
 
 
 # -- reports from different moments -----------------------------------------------------------------------------------
@@ -146,6 +152,35 @@ def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bo
     entered, left = max(s.entered for s in ahead.values()), max(s.left for s in ahead.values())
     return any(group.is_waiting(n) for n in ahead) or any(
         entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
+    )
+
+
+# -- excuses that hold whatever the rule -------------------------------------------------------------------------------
+
+
+def _with_excuses(scene: CollectiveScene, found: Localized) -> Localized:
+    if found.failure_class == "hang" and not any(r.is_stopped for r in scene.ranks.values()):
+        return replace(found, excused=found.excused or _awaits_way_back(scene) or _all_await_input(scene))
+    return found
+
+
+def _awaits_way_back(scene: CollectiveScene) -> bool:
+    """Return whether a rank is still getting back to its step, which may take any time."""
+    longest_ms = max((r.sight.quiet_ms for r in scene.ranks.values()), default=0)
+
+    def advances(rank: Rank) -> bool:
+        if rank.sight.blind:  # it still starts, or fetches its state
+            return rank.sight.state != "Z" and longest_ms < SLOW_LEAST_MS
+        may_wait = rank.phase in ("collective", "backward")
+        return rank.makes_progress and (not may_wait or rank.sight.quiet_ms < _MOVING_MS)
+
+    return any(r.sight.on_way_back and advances(r) for r in scene.ranks.values())
+
+
+def _all_await_input(scene: CollectiveScene) -> bool:
+    """Return whether all ranks may be waiting for the first batch of an epoch, in a loader that never ends."""
+    return bool(scene.ranks) and all(
+        r.auto and r.phase == "loader" and r.sight.quiet_ms < SLOW_LEAST_MS for r in scene.ranks.values()
     )
 
 

@@ -57,7 +57,8 @@ class WorkerSight:
     ``quiet_ms``: time since its last recorded event. ``phase_ms``: time since its phase began. ``timeout_ms``: how long
     it may be quiet in this phase, 0 if unknown. ``phase``: one of ``PHASES``, or a phase that only a newer version has.
     ``state``: as in ``/proc/PID/stat`` (R, S, D, T, t, Z), empty if unknown. ``stack``: main thread, outermost frame
-    first. ``blind``: why its progress page cannot be read; then only ``state`` and ``stack`` are valid."""
+    first. ``blind``: why its progress page cannot be read; then only ``state`` and ``stack`` are valid.
+    ``on_way_back``: it restores a state, and has not completed a new step yet."""
 
     rank: int
     local_rank: int
@@ -71,6 +72,7 @@ class WorkerSight:
     stack: tuple[str, ...] = ()
     blind: str = ""
     timeout_ms: int = 0
+    on_way_back: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,6 +14,9 @@ at        content
 104       1 while phases and collectives are recorded
 112       number of process groups in the table below
 120       written by the agent: the step after which the worker must pause, 0 for none
+128       1 from the first forward on: the program's set-up is over
+136       1 while the main thread waits for one of the first batches of a data loader's iterator
+144       calls that are saving a checkpoint, in any thread; then the time when the last one ended
 256       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32
 ========= ==========================================================================================================
 
@@ -45,6 +48,8 @@ GROUPS = struct.Struct("@Q")
 GROUPS_AT = 112
 PAUSE = struct.Struct("@Q")
 PAUSE_AT = 120
+NOTE = struct.Struct("@Q")
+IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT = 128, 136, 144, 152
 
 MAX_GROUPS = 16
 GROUP_AT = 256

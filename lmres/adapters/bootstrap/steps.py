@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 
 from lmres.adapters.bootstrap import graphs
+from lmres.adapters.bootstrap.open_files import LastingFiles
 from lmres.adapters.bootstrap.page import COUNTERS, COUNTERS_AT, FIRST, FIRST_AT
 from lmres.adapters.bootstrap.session import WorkerSession
 
@@ -65,6 +66,7 @@ class StepCounter:
         self._made = 0
         self._rounds = Rounds()
         self._is_led = False
+        self._lasting = LastingFiles(session)
 
     def follow(self, step: int) -> None:
         """From now on only ``reached`` sets the count. ``step`` steps are complete already."""
@@ -103,6 +105,7 @@ class StepCounter:
         self._step = step
         self._made += 1
         self._each_step()
+        self._lasting.at_step()
         session = self._session
         if self._made == 1 and session.attached:
             FIRST.pack_into(session.page, FIRST_AT, moment)

@@ -32,6 +32,7 @@ from lmres.adapters.bootstrap.page import (
     EVENT,
     EVENT_AT,
     EVENT_PHASE,
+    FIRST_BATCH_AT,
     GROUP,
     GROUP_AT,
     GROUP_BYTES,
@@ -39,11 +40,15 @@ from lmres.adapters.bootstrap.page import (
     GROUP_TEXTS_AT,
     GROUPS,
     GROUPS_AT,
+    IN_LOOP_AT,
     MAX_GROUPS,
+    NOTE,
     OP,
     PAGE_BYTES,
     RING,
     RING_AT,
+    SAVED_AT,
+    SAVES_AT,
     TIMES,
     TIMES_AT,
 )
@@ -97,6 +102,7 @@ class WorkerWatch:
         self._lock = threading.RLock()  # a signal handler of the program may interrupt and call this again
         self._table: list[WatchedGroup] = []
         self._last_entry = (0, 0)
+        self._saves = 0
 
     def begin(self) -> None:
         now = time.monotonic_ns()
@@ -157,8 +163,9 @@ class WorkerWatch:
             if timed:
                 self._spend(timed, now - self._since)
             self._since = now
-            if code in _LEARNING:
+            if self.codes[0] != USER and code in _LEARNING:
                 self.codes[0] = USER
+                NOTE.pack_into(self._page, IN_LOOP_AT, 1)
             self.codes.append(code)
             self._timed.append(code if code >= COLLECTIVE else timed)
             EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, code, now)
@@ -189,6 +196,18 @@ class WorkerWatch:
         times = self._times
         times[timed] += spent_ns
         TIMES.pack_into(self._page, TIMES_AT, times[COLLECTIVE], times[LOADER], times[CHECKPOINT_IO])
+
+    def first_batch(self, *, waits: bool) -> None:
+        """Record whether the main thread waits for one of the first batches of an iterator."""
+        NOTE.pack_into(self._page, FIRST_BATCH_AT, waits)
+
+    def saving(self, change: int) -> None:
+        """Record that a call that saves a checkpoint begins (1) or ends (-1), in any thread."""
+        with self._lock:
+            self._saves += change
+            if change < 0:
+                NOTE.pack_into(self._page, SAVED_AT, time.monotonic_ns())
+            NOTE.pack_into(self._page, SAVES_AT, self._saves)
 
     # -- collectives --------------------------------------------------------------------------------------------------
 

@@ -1,12 +1,14 @@
 """Wrap functions of torch and of checkpoint libraries, so that each call is recorded as a phase.
 
-Only calls in the main thread are recorded, and a compiler that traces the program does not see the wrappers. They work
-above or below the wrappers of ``adapters.resume``; neither depends on the other.
+Only the main thread has phases, and a compiler that traces the program does not see the wrappers. They work above or
+below the wrappers of ``adapters.resume``; neither depends on the other.
 """
 
 from __future__ import annotations
 
 import functools
+import io
+from collections.abc import Callable
 from functools import partial
 from threading import get_ident
 from typing import Any
@@ -29,6 +31,8 @@ _IO = {
     "safetensors.torch": ("save_file", "save_model", "load_file", "load_model"),
 }
 """Functions that access files. Some have several names."""
+_SAVING_METHODS = {"transformers.modeling_utils": ("PreTrainedModel", "save_pretrained")}
+"""These write several files, and may work for a long time between them."""
 _WAITING = (
     "init_process_group",
     "new_group",
@@ -51,6 +55,8 @@ def install(watch: WorkerWatch) -> None:
     for name, functions in _IO.items():
         wrap = partial(_functions, watch, names=functions, code=CHECKPOINT_IO, wrappers=wrappers)
         when_imported(name, wrap, "its checkpoint phases are not recorded")
+    for name, (kind, method) in _SAVING_METHODS.items():
+        when_imported(name, partial(_saving_method, watch, kind, method), "its checkpoint phases are not recorded")
     if torch.distributed.is_available():
         from torch.distributed import distributed_c10d
 
@@ -86,6 +92,8 @@ def _functions(watch: WorkerWatch, owner: Any, *, names: tuple[str, ...], code: 
             continue
         if id(original) not in wrappers:
             layer = _phase(watch, original, code)
+            if "save" in name:
+                layer = _saving(watch, layer)
             layer.__lmres_watch__ = True
             wrappers[id(original)] = layer
         setattr(owner, name, wrappers[id(original)])
@@ -113,8 +121,49 @@ def _loaders(watch: WorkerWatch) -> None:
     from torch.utils.data import dataloader
 
     base = dataloader._BaseDataLoaderIter
-    base.__next__ = _phase(watch, base.__next__, LOADER)
-    dataloader.DataLoader.__iter__ = _phase(watch, dataloader.DataLoader.__iter__, LOADER)
+    base.__next__ = _loading(watch, base.__next__, _is_fresh)
+    dataloader.DataLoader.__iter__ = _loading(watch, dataloader.DataLoader.__iter__, lambda _: True)
+
+
+def _is_fresh(iterator: Any) -> bool:
+    """Return whether the next batch may be the first one of the process that makes it."""
+    return bool(getattr(iterator, "_num_yielded", 0) <= getattr(iterator, "_num_workers", 0))
+
+
+def _loading(watch: WorkerWatch, original: Any, is_first: Callable[[Any], bool]) -> Any:
+    codes, main = watch.codes, watch.main
+
+    def call(self: Any) -> Any:
+        if is_compiling() or not watch.on or codes[-1] == LOADER or get_ident() != main:
+            return original(self)
+        if not is_first(self):
+            return watch.within(LOADER, original, (self,), {})
+        try:
+            watch.first_batch(waits=True)
+            return watch.within(LOADER, original, (self,), {})
+        finally:
+            watch.first_batch(waits=False)
+
+    return _layer(original, call)
+
+
+def _saving(watch: WorkerWatch, original: Any) -> Any:
+    """Return ``original`` so that its calls are counted, in any thread. Not those in memory: they pickle a tensor."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if is_compiling() or not watch.on or any(issubclass(type(a), io.BytesIO) for a in (*args, *kwargs.values())):
+            return original(*args, **kwargs)
+        watch.saving(1)
+        try:
+            return original(*args, **kwargs)
+        finally:
+            watch.saving(-1)
+
+    return _layer(original, call)
+
+
+def _saving_method(watch: WorkerWatch, kind: str, method: str, module: Any) -> None:
+    _functions(watch, getattr(module, kind, None), names=(method,), code=CHECKPOINT_IO, wrappers={})
 
 
 # -- waiting ----------------------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ If the thread that decides dies, the workers are stopped and the agent ends.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -27,7 +28,8 @@ from lmres.rendezvous.edge.workers.fork_server import ForkServer
 from lmres.rendezvous.edge.workers.monitor import WorkerMonitor
 from lmres.rendezvous.edge.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress
 from lmres.rendezvous.edge.workers.process import WorkerProcess
-from lmres.rendezvous.edge.workers.stop import StopReport, stop_workers
+from lmres.rendezvous.edge.workers.saving import await_saves
+from lmres.rendezvous.edge.workers.stop import KILL_S, StopReport, stop_workers
 from lmres.rendezvous.plan import Cause, ExceptionInfo
 from lmres.rendezvous.records import Banned, Evidence, LastOutput, Paused
 from lmres.scout.edge.oom import OomWatch
@@ -97,6 +99,10 @@ class Crew:
         self._stopping = False
         self._cleaned: set[int] = set()
         self._killed_s: float | None = None
+        self._saves_end_s = math.inf
+        """When the wait for checkpoints of the program ends, in this generation."""
+        self._last_saves_end_s = math.inf
+        """The same for all generations, if this agent must end soon."""
         self._open = False
         self._success_shown = False
 
@@ -154,7 +160,7 @@ class Crew:
             self.started_ms = self.stopped_ms = self._killed_s = None
             self._muted, self._cleaned = set(), set()
             self._stopping = self._open = self._success_shown = False
-            self._stopper = None
+            self._stopper, self._saves_end_s = None, math.inf
             self._standstill.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
             # The number is set last: a thread that reads the new number must not find data of the old generation.
             self._expected = expected
@@ -213,11 +219,14 @@ class Crew:
 
         May be called again at any time. Workers that torch starts later are stopped too. With ``generation``, do
         nothing if a newer generation has begun. ``at_once``: they get no time to end by themselves.
+        Otherwise a worker that is writing a checkpoint may finish it first.
         """
         with self._lock:
             if generation is not None and generation != self.generation:
                 return
             self._stopping = True
+            save_s = 0.0 if at_once else self._context.policy.workers.save_grace_s
+            self._saves_end_s = min(self._saves_end_s, time.monotonic() + save_s)
             workers = tuple(w for w in self.monitor.workers() if w.pid not in self._cleaned)
             if not workers or (self._stopper is not None and self._stopper.is_alive()):
                 return
@@ -232,6 +241,7 @@ class Crew:
     def _stop(self, workers: tuple[WorkerProcess, ...], at_once: bool) -> None:
         generation = self.generation
         try:
+            await_saves(workers, lambda: min(self._saves_end_s, self._last_saves_end_s))
             _wait_until(lambda: at_once or not any(_is_printing(w) for w in workers), TRACEBACK_S)
             for worker in workers:
                 worker.release()
@@ -276,7 +286,14 @@ class Crew:
             return ()
         return tuple(w.pid for w in self.monitor.workers() if w.exit_status() is None)
 
+    def end_within(self, time_s: float) -> None:
+        """Shorten the wait for checkpoints, now or later, so that a stop can be over within this time from now."""
+        end_s = time.monotonic() + time_s - self._context.policy.workers.stop_grace_s
+        self._last_saves_end_s = min(self._last_saves_end_s, end_s)
+
     def join_stop(self, timeout_s: float) -> None:
+        """Wait for the stop, because this agent ends."""
+        self.end_within(timeout_s - KILL_S)
         stopper = self._stopper
         if stopper is not None:
             stopper.join(timeout_s)
@@ -305,15 +322,17 @@ class Crew:
             case "modules" if self._forks is not None:
                 if self._forks.learn(unpack(message.get("names"))):
                     self._forks.refill()
-            case "first_step" if self._forks is not None:  # the start is over, so the processor is free for imports
-                self._forks.refill()
+            case "first_step":
+                reported.stepped = True
+                if self._forks is not None:  # the start is over, so the processor is free for imports
+                    self._forks.refill()
+            case "lasting" if isinstance(files := message.get("files"), list):
+                reported.lasting = frozenset(number for number in files if isinstance(number, int))
             case "watch":
                 _note_watch(worker, message)
             case "holding":
                 reported.holding = True
                 self._keep_output(worker)
-            case "restored":
-                reported.restored = True
             case "paused" | "goes_on":
                 self._standstill.worker_answered(worker, message)
             case "protection":
@@ -422,7 +441,7 @@ class Crew:
             output=found if isinstance(found, tuple) else (),
             step=worker.progress.step if worker.reported.attached else None,
             detect_ms=max(0, now_ms() - at_ms),
-            on_way_back=self._restored is not None and not worker.reported.restored,
+            on_way_back=self._restored is not None and not worker.reported.stepped,
         )
         self.add_evidence(cause, finding.weight, at_ms)
 

@@ -62,8 +62,9 @@ class Detectors:
         if self._scouting is not None:
             self._scouting.close()
         ranks = len(plan.active) * self._context.local_world_size
+        restores = plan.recovery_step > 0 and self._context.replica is None  # a replica waits for the others
         self._scouting = Scouting(
-            self._context, self._crew, plan.generation, slot=slot, ranks=ranks, history=self._history
+            self._context, self._crew, plan.generation, slot=slot, ranks=ranks, history=self._history, restores=restores
         )
         self._scouting.start()
 

@@ -29,7 +29,11 @@ CLOSE_S = 2.0
 class EventLog:
     """Writes the events of one agent. ``emit`` may be called from any thread, takes microseconds and never raises."""
 
-    def __init__(self, path: Path, *, run_id: str, node_id: str) -> None:
+    def __init__(
+        self, path: Path, *, run_id: str, node_id: str, renew_folder: Callable[[], None] = lambda: None
+    ) -> None:
+        """``renew_folder`` is called before each write. It must not raise."""
+        self._renew_folder = renew_folder
         self._path = path
         self._run_id = run_id
         self._node_id = node_id
@@ -85,6 +89,7 @@ class EventLog:
             self._send_to_torch(record)
 
     def _append(self, line: str) -> None:
+        self._renew_folder()
         try:
             fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             try:

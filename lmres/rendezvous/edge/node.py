@@ -99,7 +99,7 @@ class AgentNode(Runtime):
         """Leave the run, although this process continues. It may create another node then."""
         self._leave = Leave(reason=reason, planned=True)
         self.close(_CONTINUES)
-        os.close(self._state_lock)
+        self._folder.release()
 
     def _must_stop(self, outcome: Outcome) -> bool:
         order = outcome.order(StopWorkers)
@@ -209,6 +209,7 @@ class AgentNode(Runtime):
         """Prepare everything for the workers of this generation, which torch starts next."""
         outcome = self._outcome
         assert outcome is not None and outcome.plan is not None
+        self._folder.renew()
         self._write_context(outcome.plan, group)
         env = self._worker_env(outcome.plan, group)
         os.environ.update(env)

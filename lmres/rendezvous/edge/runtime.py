@@ -45,13 +45,13 @@ from lmres.rendezvous.edge.neighbours import Neighbours
 from lmres.rendezvous.edge.own_lease import OwnLease
 from lmres.rendezvous.edge.registration import make_member, make_settings, process_is_dead
 from lmres.rendezvous.edge.safekeeping import Safekeeping
-from lmres.rendezvous.edge.state_dir import default_state_dir, lock_state_dir, prepare_state_dir
+from lmres.rendezvous.edge.state_dir import StateDir, default_state_dir
 from lmres.rendezvous.edge.stores.client import StoreClient
 from lmres.rendezvous.edge.watching import StoreWatch
 from lmres.rendezvous.edge.workers.fork_server import ForkServer
 from lmres.rendezvous.edge.workers.guardian import Guardian
 from lmres.rendezvous.edge.workers.warm_fit import Launch
-from lmres.rendezvous.leaving import Notice
+from lmres.rendezvous.leaving import WRITE_SHARE, Notice
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.plan import Cause, plain_text
 from lmres.rendezvous.records import Declined, Lease, Member, ProgramImports
@@ -76,11 +76,16 @@ class Runtime(ABC):
         self._attach = policy is not None
         self.node_id = options.node_id or default_node_id()
         folder = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
-        self.state_dir = prepare_state_dir(Path(folder))
-        self._state_lock = lock_state_dir(self.state_dir)
+        self._folder = StateDir(Path(folder))
+        self.state_dir = self._folder.path
         context = options.restart_context_path
         self.context_path = Path(context) if context is not None else self.state_dir / "restart_context.json"
-        self.events = EventLog(self.state_dir / "events.jsonl", run_id=options.run_id, node_id=self.node_id)
+        self.events = EventLog(
+            self.state_dir / "events.jsonl",
+            run_id=options.run_id,
+            node_id=self.node_id,
+            renew_folder=self._folder.renew,
+        )
         self._token = uuid.uuid4().hex
         self._forks: ForkServer | None = None
         self._safe: Safekeeping | None = None
@@ -385,6 +390,7 @@ class Runtime(ABC):
         notice = self._notice
         if notice is not None and notice is not self._logged_notice:
             self._logged_notice = notice
+            self._crew.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
             log.warning(
                 "%s: this agent ends within %d s, and saves what the policy says; another signal ends it at once",
                 notice.reason,
@@ -424,6 +430,8 @@ class Runtime(ABC):
     def _stand_down(self, silent_s: float) -> None:
         """Stop the workers at once, because others may be about to start in their place."""
         crew, me = self._crew, self._agent.me
+        if crew.stopping:
+            crew.stop(at_once=True)  # a worker may still be writing a checkpoint
         if crew.stopping or not crew.alive:
             return
         detail = f"this host could not reach the store for {silent_s:.1f} s, so it stopped its workers"

@@ -65,10 +65,18 @@ class Scouting:
     ``close`` and use the public attributes."""
 
     def __init__(
-        self, context: AgentContext, crew: Crew, generation: int, *, slot: int, ranks: int, history: History
+        self,
+        context: AgentContext,
+        crew: Crew,
+        generation: int,
+        *,
+        slot: int,
+        ranks: int,
+        history: History,
+        restores: bool = False,
     ) -> None:
         """``ranks``: number of ranks on all nodes. ``history``: of the program's pauses, kept for the next
-        generation."""
+        generation. ``restores``: the workers begin with a captured state."""
         self.generation = generation
         self.sighting: Sighting | None = None
         """The newest report; None if there was no alarm and no request."""
@@ -84,6 +92,7 @@ class Scouting:
         self._ranks = ranks
         self._nodes = max(1, ranks // context.local_world_size)
         self._history = history
+        self._restores = restores
         straggler = self._detection.straggler
         self._judge = (
             StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows) if slot == 0 else None
@@ -150,7 +159,9 @@ class Scouting:
         if crew.generation != self.generation:
             return
         for worker in crew.monitor.workers(self.generation):
-            seen = self._seen.setdefault(worker.pid, WatchedWorker(worker, at_ms))
+            seen = self._seen.setdefault(
+                worker.pid, WatchedWorker(worker, at_ms, self._history, restores=self._restores)
+            )
             self._look_at(seen, at_ms, excused=crew.stopping or worker.reported.failed or worker.reported.holding)
         if crew.stopping:
             return
@@ -163,19 +174,13 @@ class Scouting:
         if not self._learned:
             self._learned = True
             for seen in self._seen.values():
-                self._history.note(seen.taken_for_hung_ms)
+                seen.learn_from_alarm()
 
     def _look_at(self, seen: WatchedWorker, at_ms: int, *, excused: bool) -> None:
-        pause_ms = seen.look(at_ms, excused=excused)
-        history, view = self._history, seen.view
-        history.note(pause_ms)
-        seen.timeout_ms = timeout_ms(
-            self._detection.hang_timeout_s,
-            history,
-            phase=view.phase if view is not None else "start",
-            steps=seen.steps,
-            stopped=seen.is_stopped,
-        )
+        seen.look(at_ms, excused=excused)
+        seen.set_timeout(self._detection.hang_timeout_s)
+        if not excused:
+            seen.worker.is_overdue = seen.overdue
         self._report_unwatched(seen, at_ms)
 
     def _report_unwatched(self, seen: WatchedWorker, at_ms: int) -> None:

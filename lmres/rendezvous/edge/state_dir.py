@@ -12,6 +12,8 @@ rules:
 * The checks use the opened folder, not its name, so it can not be exchanged between check and use.
 * The default name is short, because the path of a Unix socket is limited to about 100 characters.
 * A file is replaced atomically: a reader sees the old or the new content, never a part.
+
+Cleaners of temporary folders may remove the folder during a run. No recovery needs a file in it, and it is made again.
 """
 
 from __future__ import annotations
@@ -20,17 +22,74 @@ import contextlib
 import fcntl
 import hashlib
 import json
+import logging
 import os
 import re
 import stat
 import tempfile
+import threading
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from lmres.errors import ConfigError
 
+log = logging.getLogger("lmres")
+
 _SHOWN_CHARS: Final = 16
+_LOCK_NAME: Final = "agent.lock"
+
+
+class StateDir:
+    """The folder of a running agent, locked for it. Any thread may call any method."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises ConfigError if the folder is refused or in use."""
+        self.path = prepare_state_dir(path)
+        self._guard = threading.Lock()
+        self._problem = ""
+        self._locks = self._lock()
+
+    def renew(self) -> None:
+        """Make the folder again if it was removed. Never raises."""
+        with self._guard:
+            if not self._locks or self._is_there():
+                return
+            try:
+                prepare_state_dir(self.path)
+                old, self._locks = self._locks, self._lock()
+            except (ConfigError, OSError) as error:
+                if str(error) != self._problem:
+                    log.warning("the folder of this agent is gone and can not be made again: %s", error)
+                self._problem = str(error)
+                return
+            _close(old)
+            self._problem = ""
+            log.warning("files in %s were removed, and earlier events may be lost; training continues", self.path)
+
+    def release(self) -> None:
+        """Leave the folder to another agent."""
+        with self._guard:
+            old, self._locks = self._locks, []
+        _close(old)
+
+    def _lock(self) -> list[int]:
+        locks = [lock_state_dir(self.path)]
+        with contextlib.suppress(OSError):  # systemd-tmpfiles does not clean a folder that is locked itself
+            locks.append(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            fcntl.flock(locks[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return locks
+
+    def _is_there(self) -> bool:
+        try:
+            return os.path.samestat(os.fstat(self._locks[0]), (self.path / _LOCK_NAME).stat())
+        except OSError:
+            return False
+
+
+def _close(descriptors: list[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
 
 
 def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] | None = None) -> Path:
@@ -88,7 +147,7 @@ def lock_state_dir(path: Path) -> int:
 
     The kernel releases the lock when the agent ends, however it ends.
     """
-    fd = os.open(path / "agent.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    fd = os.open(path / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.ftruncate(fd, 0)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from lmres.rendezvous.edge.workers.process import WorkerProcess
 from lmres.rendezvous.edge.workers.proctree import read_process
 from lmres.rendezvous.edge.workers.progress import PageView
-from lmres.scout.hangs import Quiet, teaches
+from lmres.scout.hangs import History, Quiet, teaches, timeout_ms, way_back_ms
 from lmres.scout.sighting import RankPace, WorkerSight
 
 _SURE_STATES = frozenset("TtZX")
@@ -15,8 +17,11 @@ _SURE_STATES = frozenset("TtZX")
 class WatchedWorker:
     """What the watch knows about one worker."""
 
-    def __init__(self, worker: WorkerProcess, at_ms: int) -> None:
+    def __init__(self, worker: WorkerProcess, at_ms: int, history: History, *, restores: bool) -> None:
+        """``history`` learns from the worker's pauses. ``restores``: the worker begins with a captured state."""
         self.worker = worker
+        self._history = history
+        self._restores = restores
         self.began_ms = at_ms
         self.quiet = Quiet()
         self.view: PageView | None = None
@@ -30,10 +35,9 @@ class WatchedWorker:
         self._was_stopped = False
         """Whether the worker was stopped (SIGSTOP) during the current pause."""
 
-    def look(self, at_ms: int, *, excused: bool) -> int:
-        """Read the worker's page and state.
+    def look(self, at_ms: int, *, excused: bool) -> None:
+        """Read the worker's page and state, and learn from a pause that has just ended.
 
-        Returns the length in ms of the pause that has just ended, if timeouts can be learned from it, otherwise 0.
         ``excused``: the worker has failed or is being stopped, so it is not watched.
         """
         worker = self.worker
@@ -45,29 +49,49 @@ class WatchedWorker:
             self.problem = worker.progress.blind or "its page can not be read"
             if self.is_stopped:
                 self.quiet.saw(-1, at_ms, at_ms)
-            return 0
+            return
         self.problem = ""
-        typical = self._pause_is_typical
-        before, self.view = self.view, view
-        stopped = self.state in ("T", "t")
-        moved = before is None or _count(view) != _count(before)
-        self._was_stopped = stopped or (self._was_stopped and not moved)
-        pause_ms = self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms)
+        moved = self.view is None or _count(view) != _count(self.view)
+        self._learn(self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms))
+        self.view = view
+        self._was_stopped = self.is_stopped or (self._was_stopped and not moved)
         if self._first is None and view.first_ns:
             self._first = view
-        return pause_ms if typical else 0
+            self._history.has_stepped = True
 
-    @property
-    def _pause_is_typical(self) -> bool:
-        """Whether a timeout can be learned from the current pause: it comes from the worker's own work after its first
-        step."""
+    def learn_from_alarm(self) -> None:
+        """Learn from the current pause if it has raised an alarm."""
+        if self.overdue:
+            self._learn(self.quiet.quiet_ms)
+
+    def _learn(self, pause_ms: int) -> None:
         view = self.view
-        return self._first is not None and view is not None and teaches(view.phase, stopped=self._was_stopped)
+        if view is None:
+            return
+        if self._first is not None:
+            if teaches(view.phase, stopped=self._was_stopped):
+                self._history.note(pause_ms)
+        elif not self._was_stopped:
+            self._history.note_start(pause_ms, phase=view.phase, in_loop=view.in_loop)
+
+    def set_timeout(self, setting_s: float | Literal["auto"]) -> None:
+        """Set ``timeout_ms`` for what the worker is doing now."""
+        view, history, short_ms = self.view, self._history, None
+        if view is not None and self.on_way_back and not self.is_stopped:
+            short_ms = way_back_ms(setting_s, history, phase=view.phase, in_loop=view.in_loop)
+        self.timeout_ms = short_ms or timeout_ms(
+            setting_s,
+            history,
+            phase=view.phase if view is not None else "start",
+            steps=self.steps,
+            stopped=self.is_stopped,
+            first_batch=view is not None and view.first_batch,
+        )
 
     @property
-    def taken_for_hung_ms(self) -> int:
-        """Length of the current pause if it has raised an alarm and a timeout can be learned from it, otherwise 0."""
-        return self.quiet.quiet_ms if self.overdue and self._pause_is_typical else 0
+    def on_way_back(self) -> bool:
+        """Whether the worker restores a state and has not completed a new step yet."""
+        return self._restores and self._first is None
 
     @property
     def steps(self) -> int:
@@ -137,6 +161,7 @@ class WatchedWorker:
             stack=stack,
             blind=blind[:200],
             timeout_ms=self.timeout_ms,
+            on_way_back=self.on_way_back,
         )
 
 

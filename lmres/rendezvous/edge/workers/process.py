@@ -113,6 +113,8 @@ class WorkerProcess:
         self.reported = Reported()
         self.logs: tuple[Path, ...] = ()
         """The files to which torchrun writes its standard error and its output, if any."""
+        self.is_overdue = False
+        """Whether it has made no progress for longer than its timeout."""
         self._child = child
         self._gate = gate
         self._status: int | None = None

@@ -31,6 +31,8 @@ ACTIVITY = struct.Struct("@9Q")  # events, last one's ns, phase, its ns, waiting
 ACTIVITY_AT = LAYOUT.size
 PAUSE = struct.Struct("@Q")
 PAUSE_AT = 120
+NOTES = struct.Struct("@4Q")  # in the loop, first batch, saves, the last one's ns
+NOTES_AT = 128
 MAX_GROUPS = 16
 GROUP_AT = 256
 GROUP_BYTES = 4080
@@ -54,6 +56,9 @@ class PageView:
     ``event_ns`` are 0 before the first step or event; a step is also an event. If ``armed`` is false, the worker
     records only steps and marks of progress, so the phase, the durations and the groups have no meaning.
 
+    ``in_loop``: the first forward has begun. ``first_batch``: it waits for one of the first batches of an iterator.
+    ``saves``: calls that are saving a checkpoint, in any thread. ``saved_ns``: when the last one ended.
+
     ``groups`` holds the used groups with more than one rank, in the order of their first use. There is room for 16; a
     further one replaces the group that was not used for the longest time. An ``OpMark`` with number 0 is a send or a
     receive, which are not counted. ``left`` is the number of the newest operation that is known to be finished; the
@@ -73,6 +78,10 @@ class PageView:
     io_ns: int
     armed: bool
     groups: tuple[GroupSight, ...] = ()
+    in_loop: bool = False
+    first_batch: bool = False
+    saves: int = 0
+    saved_ns: int = 0
 
 
 class ProgressPage:
@@ -161,6 +170,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         raise ValueError(
             f"the page has phase {phase} and {groups} groups, which are invalid: other code has written to it"
         )
+    in_loop, first_batch, saves, saved_ns = NOTES.unpack_from(data, NOTES_AT)
     return PageView(
         pid=writer,
         step=step,
@@ -175,6 +185,10 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         io_ns=files,
         armed=bool(armed),
         groups=tuple(g for slot in range(groups) if (g := _group(data, before, slot)) is not None),
+        in_loop=bool(in_loop),
+        first_batch=bool(first_batch),
+        saves=saves,
+        saved_ns=saved_ns,
     )
 
 

@@ -17,22 +17,24 @@ LINE_BYTES = 64 * 1024
 class Reported:
     """What a worker has reported about itself.
 
-    - ``attached``: the bootstrap runs in it. ``restored``: it has restored the state that it was started with.
+    - ``attached``: the bootstrap runs in it. ``stepped``: it has completed a new step.
     - ``failed``: it has raised an exception. ``holding``: it has printed its traceback and waits for its end.
     - ``unwatched``: why its progress can not be recorded, empty if it can. None before the report, which comes when the
       program has imported torch.
     - ``stacks``: the signal that makes it write its stacks, and the file descriptor that it writes them to.
     - ``paused_at``: the step at whose boundary it waits with its state saved. ``unprotected``: it can not save it.
+    - ``lasting``: checksums of the files that it keeps open for writing. None before its first step.
     """
 
     attached: bool = False
-    restored: bool = False
+    stepped: bool = False
     failed: bool = False
     holding: bool = False
     unwatched: str | None = None
     stacks: tuple[int, int] | None = None
     paused_at: int | None = None
     unprotected: bool = False
+    lasting: frozenset[int] | None = None
 
 
 class ReportReader:

@@ -1,0 +1,54 @@
+"""A slow first batch and a long way back are no hangs. A hang in either is found. The limits are ``short_limits``."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.troubled import assert_restored_once, kill_rank, plans, troubled, wait_held
+
+quick = partial(troubled, imported=("tests.e2e.short_limits",))
+
+
+def test_a_slow_first_batch_is_no_hang_nor_on_the_way_back(tmp_path: Path) -> None:
+    with quick(tmp_path, "slow batch", slow_s=7) as run:
+        run.cluster.form("a", "b")
+        wait_held(tmp_path)
+        assert not any("no progress" in node.log for node in run.cluster.nodes.values())
+        kill_rank(run, 1)
+        assert_restored_once(run)
+
+
+@pytest.mark.parametrize("timeout", ["auto", 3])
+def test_a_first_batch_that_never_comes_is_a_hang(tmp_path: Path, timeout: str | int) -> None:
+    with quick(tmp_path, "dead loader", slow_s=3600, policy=f"detection: {{hang_timeout_s: {timeout}}}") as run:
+        run.cluster.form("a", "b")
+        run.assert_bitwise()
+        fault = run.cluster.all_events("fault_detected")[0]
+        assert (fault["failure_class"], [s["rank"] for s in fault["suspects"]]) == ("hang", [1])
+
+
+def test_a_long_way_back_of_one_rank_is_no_hang(tmp_path: Path) -> None:
+    with quick(tmp_path, "back:slow", slow_s=1) as run:
+        run.cluster.form("a", "b")
+        wait_held(tmp_path)
+        kill_rank(run, 1)
+        assert_restored_once(run)
+
+
+@pytest.mark.parametrize(
+    ("trouble", "failure_class"),
+    [("hangs", "hang"), ("first step hangs", "hang"), ("first step raises", "user_exception")],
+)
+def test_a_failure_before_the_first_new_step(tmp_path: Path, trouble: str, failure_class: str) -> None:
+    with quick(tmp_path, f"back:{trouble}") as run:
+        run.cluster.form("a", "b")
+        wait_held(tmp_path)
+        kill_rank(run, 1)
+        node = run.cluster.nodes["a"]
+        node.wait_event("generation_started", generation=3)
+        cause = json.loads((node.state_dir / "restart_context.json").read_text())["cause"]
+        assert (cause["failure_class"], cause["rank"], cause["on_way_back"]) == (failure_class, 1, True), plans(run)

@@ -1,0 +1,68 @@
+"""The limits for a first batch and for the way back, and the excuses that go with them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from lmres.scout.hangs import History, timeout_ms, way_back_ms
+from lmres.scout.localize import localize
+from lmres.scout.sighting import Phase, Sighting, WorkerSight
+
+QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
+
+
+def test_only_auto_gives_a_first_batch_more_time() -> None:
+    assert timeout_ms("auto", QUICK, phase="loader", first_batch=True) == 600_000
+    assert timeout_ms("auto", QUICK, phase="loader") == 60_000
+    assert timeout_ms(3.0, QUICK, phase="loader", first_batch=True) == 3_000
+
+
+@pytest.mark.parametrize("phase", ["user", "forward", "backward", "optimizer", "collective"])
+def test_the_way_back_follows_earlier_workers(phase: Phase) -> None:
+    assert way_back_ms("auto", QUICK, phase=phase, in_loop=True) == 60_000
+    assert way_back_ms(3.0, QUICK, phase=phase, in_loop=True) == 45_000
+    assert way_back_ms(100.0, QUICK, phase=phase, in_loop=True) == 300_000
+    assert way_back_ms("auto", History(first_step_ms=400_000, has_stepped=True), phase=phase, in_loop=True) == 1_200_000
+    assert way_back_ms("auto", History(), phase=phase, in_loop=True) is None
+
+
+def test_a_long_set_up_does_not_lengthen_the_limit_of_the_loop() -> None:
+    history = History(has_stepped=True)
+    history.note_start(900_000, phase="start", in_loop=False)
+    assert way_back_ms("auto", history, phase="start", in_loop=False) == 2_700_000
+    assert way_back_ms("auto", history, phase="forward", in_loop=True) == 60_000
+
+
+@pytest.mark.parametrize(("phase", "in_loop"), [("loader", True), ("checkpoint_io", True), ("collective", False)])
+def test_what_may_be_slower_this_time_keeps_its_limit(phase: Phase, in_loop: bool) -> None:
+    assert way_back_ms("auto", QUICK, phase=phase, in_loop=in_loop) is None
+
+
+def is_excused(*workers: dict[str, Any], auto: bool = True) -> bool:
+    sights = tuple(
+        WorkerSight(rank=rank, local_rank=rank, pid=1, step=9, phase_ms=0, **fields)
+        for rank, fields in enumerate(workers)
+    )
+    report = Sighting(
+        generation=2, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=60_000, workers=sights, auto=auto
+    )
+    return localize([report]).excused
+
+
+def test_all_ranks_may_wait_for_a_batch_for_ten_minutes() -> None:
+    slow, dead = {"phase": "loader", "quiet_ms": 70_000}, {"phase": "loader", "quiet_ms": 600_000}
+    assert is_excused(slow, slow) and is_excused(slow)
+    assert not is_excused(dead, dead)
+    assert not is_excused(slow, slow, auto=False)
+    assert not is_excused(slow, {"phase": "collective", "quiet_ms": 70_000})
+
+
+@pytest.mark.parametrize("auto", [True, False])
+def test_progress_on_the_way_back_excuses_any_wait(auto: bool) -> None:
+    waits = {"phase": "collective", "quiet_ms": 10**8, "on_way_back": True}
+    assert is_excused(waits, {"phase": "backward", "quiet_ms": 10, "on_way_back": True}, auto=auto)
+    assert not is_excused(waits, {"phase": "user", "quiet_ms": 10}, auto=auto)
+    assert not is_excused(waits, {"phase": "user", "quiet_ms": 60_000, "on_way_back": True}, auto=auto)
+    assert not is_excused(waits, {"phase": "user", "quiet_ms": 10, "on_way_back": True, "state": "T"}, auto=auto)
