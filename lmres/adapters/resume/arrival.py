@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -37,8 +36,6 @@ from lmres.adapters.resume.variables import Comparison
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.errors import CaptureError, StateError, StateMismatch
 from lmres.fields import listed
-
-log = logging.getLogger("lmres")
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
 
@@ -208,10 +205,9 @@ class Arrival:
                 lost.add(variable(path))
         for names, what in ((restored, f"are those of step {self._older_step}"), (lost, "are lost")):
             if names:
-                log.warning(
-                    "only this rank has the tensors in %s, so their values %s. If they matter, keep them on all ranks",
-                    listed(sorted(names)),
-                    what,
+                say(
+                    f"lmres: only this rank has the tensors in {listed(sorted(names))}, so their values {what}."
+                    " If they matter, keep them on all ranks"
                 )
 
     def _own_generators(self, held: frames.FrameContents) -> list[Callable[[], object]]:
