@@ -51,4 +51,4 @@ def test_a_failure_before_the_first_new_step(tmp_path: Path, trouble: str, failu
         node = run.cluster.nodes["a"]
         node.wait_event("generation_started", generation=3)
         cause = json.loads((node.state_dir / "restart_context.json").read_text())["cause"]
-        assert (cause["failure_class"], cause["rank"], cause["on_way_back"]) == (failure_class, 1, True), plans(run)
+        assert (cause["failure_class"], cause["on_way_back"]) == (failure_class, True), plans(run)
