@@ -304,3 +304,10 @@ def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> Life:
     assert recorded.last_words == clean.last_words
     assert resumed.last_words == clean.last_words
     return recorded
+
+
+def test_tensorboard_shows_each_step_once_in_a_new_folder(nursery: Nursery, tmp_path: Path) -> None:
+    trial = Trial(nursery, tmp_path, "new_board.py")
+    trial.recorded(5, 8, env={"OUT": "first"})
+    resumed = trial.resumed(5, files=8, env={"OUT": "second"})
+    assert resumed.last_words == [f"FINAL {list(range(1, 11))}"], resumed.err
