@@ -67,8 +67,12 @@ class DeepSpeed(Framework):
                 yield parameter, parameter.ds_tensor
 
     def release(self, module: Any) -> None:
-        """Empty the complete parameters; the next forward gathers them again."""
+        """Empty the complete parameters; the next forward gathers them again. Forget the order of the last forwards,
+        by which it would gather ahead: other ranks have not made them."""
         if hasattr(module.optimizer, "_partition_all_parameters"):
+            coordinator = module.optimizer.parameter_offload.get_param_coordinator()
+            if not coordinator.is_invalid_trace():
+                coordinator._invalidate_trace()
             module.optimizer._partition_all_parameters()
 
     def steps_made(self, module: Any) -> int | None:

@@ -50,6 +50,19 @@ class Fsdp2(Framework):
                 yield gathered, parameter.sharded_param
 
     def release(self, module: Any) -> None:
+        """Also forget the forwards since the last backward, which may have failed half way. The next backward would
+        gather their parameters ahead, and other ranks have not made them."""
+        if not hasattr(module, "_get_fsdp_state"):
+            return
+        state = module._get_fsdp_state()
+        state._state_ctx.iter_forward_root = None
+        state._modules_to_run_forward.clear()
+        state._training_state = idle = type(state._training_state).IDLE
+        getattr(state._comm_ctx, "post_forward_order", []).clear()  # made by the first forward
+        for group in _groups_of(state):
+            group._training_state = idle
+            group.wait_for_unshard()
+            group._post_forward_indices.clear()
         if any(hasattr(parameter, "_unsharded_param") for parameter in _parameters_of(module)):
             module.reshard()
 
@@ -112,11 +125,14 @@ def _parameters_of(module: Any) -> list[Any]:
     """Return the framework's records of the parameters that were sharded with this module."""
     if not hasattr(module, "_get_fsdp_state"):
         return []
-    state = module._get_fsdp_state()
-    groups = getattr(state, "_fsdp_param_groups", None)
+    return [parameter for group in _groups_of(module._get_fsdp_state()) for parameter in group.fsdp_params]
+
+
+def _groups_of(state: Any) -> list[Any]:
+    groups: list[Any] | None = getattr(state, "_fsdp_param_groups", None)
     if groups is None:
         groups = [state._fsdp_param_group] if getattr(state, "_fsdp_param_group", None) else []
-    return [parameter for group in groups for parameter in group.fsdp_params]
+    return groups
 
 
 def _is_by_rows(parameter: Any) -> bool:

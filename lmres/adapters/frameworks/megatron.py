@@ -54,6 +54,13 @@ class Megatron(Framework):
         for name, patch in patches.items():
             self.after_import(engine, f"megatron.core.{name}", functools.partial(patch, engine))
 
+    def release(self, module: Any) -> None:
+        """Let the next forward gather the parameters on all ranks, also on those that have made one for its shapes."""
+        for group in [*module.bucket_groups, *module.expert_parallel_bucket_groups]:
+            if group.param_gather_handle is not None:
+                group.param_gather_handle.wait()
+            group.param_gather_handle, group.param_gather_dispatched = None, False
+
     def scratch(self, module: Any) -> Iterator[Any]:
         for buffer in [*module.buffers, *module.expert_parallel_buffers]:
             yield from (data for data in (buffer.grad_data, buffer.param_data) if data is not None)
