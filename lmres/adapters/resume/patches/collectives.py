@@ -1,74 +1,172 @@
-"""Skip the program's own collectives on tensors during fast-forward.
+"""Send nothing while steps are skipped.
 
-All ranks fast-forward together, and the results of these collectives are not needed: scalars come from the log, and
-tensors are restored at the end. Collectives on objects do run, since the program may base decisions on them.
+Every collective of torch ends in an operator of the ``c10d`` library, also those of DDP, FSDP and distributed tensors.
+While steps are skipped, and only then, these operators are replaced in torch's dispatcher. A process group that is
+written in Python does not reach them, so its methods are replaced. The results are not needed: scalars come from the
+log, and tensors are restored at the end. Output buffers get what they would if all ranks had this one's values.
+
+Code whose reads are not logged needs the real results, so it communicates: other threads, and ``engine.ours``.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import re
+import sys
+import warnings
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.patches.wrap import fills_list, shield, stand_in
+from lmres.adapters.resume.patches import objects
 
-TENSORS = (
-    "all_reduce",
-    "all_reduce_coalesced",
-    "broadcast",
-    "reduce",
-    "all_gather",
-    "all_gather_into_tensor",
-    "all_gather_coalesced",
-    "gather",
-    "scatter",
-    "reduce_scatter",
-    "reduce_scatter_tensor",
-    "all_to_all",
-    "all_to_all_single",
-    "barrier",
-    "monitored_barrier",
-)
-LISTS = ("all_gather_object", "broadcast_object_list")
-OBJECTS = ("gather_object", "scatter_object_list")
-
-
-class DoneWork:
-    """Replaces a ``Work`` that is finished. ``written``: the first argument of its collective."""
-
-    def __init__(self, written: Any) -> None:
-        self._future: torch.futures.Future[Any] = torch.futures.Future()
-        tensors = written if isinstance(written, list) else []
-        self._future.set_result([written] if torch.is_tensor(written) else tensors)
-
-    def wait(self, *args: Any) -> bool:
-        return True
-
-    def is_completed(self) -> bool:
-        return True
-
-    def is_success(self) -> bool:
-        return True
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        return self._future
-
-    def result(self) -> Any:
-        return self._future.value()
+_KEY = "BackendSelect"
+"""All operators pass this dispatch key. ``adapters/watch`` records them there, so it counts no suppressed ones."""
+_alone = ContextVar("alone", default=False)
 
 
 def install(engine: ResumeEngine) -> None:
-    distributed = torch.distributed
-    if not distributed.is_available():
-        return
+    if dist.is_available():
+        objects.install(engine, Silence(engine).covers)
 
-    def fake(*args: Any, **kwargs: Any) -> Any:
-        return DoneWork(args[0] if args else kwargs.get("tensor")) if kwargs.get("async_op") else None
 
-    for name in TENSORS:
-        stand_in(engine, distributed, name, fake)
-    for name in LISTS:
-        fills_list(engine, distributed, name)
-    for name in OBJECTS:
-        shield(engine, distributed, name)
+@contextlib.contextmanager
+def alone() -> Iterator[None]:
+    """Suppress the collectives of ``engine.ours`` too, because the other ranks do not run this code."""
+    token = _alone.set(True)
+    try:
+        yield
+    finally:
+        _alone.reset(token)
+
+
+def fill(target: Any, source: Any) -> None:
+    """Fill a tensor with the elements of another one, repeated as needed, or with zeros if there are none."""
+    size = target.numel()
+    if source is None or not source.numel() or not size:
+        target.zero_()
+    else:
+        values = source.reshape(-1)[:size]
+        target.copy_(values.repeat(-(-size // len(values)))[:size].view(target.shape))
+
+
+class Silence:
+    """Replaces the collectives while steps are skipped."""
+
+    def __init__(self, engine: ResumeEngine) -> None:
+        self._engine = engine
+        self._undo = contextlib.ExitStack()
+        self._since = 0
+        self._work: Any = None
+        """The newest work. C++ does not keep its Python object alive until the caller has it."""
+        engine.on_skipping.append(self._switch)
+
+    def covers(self, name: str) -> bool:
+        """Return whether the program's call of this name is suppressed now.
+
+        A stage of a pipeline receives before its forward what another one sends after its own. So sends and receives
+        are suppressed from one optimizer step to another, where no message is under way. A replica that joins others
+        does not know its last skipped step in advance; its ranks always exchange their messages.
+        """
+        engine = self._engine
+        if name.startswith(("send", "recv")):
+            return engine.skipping and not engine.is_followed and self._since < engine.steps < engine.resume_step
+        return engine.skipping
+
+    def _is_suppressed(self, name: str) -> bool:
+        return _alone.get() or (self._engine.outside() and self.covers(name))
+
+    def _switch(self, skipping: bool) -> None:
+        self._undo.close()
+        self._since, self._work = self._engine.steps, None
+        if not skipping:
+            return
+        library = torch.library.Library("c10d", "IMPL")
+        self._undo.callback(library._destroy)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # torch warns that a kernel is overridden
+            for name in torch._C._dispatch_get_all_op_names():
+                if name.startswith("c10d::") and "." not in name:
+                    self._replace_operator(library, name.removeprefix("c10d::"))
+        kinds = dist.ProcessGroup.__subclasses__()
+        for kind in kinds:
+            kinds += kind.__subclasses__()
+            for name, method in list(vars(kind).items()):
+                if _is_collective(name):
+                    self._undo.callback(setattr, kind, name, method)
+                    setattr(kind, name, self._method(name, method))
+
+    def _replace_operator(self, library: Any, name: str) -> None:
+        operator, key = getattr(torch.ops.c10d, name).default, getattr(torch._C.DispatchKey, _KEY)
+        results = len(operator._schema.returns)
+
+        def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
+            if not self._is_suppressed(name):
+                return operator.redispatch(keys.remove(key), *args, **kwargs)
+            receives = name == "broadcast_" and dist.ProcessGroup.unbox(args[1]).rank() != args[2]
+            work = self._answer(name, args, receives=receives).boxed()
+            return (None, work, (args[0], work))[results]
+
+        if any("ProcessGroup" in str(argument.type) for argument in operator._schema.arguments):
+            library.impl(name, kernel, _KEY, with_keyset=True, allow_override=True)
+
+    def _method(self, name: str, original: Any) -> Any:
+        def method(group: Any, *args: Any, **kwargs: Any) -> Any:
+            if not self._is_suppressed(name):
+                return original(group, *args, **kwargs)
+            receives = name == "broadcast" and group.rank() != getattr(args[-1], "rootRank", None)
+            return self._answer(name, args, receives=receives)
+
+        return method
+
+    def _answer(self, name: str, args: Sequence[Any], *, receives: bool) -> Any:
+        """Write the outputs of a collective, and return a finished work. They are the first of ``args``, and its inputs
+        the second, unless it works in place. ``receives``: it is a broadcast from another rank."""
+        is_from_python = sys._getframe(2).f_globals is vars(dist.distributed_c10d)
+        outputs = _tensors(args[:1])
+        with torch.inference_mode():  # any tensor may be written there
+            if name.startswith("recv") or (len(args) > 1 and isinstance(args[1], (list, torch.Tensor))):
+                inputs = _tensors(args[1:2]) or [None]
+                for at, output in enumerate(outputs):
+                    fill(output, inputs[at % len(inputs)])
+            elif receives and is_from_python:  # the program's sizes or indices may be uninitialised; DDP's are not
+                for output in outputs:
+                    if output.dtype in (torch.int32, torch.int64):
+                        output.zero_()
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result(outputs)
+        if not is_from_python:
+            return torch._C._distributed_c10d._create_work_from_future(future)
+        self._work = _done_work()(future)
+        return self._work
+
+
+@functools.cache
+def _done_work() -> type:
+    class DoneWork(dist.Work):  # type: ignore[misc]
+        """Unlike torch's work for a future, it accepts a timeout and has a source."""
+
+        def __init__(self, future: Any) -> None:
+            super().__init__()
+            self.get_future, self.result = lambda: future, future.value
+            self.wait = self.is_completed = self.is_success = lambda *args, **kwargs: True
+
+        def _source_rank(self) -> int:
+            return int(dist.get_rank() == 0)
+
+    return DoneWork
+
+
+def _is_collective(method: str) -> bool:
+    """Return whether this method of a process group returns a work, according to its signature."""
+    return re.search(r"\) -> \S*Work\b", getattr(dist.ProcessGroup, method, None).__doc__ or "") is not None
+
+
+def _tensors(values: Sequence[Any]) -> list[Any]:
+    nested = (_tensors(each) if isinstance(each, list) else [each] for each in values)
+    return [each for part in nested for each in part if torch.is_tensor(each)]

@@ -4,25 +4,18 @@ from __future__ import annotations
 
 import sys
 import threading
-import weakref
 from typing import Any
 
 import torch
 from torch.compiler import is_compiling
-from torch.utils import _pytree as pytree
 
 from lmres.adapters.bootstrap.import_watch import when_imported
-from lmres.adapters.frameworks import managed
-from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches import uses
 from lmres.adapters.resume.patches.caught import CaughtErrors
+from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
 from lmres.adapters.resume.patches.wrap import layer, shield, stand_in
-from lmres.adapters.rng import kept_rng
-
-SMALL_BYTES = 1 << 16
-NEAR_STEPS = 3
 
 
 def install(engine: ResumeEngine) -> Forwards:
@@ -95,89 +88,6 @@ class Forwards:
             return method(*args, **kwargs)
         finally:
             self._within = outer
-
-
-class FakeOutputs:
-    """Returns tensors in the shapes that a module gives for inputs of these shapes.
-
-    The shapes are learnt from the real steps, or from one forward without gradients. Such a forward of DDP does not arm
-    the reducer, so no backward is needed. Small outputs keep the values of that forward, because the program may need
-    valid ones: it cannot draw from probabilities that are all zero. Large ones are zeros.
-
-    Each call returns new tensors, since the program may keep several and the restore then writes different values into
-    them. Large tensors are new only in evaluations and in the last steps.
-    """
-
-    def __init__(self, engine: ResumeEngine, call: Any) -> None:
-        self._engine = engine
-        self._call = call
-        self._known: weakref.WeakKeyDictionary[Any, dict[Any, tuple[list[Any], Any]]] = weakref.WeakKeyDictionary()
-        self._managed: weakref.WeakKeyDictionary[Any, list[tuple[Framework, weakref.ref[Any]]]]
-        self._managed = weakref.WeakKeyDictionary()
-        engine.on_arrival.append(self._known.clear)
-        engine.on_arrival.append(self._managed.clear)
-
-    def _key(self, module: Any, args: Any, kwargs: Any) -> Any:
-        shapes = tuple(_shape(leaf) for leaf in pytree.tree_leaves((args, kwargs)))
-        casts = tuple(torch.is_autocast_enabled(d) and torch.get_autocast_dtype(d) for d in ("cpu", "cuda"))
-        return module.training, torch.is_grad_enabled(), casts, shapes
-
-    def learn(self, module: Any, args: Any, kwargs: Any, output: Any, key: Any = None) -> None:
-        leaves, spec = pytree.tree_flatten(output)
-        found = key or self._key(module, args, kwargs)
-        outputs = [self._output_like(leaf, grad=key is not None) for leaf in leaves]
-        self._known.setdefault(module, {})[found] = outputs, spec
-
-    def of(self, module: Any, args: Any, kwargs: Any) -> Any:
-        grad = torch.is_grad_enabled()
-        key = self._key(module, args, kwargs)
-        if key not in self._known.get(module, ()):
-            self.learn(module, args, kwargs, self._run_without_gradients(module, args, kwargs), key)
-        self.skipped(module)
-        leaves, spec = self._known[module][key]
-        near = not grad or self._engine.steps >= self._engine.resume_step - NEAR_STEPS
-        return pytree.tree_unflatten([self._new_output(leaf, near) for leaf in leaves], spec)
-
-    def skipped(self, module: Any) -> None:
-        """Leave the modules inside as a real forward would."""
-        known = self._managed.get(module)
-        if known is None:
-            known = self._managed[module] = [(framework, weakref.ref(part)) for framework, part in managed(module)]
-        for framework, part in known:
-            framework.forward_skipped(part(), with_gradients=torch.is_grad_enabled())
-
-    def _run_without_gradients(self, module: Any, args: Any, kwargs: Any) -> Any:
-        with self._engine.ours:
-            with kept_rng(), torch.no_grad():
-                output = self._call(module, *args, **kwargs)
-                for framework, part in managed(module):
-                    framework.release(part)
-            return output
-
-    def _output_like(self, leaf: Any, *, grad: bool) -> Any:
-        """Return a tensor like one output. ``grad``: it was computed without gradients, but may need one now."""
-        if not torch.is_tensor(leaf):
-            return leaf
-        is_small = leaf.numel() * leaf.element_size() <= SMALL_BYTES
-        like = leaf.detach().clone() if is_small else torch.zeros_like(leaf, requires_grad=False)
-        if leaf.requires_grad or (grad and torch.is_grad_enabled() and leaf.is_floating_point()):
-            return with_stale_graph(self._engine, like)
-        return like
-
-    def _new_output(self, leaf: Any, near: bool) -> Any:
-        if not torch.is_tensor(leaf):
-            return leaf
-        return leaf.clone() if near or leaf.numel() * leaf.element_size() <= SMALL_BYTES else leaf
-
-
-def with_stale_graph(engine: ResumeEngine, tensor: Any) -> Any:
-    """Return a tensor with these values and a graph. The engine fails if a backward reaches it after fast-forward."""
-    tensor.requires_grad_().register_hook(lambda gradient: engine.stale_backward())
-    return tensor * 1
-
-
-def _shape(leaf: Any) -> Any:
-    return (tuple(leaf.shape), leaf.dtype) if torch.is_tensor(leaf) else type(leaf).__name__
 
 
 # -- backwards ---------------------------------------------------------------------------------------------------------

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import pickle
 import sys
 import threading
 from collections.abc import Callable
@@ -58,10 +57,10 @@ def stand_in(
 
 def shield(engine: ResumeEngine, owner: Any, name: str, *, must_exist: bool = False) -> None:
     """Always run the real function, but do not log its reads."""
-    _replace(owner, name, functools.partial(_shielded, engine), must_exist=must_exist)
+    _replace(owner, name, functools.partial(shielded, engine), must_exist=must_exist)
 
 
-def _shielded(engine: ResumeEngine, original: Any) -> Any:
+def shielded(engine: ResumeEngine, original: Any) -> Any:
     def call(*args: Any, **kwargs: Any) -> Any:
         if is_compiling():
             return original(*args, **kwargs)
@@ -69,38 +68,6 @@ def _shielded(engine: ResumeEngine, original: Any) -> Any:
             return original(*args, **kwargs)
 
     return call
-
-
-def fills_list(engine: ResumeEngine, owner: Any, name: str) -> None:
-    """Do the same as ``shield`` for a collective that fills the list in its first argument, the same on all ranks. If
-    other ranks do not take part in fast-forward (``engine.is_followed``), the list comes from the log."""
-
-    def make(original: Any) -> Any:
-        shielded = _shielded(engine, original)
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            if is_compiling() or not engine.outside() or not engine.logging or not engine.is_followed:
-                return shielded(*args, **kwargs)
-            results = args[0] if args else kwargs["object_list"]
-            has_run = False
-
-            def run() -> bytes | None:
-                nonlocal has_run
-                has_run = True
-                original(*args, **kwargs)
-                text = pickle.dumps(results)
-                return text if engine.has_room(len(text)) else None
-
-            logged = engine.read(run, (), site_of(sys._getframe(1)))
-            if not has_run and logged is None:  # it was too large for the log
-                shielded(*args, **kwargs)
-            elif not has_run:
-                results[:] = pickle.loads(logged)
-            return None
-
-        return call
-
-    _replace(owner, name, make)
 
 
 def reads(engine: ResumeEngine, owner: Any, name: str, *, on_replay: Callable[[Any, Any], None] | None = None) -> None:

@@ -1,0 +1,30 @@
+"""Frameworks train on padded batches, so their ranks meet new shapes at other steps of fast-forward."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.contract.resume_kit import Nursery, Trial
+from tests.e2e.test_frameworks import TORCHRUN, nursery_with
+
+pytestmark = [pytest.mark.e2e, pytest.mark.frameworks]
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    with nursery_with(["transformers.trainer", "transformers.models.llama.modeling_llama", "deepspeed"]) as found:
+        yield found
+
+
+@pytest.mark.parametrize("option", ["--trainer", "--zero3"])
+def test_a_small_llama(nursery: Nursery, tmp_path: Path, option: str) -> None:
+    trial = Trial(nursery, tmp_path, "padded_trainer.py", option, ranks=2, env=TORCHRUN)
+    clean = trial.clean()
+    trial.recorded(17, resume="fast_forward")
+    resumed = trial.resumed(17, resume="fast_forward")
+    assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
+    assert len(resumed.noted("restored")) == 2
+    assert resumed.last_words == clean.last_words
