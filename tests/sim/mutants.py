@@ -372,6 +372,7 @@ def planted(name: str | None) -> Iterator[None]:
 
 
 FIRST_SEEDS = {
+    "any_history_pruned": 8,
     "banned_state_taken": 190,
     "broken_connection_blames": 1,
     "copies_elsewhere_overlooked": 28,
@@ -396,11 +397,14 @@ FIRST_SEEDS = {
     "plan_after_separate_look": 38,
     "plan_without_compare": 3,
     "quarantine_forgotten": 17,
+    "rehearsal_without_pause": 171,
     "reports_are_witnesses": 9,
     "safe_image_overwritten": 146,
     "same_incarnation_again": 36,
     "slots_by_name": 1,
     "slow_ones_have_failed": 79,
+    "state_given_up_at_once": 9,
+    "state_not_set_aside": 13,
     "state_of_some_ranks": 1,
     "torn_lease_skipped": 60,
     "trust_is_not_asked": 8,

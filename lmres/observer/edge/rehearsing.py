@@ -13,12 +13,12 @@ from lmres.ports import Compare, Put
 from lmres.rendezvous import rehearsal
 from lmres.rendezvous.codec import encode
 from lmres.rendezvous.joining import run_is_over
+from lmres.rendezvous.levels import lowest
 from lmres.rendezvous.plan import Plan
 from lmres.rendezvous.records import Declined, Rehearsal
 from lmres.rendezvous.resume import Checkpointing
 from lmres.rendezvous.view import View
 
-_LEVELS = ("exact", "state", "own_checkpoint", "start")
 _WAIT_MS = 1_000
 
 
@@ -116,19 +116,20 @@ def result_of(view: View, request: Rehearsal, run_id: str) -> RehearsalResult | 
     if plans and not plans[0].rehearsal:
         return refused(run_id, f"another plan came first: {plans[0].reason}")
     for attempts, plan in enumerate(plans, start=1):
-        reports = [r for r in recoveries(view, plan.generation) if r.level in _LEVELS]
-        if len(reports) < len(plan.active):
+        reports = recoveries(view, plan.generation)
+        worst = lowest(reports)
+        if worst is None or len(reports) < len(plan.active):
             continue
-        lowest = max(reports, key=lambda r: _LEVELS.index(r.level))
         total_s = max((s for r in reports if (s := r.phases.get("total_s")) is not None), default=None)
         lost = max((r.steps_lost for r in reports if r.steps_lost is not None), default=None)
-        message = f"the workers restarted at step {plans[0].recovery_step} and came back at the level {lowest.level}"
+        how = f"at the level {worst.level}" if worst.level else "at a level that is not known"
+        message = f"the workers restarted at step {plans[0].recovery_step} and came back {how}"
         message += f" in {total_s:.1f} s" if total_s is not None else ""
         message += f", at attempt {attempts} (see lmres incidents)" if attempts > 1 else ""
         message += f"; {lost} steps are repeated" if lost else ""
-        message += f": {lowest.reason}" if lowest.reason else ""
-        found = replace(_restarted(run_id, plans[:attempts], lowest.reason, message), level=lowest.level)
-        return replace(found, steps_lost=lost, total_s=total_s)
+        message += f": {worst.reason}" if worst.reason else ""
+        found = _restarted(run_id, plans[:attempts], worst.reason, message)
+        return replace(found, level=worst.level or None, steps_lost=lost, total_s=total_s)
     if run_is_over(view):
         return _unfinished(view, request, run_id, f"before the run ended ({run_state(view).reason})")
     return None
