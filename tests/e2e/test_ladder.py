@@ -12,20 +12,23 @@ from tests.e2e.running import Run, running
 pytestmark = pytest.mark.e2e
 
 POLICY = "checkpoint: {interval_steps: 1}\n"
-BROKEN = [
+BROKEN = ["capture:hangs", "vault:raises", "replay:hangs"]
+BROKEN_WAYS_BACK = [
     "patches:raises",
     "patches:nonsense",
-    "capture:hangs",
-    "vault:raises",
-    "restore:hangs",
-    "certificate:raises",
-    "replay:hangs",
+    "log:raises",
+    "loaders:raises",
+    "variables:raises",
+    "variables:hangs",
+    "settings:nonsense",
+    "verdict:raises",
+    "restore:hangs:2",  # no level works without this part, so it fails only once
 ]
 
 
-def _killed_once(run: Run, after: int = 12) -> None:
+def _killed_once(run: Run) -> None:
     run.cluster.form("a", "b")
-    run.wait_steps(after)
+    run.wait_steps(12)
     run.kill_worker(random.Random(1))
 
 
@@ -35,6 +38,22 @@ def test_a_broken_part_does_not_end_the_run(tmp_path: Path, planted: str) -> Non
         _killed_once(run)
         run.assert_bitwise()
         run.cluster.assert_nothing_left()
+
+
+@pytest.mark.parametrize("planted", BROKEN_WAYS_BACK)
+def test_a_broken_part_of_the_way_back_does_not_cost_the_state(tmp_path: Path, planted: str) -> None:
+    env = {"PLANT": planted, "HOLD_AT": "8"}
+    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", max_restarts=1, env=env, policy=POLICY) as run:
+        a, b = run.cluster.form("a", "b")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
+        assert (a.wait_exit(), b.wait_exit()) == (0, 0)
+        (step,) = {plan["recovery_step"] for plan in a.events("plan_committed")[1:]}
+        assert step > 0 and a.events("training_resumed")[-1]["step"] == step + 1
+        (recovery,) = a.events("recovery_completed")
+        assert recovery["level"] in ("exact", "state")
+        if not run.cluster.all_events("resume_degraded"):
+            run.assert_bitwise()
 
 
 def test_a_bootstrap_that_fails_leaves_the_program_alone(tmp_path: Path) -> None:
@@ -74,10 +93,15 @@ def test_an_unknown_version_can_be_tried_anyway(tmp_path: Path) -> None:
 
 
 def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
-    env = {"PLANT": "certificate:nonsense"}
-    with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=POLICY) as run:
-        _killed_once(run, after=15)
+    env = {"PLANT": "restore:raises", "HOLD_AT": "15"}
+    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=policy) as run:
+        run.cluster.form("a", "b")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
         run.assert_bitwise()
         told = run.cluster.all_events("resume_degraded")
-        assert {(e["from"], e["to"], e["generation"]) for e in told} == {("exact", "own_checkpoint", 3)}
+        assert {(e["from"], e["to"], e["generation"]) for e in told} == {("exact", "own_checkpoint", 5)}
         assert all(e["step"] == 10 and 1 <= e["steps_lost"] < 10 and e["reason"] for e in told), told
+        aside = run.cluster.all_events("checkpoint_set_aside")
+        assert {rank for e in aside if not e["problem"] and e["step"] > 10 for rank in e["ranks"]} == {0, 1}

@@ -343,6 +343,13 @@ def slow_to_tell(world: World) -> None:
         process.deaf_until_ms = world.now_ms + world.states.chance.choice((2_000, 6_000, 15_000))
 
 
+def crash_while_all_are_slow_to_tell(world: World) -> None:
+    world.log("FAULT all vaults answer late")
+    for process in world.living():
+        process.deaf_until_ms = world.now_ms + 15_000
+    crash_worker(world)
+
+
 def corrupt_and_crash(world: World) -> None:
     """The newest image in a vault is corrupted, and a moment later a host crashes: the copy is needed."""
     found = [v for _, v in sorted(world.states.vaults.items()) if v.alive and any(v.images())]
@@ -680,6 +687,9 @@ def _schedule_state_faults(world: World) -> None:
         world.after(at_ms, lambda f=fault: f(world))  # type: ignore[misc]
     if world.states.on and world.states.disk.random() < 0.3:
         world.after(world.states.disk.randint(4_000, 12_000), lambda: preempted(world))
+    silence = random.Random(f"silence of {world.seed}")
+    if world.states.on and silence.random() < 0.05:
+        world.after(silence.randint(6_000, 12_000), lambda: crash_while_all_are_slow_to_tell(world))
     rehearsals = random.Random(f"rehearsals of {world.seed}")
     if world.states.on and rehearsals.random() < 0.2:
         world.after(rehearsals.randint(4_000, 15_000), lambda: operator_rehearse(world))

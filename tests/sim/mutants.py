@@ -372,8 +372,8 @@ def planted(name: str | None) -> Iterator[None]:
 
 
 FIRST_SEEDS = {
-    "any_history_pruned": 8,
-    "banned_state_taken": 190,
+    "any_history_pruned": 495,
+    "banned_state_taken": 293,
     "broken_connection_blames": 1,
     "copies_elsewhere_overlooked": 28,
     "displaced_agent_writes": 222,
@@ -401,6 +401,7 @@ FIRST_SEEDS = {
     "reports_are_witnesses": 9,
     "safe_image_overwritten": 146,
     "same_incarnation_again": 36,
+    "silence_means_no_state": 157,
     "slots_by_name": 1,
     "slow_ones_have_failed": 79,
     "state_given_up_at_once": 9,
@@ -412,7 +413,7 @@ FIRST_SEEDS = {
     "unclear_hang_is_blamed": 15,
     "unfit_standby_chosen": 12,
     "vague_evidence_at_once": 55,
-    "way_back_taken_for_ever": 72,
+    "way_back_taken_for_ever": 13,
     "who_waits_is_blamed": 18,
     "wipe_without_door": 321,
     "withdrawn_alarm_counts": 119,

@@ -6,7 +6,7 @@ from lmres.rendezvous.records import Parted
 from tests.sim.run import run_seed
 from tests.sim.world import World
 
-SUFFICIENT = (34, 39, 20, 21, 30, 157, 0, 24, 35, 121, 4, 6, 14, 15, 36, 45, 56, 91)
+SUFFICIENT = (34, 39, 20, 21, 30, 157, 0, 24, 35, 121, 4, 6, 14, 15, 36, 45, 56, 91, 13, 171)
 """In these seeds every situation was seen when this was written. If not any more, others are tried."""
 SEEDS = (*SUFFICIENT, *range(300), 382, 146, 122)
 
@@ -75,6 +75,9 @@ STATE_WORDS = {
     "newer state banned": "is banned",
     "state lost": "would have kept states on disk",
     "state could not be restored": "can not be restored",
+    "state set aside": "is set aside",
+    "state restored directly": "without repeating the loop",
+    "rehearsal": "a rehearsal",
     "some were not heard": "without a report from",
 }
 EXPECTED = {

@@ -1,4 +1,4 @@
-"""Trains with DDP while a part of lmres is broken (``PLANT=PART:KIND``). The program itself is none the wiser.
+"""Trains with DDP while a part of lmres is broken (``PLANT=PART:KIND[:GENERATION]``). The program does not notice.
 
 ``KIND``: the part ``raises``, ``hangs`` or returns ``nonsense``. With ``--own FILE`` the program saves and loads a
 checkpoint every 10 steps.
@@ -20,13 +20,19 @@ PARTS = {
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.edge.client", "WorkerVault.poll_grant"),
     "restore": ("lmres.adapters.resume.arrival", "Arrival.put"),
-    "certificate": ("lmres.adapters.resume.arrival", "Arrival._differences"),
+    "log": ("lmres.adapters.resume.journal", "Replay.pass_mark"),
+    "loaders": ("lmres.adapters.resume.arrival", "Arrival.put_loaders_back"),
+    "variables": ("lmres.adapters.resume.variables", "Comparison.write_back"),
+    "settings": ("lmres.adapters.resume.arrival", "Arrival._weigh"),
+    "verdict": ("lmres.adapters.resume.verdict", "Verdict.compare"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
 }
 
 
-def plant(part: str, kind: str) -> None:
+def plant(part: str, kind: str, generation: str = "") -> None:
     module, path = PARTS[part]
+    if generation not in ("", os.environ["LMRES_GENERATION"]):
+        return
     if module not in sys.modules:  # the program runs without protection
         return
 

@@ -6,7 +6,7 @@ at its end if it was restored. ``sample``: it fails in step 15.
 
 import argparse
 import os
-import time
+import threading
 
 import torch
 import torch.distributed as dist
@@ -23,7 +23,7 @@ def stumble(place):
     if (kind, place) == ("memory", 2):
         raise torch.OutOfMemoryError("CUDA out of memory (planted)")
     if (kind, place) == ("hangs", 2):
-        time.sleep(3600)
+        threading.Event().wait(3600)  # the way back skips a sleep
     if kind == place == "end" and os.environ["LMRES_RESUME_STEP"] != "0":
         raise FileNotFoundError("best.pt")
 

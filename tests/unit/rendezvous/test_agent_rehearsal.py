@@ -1,0 +1,57 @@
+"""Agents and the operator's command in a rehearsal."""
+
+from dataclasses import replace
+
+from lmres.observer.edge.rehearsing import result_of
+from lmres.rendezvous.edge.stores.engine import StoreEngine
+from lmres.rendezvous.ladder import NO_WAY_BACK
+from lmres.rendezvous.pausing import NEXT_BOUNDARY, PAUSE_MS
+from lmres.rendezvous.records import Declined, Recovered, Rehearsal
+from tests.golden.story import started
+from tests.unit.rendezvous.kit import KEYS, let, put
+from tests.unit.rendezvous.test_agent_pausing import asked, group, stands
+
+REQUEST = Rehearsal(number=1, generation=1, reason="a try")
+
+
+def test_workers_that_do_not_all_stop_in_time_go_on_and_are_not_asked_again():
+    engine = StoreEngine()
+    a, b, c = group(engine)
+    a.see(step=8)
+    put(engine, KEYS.of(Rehearsal), REQUEST)
+    for _ in range(2):
+        let(a, b, c, ms=250)
+    assert asked(a, b) == [NEXT_BOUNDARY, NEXT_BOUNDARY]
+    stands(a, 9)
+    for _ in range(PAUSE_MS // 250 + 4):
+        let(a, b, c, ms=250)
+    assert a.agent.view.get(Declined, 1) is not None
+    assert asked(a, b) == [None, None] and a.agent.view.generation == 1
+
+
+def held(story):
+    return story.holds("a", "0@7/1").holds("b", "1@7/1")
+
+
+def recovered(story, node_id, total_s, **more):
+    record = Recovered(generation=story.view.generation, node_id=node_id, cause="", phases={"total_s": total_s})
+    story.put(story.keys.of_record(record), replace(record, steps_lost=0, **more))
+
+
+def test_the_result_is_that_of_the_least_exact_node_in_the_attempt_that_worked():
+    story = started(checkpointing=True)
+    held(story.operator_rehearses().stands("a", 7).stands("b", 7)).commits(step=7)
+    held(story.forms().raises("b", NO_WAY_BACK, "planted", step=7)).commits()
+    recovered(story, "a", 3.0, level="exact")
+    assert result_of(story.view, REQUEST, "run") is None
+    recovered(story, "b", 2.0, level="state", reason="the data order differs")
+    result = result_of(story.view, REQUEST, "run")
+    assert (result.level, result.step, result.attempts, result.total_s) == ("state", 7, 2, 3.0)
+    assert "the data order differs" in result.message
+
+
+def test_a_recovery_that_comes_first_is_no_rehearsal():
+    story = started(checkpointing=True)
+    held(story.operator_rehearses().exits("b", -9, step=7)).commits()
+    assert not result_of(story.view, REQUEST, "run").restarted
+    assert not story.forms().waits(step=9).pause
