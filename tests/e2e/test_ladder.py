@@ -17,7 +17,7 @@ BROKEN_WAYS_BACK = [
     "patches:raises",
     "patches:nonsense",
     "log:raises",
-    "loaders:raises",
+    "tensors:raises",
     "variables:raises",
     "variables:hangs",
     "settings:nonsense",

@@ -21,7 +21,7 @@ PARTS = {
     "vault": ("lmres.gemini.edge.client", "WorkerVault.poll_grant"),
     "restore": ("lmres.adapters.resume.arrival", "Arrival.put"),
     "log": ("lmres.adapters.resume.journal", "Replay.pass_mark"),
-    "loaders": ("lmres.adapters.resume.arrival", "Arrival.put_loaders_back"),
+    "tensors": ("lmres.adapters.resume.arrival", "Arrival._places"),
     "variables": ("lmres.adapters.resume.variables", "Comparison.write_back"),
     "settings": ("lmres.adapters.resume.arrival", "Arrival._weigh"),
     "verdict": ("lmres.adapters.resume.verdict", "Verdict.compare"),
