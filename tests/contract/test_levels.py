@@ -66,7 +66,7 @@ def test_a_new_job_with_another_output_folder_is_exact(program: Start) -> None:
     assert "'second'" in resumed.err[0]
 
 
-@pytest.mark.parametrize("schedule", ["none", "cosine", "onecycle"])
+@pytest.mark.parametrize("schedule", ["none", "cosine", "onecycle", "table"])
 @pytest.mark.parametrize(("flag", "value"), [("lr", "0.002"), ("epochs", "5")])
 def test_a_new_setting_takes_effect_and_is_named(program: Start, schedule: str, flag: str, value: str) -> None:
     arguments = ["--schedule", schedule, f"--{flag}", value]
@@ -81,6 +81,11 @@ def test_a_new_setting_is_named_beside_an_own_checkpoint(program: Start) -> None
     resumed = program("changes.py", *arguments[:2]).is_state(9, "args.epochs", arguments=arguments, settings=NEW_JOB)
     assert "first" not in resumed.level[1]
     assert sorted(rates(resumed)) == list(range(10, 25))
+
+
+def test_pretrained_weights_and_a_first_step_without_effect(program: Start) -> None:
+    """Two steps have the weights that the set-up loads, and no counter tells them apart."""
+    program("pretrained.py").is_exact(4)
 
 
 def test_another_batch_size_names_the_data_order(program: Start) -> None:

@@ -26,12 +26,14 @@ from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, local, quiet, spec_of, without_replica
 from lmres.adapters.capture.values import decode
 from lmres.adapters.frameworks import framework_of
+from lmres.adapters.interrupts import pass_on
 from lmres.adapters.rng import set_rng, unpack
 from lmres.errors import CaptureError
 
 __all__ = ["Loaded", "Misfit", "apply", "read"]
 
 MAX_DIFFERENCES = 4
+OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
 _WRAPPERS = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
 
 
@@ -63,8 +65,9 @@ def apply(state: State, loaded: Loaded, left_out: list[str] | None = None) -> tu
             with torch.no_grad():
                 act()
         except Exception as problem:
+            pass_on(problem)
             text = f"the state is restored only in part: {type(problem).__name__}: {problem}"
-            if left_out is None:
+            if left_out is None or isinstance(problem, OUT_OF_MEMORY):
                 raise CaptureError(text) from problem
             left_out.append(text)
     return tuple(work.notes)

@@ -102,7 +102,12 @@ def _keep_position(engine: ResumeEngine, kind: Any) -> None:
 
 def _jump(engine: ResumeEngine, trainer: Any) -> None:
     """Set the trainer to the captured position, unless its own checkpoint is as new."""
-    if engine.phase != "setup" or engine.keeper is None or _POSITION not in engine.learned:
+    if (
+        engine.phase != "setup"
+        or engine.keeper is None
+        or _POSITION not in engine.learned
+        or engine.keeper.has_new_settings()
+    ):
         return
     step, trainers_step, position = engine.learned[_POSITION]
     if trainers_step > trainer.step:

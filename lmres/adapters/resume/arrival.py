@@ -20,13 +20,14 @@ from lmres.adapters import rng
 from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.state import State
-from lmres.adapters.capture.tensors import local
+from lmres.adapters.capture.tensors import as_bytes, local
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume import frames, generators, ranks, tuning
 from lmres.adapters.resume.bundles import unbundle
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.certificate import Difference, one_of_each, variable
-from lmres.adapters.resume.contents import ProgramContents, is_usable, offset_of, tensors_of
+from lmres.adapters.resume.constants import trace_of
+from lmres.adapters.resume.contents import ARGUMENT, ProgramContents, command_numbers, is_usable, offset_of, tensors_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Replay
 from lmres.adapters.resume.package_tensors import MARK
@@ -83,12 +84,12 @@ class Arrival:
 
     @contextlib.contextmanager
     def _part(self, what: str) -> Iterator[None]:
-        """Go on without a part that fails. Replicas must be equal, so there the restore fails."""
+        """Go on without a part that fails. But replicas must be equal, and the next attempt may have more memory."""
         try:
             yield
         except Exception as error:
             pass_on(error)
-            if self._is_others:
+            if self._is_others or isinstance(error, restore.OUT_OF_MEMORY):
                 raise
             self._engine.differences.append(f"{what} could not be restored ({error!r:.200})")
 
@@ -131,7 +132,9 @@ class Arrival:
                 engine.differences += map(str, comparison.of_tensors(places))
         afterwards = self._own_generators(held) if self._is_others else []
         with self._part("the new settings"):
-            afterwards += self._weigh(differing)
+            if keep_settings := self._weigh(differing):
+                afterwards.append(keep_settings)
+                places = {path: place for path, place in places.items() if not self._is_table(path, held)}
         if self._is_others:
             self._restore_unshared(held)
         self._apply(held, places)
@@ -146,14 +149,16 @@ class Arrival:
             engine.iterators = int(notes.get("iterators", engine.iterators))
         del self.captured  # the state of another replica lies in this process's memory
 
-    def _weigh(self, differing: Sequence[Difference]) -> list[Callable[[], object]]:
-        """Hand the differences to the verdict. Return what lets new settings take effect after the restore."""
+    def _weigh(self, differing: Sequence[Difference]) -> Callable[[], None] | None:
+        """Hand the differences to the verdict. Return what lets new settings take effect after the restore, if any."""
         engine, verdict = self._engine, self._verdict
         built = tuning.changes(self.captured.built, self._contents.built)
         if self._is_others or (engine.started_at and not self._is_new_job):  # they may depend on the first step
             built = []
         names = [each for each in differing if each.kind == "name"]
         settings = [each for each in differing if each.kind == "setting"]
+        if not settings and not built and self._is_new_job and not self._is_others:  # only a library holds them
+            settings = tuning.changes(self.captured.values.numbers, command_numbers()) if not engine.jump else []
         engine.other_names = {each.then: each.now for each in names if type(each.then) is type(each.now) is str}
         # Within one job a set-up differs by chance more often than by the user's hand.
         (engine.differences if self._is_new_job else verdict.doubts).extend(map(str, settings))
@@ -165,7 +170,12 @@ class Arrival:
             say(f"lmres: this job continues with other names: {sentence(names)}")
         is_elsewhere = self._is_direct and any(each.kind == "loop" for each in differing)
         is_tuned = built or is_elsewhere or (settings and self._is_new_job)
-        return [tuning.keep(engine, built, follows_loop=is_elsewhere)] if is_tuned else []
+        return tuning.keep(engine, built, follows_loop=is_elsewhere) if is_tuned else None
+
+    def _is_table(self, path: str, held: frames.FrameContents) -> bool:
+        """Return whether this is an array that the loop has never changed, such as the learning rates of all steps."""
+        captured = self.captured
+        return path in held.arrays and captured.samples.get(path) == frames.hash_bytes(as_bytes(captured.tensor(path)))
 
     def _apply(self, held: frames.FrameContents, places: Mapping[str, torch.Tensor]) -> None:
         """Restore everything that the state has as tensors."""
@@ -231,6 +241,11 @@ class Arrival:
             if self._is_others and (is_data or (has_moved and not place.is_floating_point())):
                 continue  # it is this rank's part of the data, such as a batch or ``order[rank::world]``
             is_plain = type(place) is torch.Tensor and path in tensors and path not in held.bundled
+            is_plain = is_plain and (self._engine.jump or id(place) not in contents.first_objects)  # not of the set-up
+            if path.startswith(ARGUMENT) and contents.is_constant(place):  # a batch that the set-up has made
+                if not self._is_others and trace_of(place) != trace_of(self.captured.tensor(path)):
+                    self._engine.differences.append("the data order differs")
+                continue
             if is_plain and not self._is_others and (list(place.shape) != shape or (has_moved and is_data)):
                 with torch.inference_mode(place.is_inference()):
                     place.data = place.new_zeros(shape)

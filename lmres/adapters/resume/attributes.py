@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import copy
 import ctypes
 import sys
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from inspect import CO_OPTIMIZED
 from pathlib import PurePath
 from typing import Any
@@ -59,15 +60,18 @@ def variables_of(frame: Any) -> dict[str, Any]:
     return found
 
 
-def put_back(owners: Mapping[str, tuple[Any, str]], then: Mapping[str, Any], paths: Iterable[str]) -> None:
+def put_back(
+    owners: Mapping[str, tuple[Any, str]], then: Mapping[str, Any], paths: Iterable[str], lasting: Collection[int]
+) -> None:
     """Write the captured values of these paths, as far as possible. ``owners``: path to an object (or ``Variables``)
-    and the name of its attribute."""
+    and the name of its attribute. ``lasting``: the ids of lists and dictionaries that may be changed in place. Others
+    are replaced by a copy, since they may be rows of a data set."""
     wanted = sorted(paths)
     for path, (owner, name) in owners.items():
         if _below(wanted, path):
             value = owner[name] if isinstance(owner, Variables) else getattr(owner, name)
             with contextlib.suppress(_NotRestorable, AttributeError):  # the certificate reports what still differs
-                new = _written(value, path, then, wanted)
+                new = _written(value, path, then, wanted, lasting)
                 if new is not value:
                     owner.set(name, new) if isinstance(owner, Variables) else setattr(owner, name, new)
 
@@ -78,13 +82,15 @@ def _below(paths: list[str], top: str) -> list[str]:
     return [path for path in near if path[len(top) : len(top) + 1] in ("", "[", ".")]
 
 
-def _written(value: Any, path: str, then: Mapping[str, Any], wanted: list[str]) -> Any:
-    """Return the value as it was. Lists and dictionaries are changed in place."""
+def _written(value: Any, path: str, then: Mapping[str, Any], wanted: list[str], lasting: Collection[int]) -> Any:
+    """Return the value as it was."""
     below = _below(wanted, path)
     if path in below:
         return _plain(value, then, path)
+    if below and type(value) in (dict, list) and id(value) not in lasting:
+        value = copy.copy(value)
     if below and isinstance(value, dict):
-        items = {key: _written(item, f"{path}[{key!r}]", then, below) for key, item in value.items()}
+        items = {key: _written(item, f"{path}[{key!r}]", then, below, lasting) for key, item in value.items()}
         for each in below:
             with contextlib.suppress(_NotRestorable):  # it lies deeper
                 items.setdefault(_key(each[len(path) :]), _plain(None, then, each))
@@ -95,8 +101,9 @@ def _written(value: Any, path: str, then: Mapping[str, Any], wanted: list[str]) 
         count, present = then.get(f"{path}.len", len(value)), list(value)
         if count > MAX_WALKED_ITEMS:
             raise _NotRestorable
-        parts = [_written(item, f"{path}[{i}]", then, below) for i, item in enumerate(present[:count])]
-        parts += [_plain(None, then, f"{path}[{i}]") for i in range(len(present), count)]
+        parts = [_written(item, f"{path}[{i}]", then, below, lasting) for i, item in enumerate(present[:count])]
+        like = present[-1] if present else None
+        parts += [_plain(like, then, f"{path}[{i}]") for i in range(len(present), count)]
         if isinstance(value, tuple):
             return tuple(parts)
         value.clear()
@@ -107,7 +114,10 @@ def _written(value: Any, path: str, then: Mapping[str, Any], wanted: list[str]) 
 def _plain(value: Any, then: Mapping[str, Any], path: str) -> Any:
     if path not in then or isinstance(then[path], (list, tuple)):  # only the hash of a long text was captured
         raise _NotRestorable
-    return type(value)(then[path]) if type(value).__module__ == "numpy" or isinstance(value, PurePath) else then[path]
+    if value is None and isinstance(then[path], str) and "/" in then[path]:  # it may have been a Path
+        raise _NotRestorable
+    has_own_type = then[path] is not None and (type(value).__module__ == "numpy" or isinstance(value, PurePath))
+    return type(value)(then[path]) if has_own_type else then[path]
 
 
 def _key(text: str) -> Any:

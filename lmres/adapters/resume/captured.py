@@ -42,7 +42,7 @@ class Captured:
         notes, first = from_json(self.loaded.meta["extra"]), from_json(self._note(FIRST_NOTES))
         setup, gone = from_json(self._note(SETUP_NOTES)), frozenset(notes["gone"])
         last = {path: value for path, value in first.items() if path not in gone} | notes["changed"]
-        self.values = Values(first, last, notes["life"], setup.get("numbers", ()))
+        self.values = Values(first, last, notes["life"], setup.get("numbers", {}))
         self.samples, self.built = from_json(self._note(FIRST_SAMPLES)), setup.get("built", {})
         self.notes |= notes
 

@@ -10,7 +10,7 @@ Every other difference has one of these kinds:
 kind        value                                                                   at the restore
 =========== ======================================================================= ==================================
 ``loop``    the variable of a running ``for`` loop                                  stays: its iterator is elsewhere
-``name``    a path; a text or a count of files that the set-up has made             stays, and is no training state
+``name``    a path or a part of one; a count of files that the set-up has made      stays, and is no training state
 ``setting`` any other value that the loop has not changed in either process         stays: the user may have changed it
 ``derived`` a value that differed already when the loop began                       stays: it follows from a setting
 ``listed``  it comes from a listing of files                                        written back; no training state
@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -54,12 +54,12 @@ class Difference:
 
 class Values(NamedTuple):
     """The plain values of one process by path, when its loop began and at the step to restore. ``life``: the texts that
-    identify the process, by label. ``numbers``: those of its command line."""
+    identify the process, by label. ``numbers``: those of its command line, by option."""
 
     first: Mapping[str, Any]
     last: Mapping[str, Any]
     life: Mapping[str, str] = {}
-    numbers: Collection[float] = ()
+    numbers: Mapping[str, float] = {}
 
     def is_settled(self, path: str) -> bool:
         return path in self.first and same(self.first[path], self.last.get(path, MISSING))
@@ -67,11 +67,12 @@ class Values(NamedTuple):
 
 class Origins(NamedTuple):
     """The names that the source assigns from a clock, from a listing of files, and from the environment variables that
-    identify a process."""
+    identify a process. ``exists``: whether a text is the name of a file."""
 
     clock: Collection[str] = ()
     listing: Collection[str] = ()
     life: Collection[str] = ()
+    exists: Callable[[str], bool] = lambda text: False
 
 
 def unequal(then: Values, now: Values, assigned: Collection[str]) -> list[str]:
@@ -94,7 +95,9 @@ def differences(
     """Return those of the unequal ``paths`` that may matter. ``loops``: the paths of running loops' variables."""
     found = []
     lives = [(then.life[label], now.life[label]) for label in sorted(then.life.keys() & now.life.keys())]
-    typed = set(then.numbers) ^ set(now.numbers)
+    typed = {number for _, number in then.numbers.items() ^ now.numbers.items()}
+    inside = tuple(path + letter for path in loops for letter in ".[")
+    files = [str(text) for path in paths for text in (then.last[path], now.last.get(path)) if _is_file(text, origins)]
     for path in paths:
         a, b = then.last[path], now.last.get(path, MISSING)
         is_setting = then.is_settled(path) and now.is_settled(path)
@@ -108,10 +111,10 @@ def differences(
             kind = "setting"
         elif has_name(path, origins.clock, in_keys=True):
             continue
-        elif path in loops:
+        elif path in loops or (path.startswith(inside) and "/" not in f"{a}{b}"):
             kind = "loop"
-        elif any(isinstance(each, (str, list, tuple)) and (is_setting or "/" in each) for each in (a, b)):
-            kind = "name"  # a long text is a pair of its length and its hash
+        elif a in files or b in files or (is_setting and any(_is_name(each, files) for each in (a, b))):
+            kind = "name"
         elif has_name(path, origins.listing):
             kind = "name" if is_setting else "listed"
         elif has_own_start and is_setting:
@@ -122,6 +125,15 @@ def differences(
             kind = "setting" if is_setting else "derived"
         found.append(Difference(path=path, then=a, now=b, kind=kind))
     return sorted(found, key=lambda each: each.kind != "loop")
+
+
+def _is_file(value: Any, origins: Origins) -> bool:
+    return isinstance(value, str) and ("/" in value or origins.exists(value))
+
+
+def _is_name(value: Any, files: Sequence[str]) -> bool:
+    """Return whether a setting is a part of a path that differs, or a text so long that only its hash is known."""
+    return isinstance(value, (list, tuple)) or (isinstance(value, str) and any(value in file for file in files))
 
 
 def one_of_each(found: Iterable[Difference]) -> list[Difference]:

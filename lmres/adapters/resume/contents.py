@@ -7,7 +7,9 @@ the data loaders, and the plain values for the certificate.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
+import math
 import os
 import socket
 import sys
@@ -36,6 +38,7 @@ RNG_NOTES = "states of the generators"
 FIRST_NOTES = "values when the loop began"
 FIRST_SAMPLES = "samples of tensors when the loop began"
 SETUP_NOTES = "settings of the set-up"
+ARGUMENT = "argument "
 KINDS = ("roots", "optimizers", "schedulers", "scalers")
 LIFE_VARIABLES = (
     "MASTER_ADDR",
@@ -64,6 +67,8 @@ class ProgramContents:
         self.first_samples: dict[str, str] = {}
         self.built: dict[str, Any] = {}
         """The settings of the optimizers and schedulers that the set-up has built."""
+        self.first_objects: set[int] = set()
+        """The ids of the objects that the program held when its loop began."""
         self._engine = engine
         self._loaders = loaders
         self._constants = Constants()
@@ -74,6 +79,8 @@ class ProgramContents:
     def begin(self, held: frames.FrameContents) -> None:
         """Remember the program's values at the start of its loop."""
         self.first_samples = self._constants.begin(held.tensors)
+        self.first_samples |= {path: frames.hash_bytes(array.tobytes()) for path, array in held.arrays.items()}
+        self.first_objects = held.seen
         self._bundles.begin(held.long)
         self.first_values = held.values
         self.first_generators = generators.digests(generators.states(held.generators))
@@ -183,17 +190,12 @@ class ProgramContents:
 
 def tensors_of(arguments: tuple[Any, Any]) -> dict[str, Any]:
     leaves = pytree.tree_leaves(arguments)
-    return {f"argument {i}": leaf for i, leaf in enumerate(leaves) if torch.is_tensor(leaf)}
+    return {f"{ARGUMENT}{i}": leaf for i, leaf in enumerate(leaves) if torch.is_tensor(leaf)}
 
 
 def offset_of(tensor: Any) -> int:
     """Return where a view begins within its base, 0 for other tensors."""
     return int(tensor.storage_offset()) if type(tensor) is torch.Tensor and tensor._base is not None else 0
-
-
-def dtype_of(place: Any) -> str:
-    name = str(place.dtype)
-    return name if name.startswith("torch.") else f"torch.{name}"
 
 
 def is_usable(array: Any) -> bool:
@@ -217,12 +219,14 @@ def from_json(text: str | bytes) -> Any:
     return json.loads(text, object_hook=lambda found: complex(**found) if found.keys() == {"real", "imag"} else found)
 
 
-def command_numbers() -> list[float]:
-    """Return the numbers in the command line. The rest of it is not captured, since it may hold secrets."""
-    numbers = []
-    for word in sys.argv[1:]:
+def command_numbers() -> dict[str, float]:
+    """Return the numbers in the command line, by their options. The rest is not captured, since it may hold secrets."""
+    numbers = {}
+    for before, word in itertools.pairwise(sys.argv):
+        option, _, value = word.rpartition("=")
         with contextlib.suppress(ValueError):
-            numbers.append(float(word.rpartition("=")[2]))
+            if (option or before.startswith("-")) and math.isfinite(number := float(value)):
+                numbers[option or before.partition("=")[0]] = int(number) if number.is_integer() else number
     return numbers
 
 

@@ -33,6 +33,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
 
 from lmres.adapters.bootstrap import graphs
+from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.bootstrap.steps import Rounds
 from lmres.adapters.frameworks import managed
 from lmres.adapters.interrupts import pass_on
@@ -304,6 +305,9 @@ class ResumeEngine:
             self._return(keeper, arguments)
         except ResumeError as error:
             raise self.fail(error) from error.__cause__
+        except Exception as error:
+            pass_on(error)
+            raise self._fail(f"the way back could not begin: {error!r}") from error
 
     def _return(self, keeper: StateKeeper, arguments: tuple[Any, Any]) -> None:
         """Choose the way back, at the first training forward. Raises ResumeError."""
@@ -442,7 +446,11 @@ class ResumeEngine:
         except Exception as error:
             raise self._fail(f"the state of step {self.steps} could not be restored: {error!r}") from error
         for call in self.on_restored:
-            self._unlimited(call)
+            try:
+                self._unlimited(call)
+            except Exception as error:
+                pass_on(error)
+                say(f"lmres: the program's earlier outputs may be incomplete: {error!r}")
         is_marked = self.replay is None or not self.replay.marks or self.replay.marks[-1].step >= self.steps
         self.phase = "live"
         self.replay = None

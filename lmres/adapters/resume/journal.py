@@ -225,10 +225,6 @@ class Replay:
         """Return the mark where the program begins, given the one with its parameters. None: that is not known."""
         return found
 
-    def find(self, step: int) -> Mark | None:
-        """Return the newest mark of a step."""
-        return next((m for m in reversed(self.marks) if m.step == step), None)
-
     def go_to(self, mark: Mark) -> None:
         """Continue with the first value after the mark."""
         self._at, self._unused = mark.end, {}

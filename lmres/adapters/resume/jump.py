@@ -167,6 +167,8 @@ class LoopJump(ABC):
     def _decide(self) -> Any:
         engine, found = self.engine, None
         noted = engine.learned.get(_POSITION)
+        if engine.keeper is not None and engine.keeper.has_new_settings():
+            noted, engine.learned[_PROBLEM] = None, "its position has the old settings"
         if noted is not None and noted["step"] > engine.steps and self._tried(self._change) == "":
             packed, is_plain = noted["packed"], not engine.begins_late
             found = self._tried(lambda: None if self.problem() else _unpack(packed, self._shared(), is_plain=is_plain))

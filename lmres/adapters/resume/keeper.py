@@ -19,13 +19,13 @@ from lmres.adapters.capture.equals import equals
 from lmres.adapters.capture.fingerprint import Late
 from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import ProgramSnapshot
-from lmres.adapters.frameworks import PLAIN, framework_of, remarks, version_problem
+from lmres.adapters.frameworks import PLAIN, framework_of, managed, remarks, version_problem
 from lmres.adapters.interrupts import pass_on
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
-from lmres.adapters.resume import ranks
+from lmres.adapters.resume import ranks, tuning
 from lmres.adapters.resume.arrival import Arrival
-from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.resume.contents import ProgramContents, command_numbers
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark, ResumeJournal, marks_left
 from lmres.adapters.resume.meter import Meter, patches_s
@@ -138,6 +138,14 @@ class StateKeeper:
         self._contents.begin(self._contents.walk())
         self._verdict.begun()
 
+    def has_new_settings(self) -> bool:
+        """Return whether optimizers, schedulers or the command line have other numbers than in the state to restore."""
+        if self._restored is None:
+            return False
+        then = self._arrival.captured
+        now = tuning.built_settings(self._engine) | command_numbers()
+        return bool(tuning.changes({**then.built, **then.values.numbers}, now))
+
     def is_at_beginning(self) -> bool:
         """Return whether the program's loop begins where it began before the restart."""
         replay, then = self._engine.replay, self._arrival.captured.values
@@ -174,9 +182,11 @@ class StateKeeper:
         alike = sorted({step for step, each in known if each == fingerprint})
         if len(alike) == 1 or (alike and not is_loaded):
             return alike[0]
-        if not decides and not is_loaded:
-            return ranks.ask(is_patient=not engine.is_followed)
+        if not decides and engine.is_followed and not is_loaded:
+            return ranks.ask()
         if not decides and not engine.is_followed:
+            if not is_loaded or any(map(managed, engine.roots)):
+                return ranks.ask(is_patient=True)
             with contextlib.suppress(ResumeError):  # rank 0 may be a later stage of a pipeline
                 return ranks.ask()
         if engine.is_followed and is_loaded and not alike:  # the counters of a replica that trains know better
@@ -191,7 +201,7 @@ class StateKeeper:
             then = self._arrival.captured.counted._replace(made=made)
         now = self.counted()._replace(made=self.step_of_optimizers())
         step = start_of(marks, alike, then, now, engine.resume_step)
-        return step if step is not None else UNKNOWN if has_stepped or alike else beginning
+        return step if step is not None else UNKNOWN if has_stepped or (alike and beginning not in alike) else beginning
 
     def mark(self, step: int, iterators: int) -> None:
         """Record in the log that a training forward begins after ``step``. Raises JournalError."""

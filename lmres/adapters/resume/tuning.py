@@ -26,6 +26,8 @@ def settings_of(built: Any) -> dict[str, Any]:
         found = {key: values[0] if len(values) == 1 else values for key, values in found.items()}
     else:
         found = {key: value for key, value in vars(built).items() if not key.startswith(("_", "last_"))}
+        for function in found.get("lr_lambdas", ()):  # as Transformers makes its schedules
+            found |= getattr(function, "keywords", {})
     return {key: copy.copy(value) for key, value in found.items() if _is_plain(value)}
 
 

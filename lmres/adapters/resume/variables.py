@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -42,10 +43,10 @@ class Comparison:
         if is_compared:
             own_start = self._has_own_start
             found = certificate.differences(paths, then, now, self._origins, loops=held.loops, has_own_start=own_start)
-        skipped -= {each.path for each in found if each.kind == "loop"}
+        skipped -= {each.path for each in found if each.path in held.loops}
         written = skipped | {each.path for each in found if each.kind in ("value", "listed")}
         if written:
-            attributes.put_back(held.owners, then.last, written)
+            attributes.put_back(held.owners, then.last, written, self._contents.first_objects)
             self.held = self._contents.walk()
         left = set(certificate.unequal(then, now._replace(last=self.held.values), self._assigned))
         return [
@@ -85,7 +86,12 @@ class Comparison:
             return {name for source in self._sources for name in clocks.names_from_calls(source, calls)}
 
         of_life = {name for source in self._sources for name in clocks.names_from(source, LIFE_VARIABLES)}
-        return Origins(from_calls(clocks.VOLATILE_CALLS), from_calls(clocks.LISTING_CALLS), of_life | {*LIFE_VARIABLES})
+        return Origins(
+            from_calls(clocks.VOLATILE_CALLS),
+            from_calls(clocks.LISTING_CALLS),
+            of_life | {*LIFE_VARIABLES},
+            os.path.lexists,
+        )
 
     @functools.cached_property
     def _sources(self) -> list[str]:

@@ -51,8 +51,8 @@ class Verdict:
         engine, before = self._engine, self._on_cpu()
 
         def stepped() -> None:
-            then, now = engine.learned.get(_FIRST_STEP, (0, 0)), [before, self._on_cpu()]
-            self.first_step_differs = engine.is_returning and then[0] == now[0] and then[1] != now[1]
+            then, now = engine.learned.get(_FIRST_STEP, ()), [engine.steps, before, self._on_cpu()]
+            self.first_step_differs = engine.is_returning and then[:2] == now[:2] and then != now
             engine.learned[_FIRST_STEP] = now
 
         if before and not engine.is_followed:

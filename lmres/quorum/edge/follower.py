@@ -350,13 +350,6 @@ class Follower(Replay):
     def position(self) -> int:
         return self._at
 
-    @property
-    def is_in_order(self) -> bool:
-        return False
-
-    def find(self, step: int) -> Mark | None:
-        return None
-
     def pass_mark(self, step: int) -> None:
         self._at, self._end = self._places.get(step, (self._length, self._length))
         self._own.go_to(step)

@@ -3,6 +3,7 @@
 import argparse
 import os
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from common import Rows, finish, net, pace
@@ -25,6 +26,7 @@ optimizer = torch.optim.AdamW(groups, lr=args.lr)
 loader = DataLoader(torch.utils.data.Subset(Rows(), range(48)), batch_size=args.batch, shuffle=True)
 schedules = {
     "none": lambda: torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0),
+    "table": lambda: torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0),
     "cosine": lambda: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs * len(loader)),
     "onecycle": lambda: torch.optim.lr_scheduler.OneCycleLR(optimizer, args.lr, args.epochs * len(loader)),
 }
@@ -40,10 +42,14 @@ if args.saves and os.path.exists("last.pt"):
     if args.saves != "weights":
         optimizer.load_state_dict(saved["optimizer"])
     first = saved["epoch"]
+history = torch.zeros(args.epochs)
+table = np.linspace(args.lr, 0, 100) if args.schedule == "table" else None
 step, total = first * len(loader), 0.0
 for epoch in range(first, args.epochs):
     total = 0.0
     for x, y in loader:
+        if table is not None:
+            optimizer.param_groups[0]["lr"] = float(table[step])
         loss = F.cross_entropy(model(x), y)
         optimizer.zero_grad()
         loss.backward()
@@ -53,6 +59,7 @@ for epoch in range(first, args.epochs):
         total += loss.item()
         print(f"rate {step} {schedule.get_last_lr()[0]!r} {optimizer.param_groups[0]['lr']!r}")
         pace(step)
+    history[epoch] = total
     if args.saves:
         weights = {name: value if args.saves == "full" else value.half() for name, value in model.state_dict().items()}
         others = {"optimizer": optimizer.state_dict(), "schedule": schedule.state_dict(), "epoch": epoch + 1}

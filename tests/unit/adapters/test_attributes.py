@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -21,7 +22,7 @@ def module(**attributes: Any) -> Any:
 
 def back(made: Any, then: dict[str, Any], *paths: str) -> None:
     owners = {f"m.{name}": (made, name) for name in vars(made) if not name.startswith("_")}
-    put_back(owners, then, paths or then)
+    put_back(owners, then, paths or then, set(map(id, vars(made).values())))
 
 
 def test_a_counter_is_restored() -> None:
@@ -77,6 +78,19 @@ def test_other_objects_in_a_container_stay() -> None:
     assert (made.cache, made.pair) == ({"n": 2, "t": kept}, [kept, 2])
 
 
+def test_a_row_of_a_data_set_is_not_changed() -> None:
+    rows = [{"label": 0}]
+    made = module(row=rows[0])
+    put_back({"m.row": (made, "row")}, {"m.row['label']": 1}, ["m.row['label']"], ())
+    assert (made.row, rows) == ({"label": 1}, [{"label": 0}])
+
+
+def test_paths_stay_paths() -> None:
+    made = module(kept=[Path("o/1.pt")], none=[])
+    back(made, {"m.kept.len": 2, "m.kept[0]": "o/1.pt", "m.kept[1]": "o/2.pt", "m.none.len": 1, "m.none[0]": "o/3.pt"})
+    assert (made.kept, made.none) == ([Path("o/1.pt"), Path("o/2.pt")], [])
+
+
 def test_numpy_scalars_keep_their_type() -> None:
     made = module(mean=np.float32(1))
     back(made, {"m.mean": 2.5})
@@ -99,5 +113,5 @@ def test_variables_of_a_running_function_are_restored() -> None:
     owner = Variables((frame := sys._getframe()).f_locals, frame)
     attributes = {f"0:f.{name}": (owner, name) for name in ("count", "past")}
     then = {"0:f.count": 3, "0:f.past.len": 2, "0:f.past[0]": 1, "0:f.past[1]": 2}
-    put_back(attributes, then, then)
+    put_back(attributes, then, then, {id(past)})
     assert (count, hook(), past) == (3, 3, [1, 2])

@@ -25,7 +25,7 @@ def compare(then: Any, now: Any, life_then: Any = (), life_now: Any = (), **orig
 
 
 def settled(value: Any, *numbers: float) -> Values:
-    return Values({"0:f.x": value}, {"0:f.x": value}, numbers=numbers)
+    return Values({"0:f.x": value}, {"0:f.x": value}, numbers=dict.fromkeys(["--x"], *numbers) if numbers else {})
 
 
 def changed(first: Any, last: Any) -> Values:
@@ -55,7 +55,10 @@ def test_parameter_groups_belong_to_the_optimizer() -> None:
 def test_each_difference_has_its_kind() -> None:
     listing = Origins(listing={"x"})
     assert kinds(settled(1), settled(2)) == ["setting"]
-    assert kinds(settled("a"), settled("b")) == kinds(changed(None, "a/1"), changed(None, "b/1")) == ["name"]
+    assert kinds(settled("cosine"), settled("step")) == ["setting"]
+    assert kinds(settled("a"), settled("b"), origins=Origins(exists="a".__eq__)) == ["name"]
+    assert kinds(changed(None, "a/1"), changed(None, "b/1")) == ["name"]
+    assert kinds(Values({}, {"0:f.x['y']": 1}), Values({}, {"0:f.x['y']": 2}), loops={"0:f.x"}) == ["loop"]
     assert kinds(settled(1), settled(2), origins=listing) == ["name"]
     assert kinds(settled(1, 1), settled(2, 2), origins=listing) == ["setting"], "the user has typed it"
     assert kinds(changed(0, 1), changed(0, 2), origins=listing) == ["listed"]

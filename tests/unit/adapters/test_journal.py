@@ -54,9 +54,7 @@ def test_marks_are_found_by_step_and_carry_their_fingerprint() -> None:
         (2, 1002, 1),
         (3, 1003, 1),
     ]
-    found = replay.find(2)
-    assert found is not None
-    replay.go_to(found)
+    replay.go_to(replay.marks[2])
     assert replay.scalar(7) == 2.0
 
 

@@ -16,6 +16,7 @@ import functools
 import gc
 import io
 import os
+import pathlib
 import sys
 import threading
 import time
@@ -100,6 +101,9 @@ class Effects:
             return
         self._undo.append(lambda: setattr(owner, name, original))
         setattr(owner, name, value)
+        accessor = getattr(pathlib, "_normal_accessor", None)  # Python 3.10 has bound these functions at its import
+        if owner is not accessor and getattr(accessor, name, None) is original:
+            self._replace(accessor, name, value)
 
     def _saving(self, original: Any, module_name: str) -> Any:
         """Return a function that saves nothing in files. It does save in memory, which Python needs to pickle a
