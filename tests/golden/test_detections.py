@@ -1,9 +1,11 @@
 """Transcripts of decisions after alarms, sick hosts and what detectors have found: as in ``test_decisions``."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
+from tests.golden import story as stories
 from tests.golden.story import Story, started
 
 LOST = ("torch.distributed.DistBackendError", "Connection closed by peer [10.0.0.98]:41234")
@@ -246,3 +248,17 @@ STORIES: tuple[Callable[[], Story], ...] = tuple(
 @pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
 def test_detection(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
     golden(story.__name__, story().transcript())
+
+
+@pytest.mark.parametrize(("trusted", "trust"), [((9, 1), "verified"), (None, "unverified")])
+def test_equal_replicas_prove_nothing_after_a_replay_mismatch(
+    monkeypatch: pytest.MonkeyPatch, trusted: tuple[int, int] | None, trust: str
+) -> None:
+    real = stories._copy
+    monkeypatch.setattr(stories, "_copy", lambda *args, **more: replace(real(*args, **more), trust="verified"))
+    story = watched(nodes="ab", checkpointing=True)
+    story.finds("a", "silent_corruption", "b", "its computation differs", trusted=trusted)
+    story.holds("a", "0@9/1").holds("b", "1@9/1").commits()
+    plan = story.view.head()
+    assert plan is not None
+    assert (plan.recovery_step, plan.trust) == (9, trust)

@@ -377,7 +377,7 @@ FIRST_SEEDS = {
     "broken_connection_blames": 1,
     "copies_elsewhere_overlooked": 28,
     "displaced_agent_writes": 222,
-    "doubts_are_forgotten": 1117,
+    "doubts_are_forgotten": 8,
     "end_and_plan_not_exclusive": 475,
     "foreign_records_believed": 36,
     "formed_before_all_ready": 1,

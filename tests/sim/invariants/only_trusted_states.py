@@ -1,5 +1,6 @@
 """Once a plan was made from evidence that casts doubt on all states newer than one, none of those is ever restored, by
-that plan or by a later one, unless no other state is left and the plan says that it is unverified."""
+that plan or by a later one, unless no other state is left and the plan says that it is unverified. So each plan
+hands the doubts on to the next."""
 
 from lmres.gemini.inventory import Key
 from lmres.rendezvous.plan import Plan
@@ -11,3 +12,7 @@ class OnlyTrustedStates(Invariant):
         key = Key(plan.recovery_step, plan.recovery_origin)
         if plan.action != "stop" and self.world.doubts.is_distrusted(key):
             self.fail(f"{plan.plan_id} resumes at {key}, which is not to be trusted")
+        states = self.world.states
+        for held in sorted(states.keys(states.vaults.values())) if states.on and plan.action != "stop" else ():
+            if self.world.doubts.is_distrusted(held) and not any(doubt.covers(held) for doubt in plan.doubts):
+                self.fail(f"{plan.plan_id} has forgotten that {held} is not to be trusted")
