@@ -16,6 +16,7 @@ import msgspec
 import torch
 
 from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.capture.upgrade import repacked
 from lmres.adapters.capture.values import decode, encode
 
 State = tuple[torch.Tensor, tuple[Any, ...], Any]
@@ -72,7 +73,8 @@ def pack(state: State) -> bytes:
 
 
 def unpack(data: bytes) -> State:
-    """Return the state that ``pack`` has packed. Raises MsgspecError if the data is damaged."""
+    """Return the state that ``pack`` has packed, in any release. Raises MsgspecError if the data is damaged."""
+    data = repacked(data)
     own, version, words, gauss, packed = msgspec.msgpack.decode(data, type=tuple[bytes, int, bytes, float | None, Any])
     numpys = None
     if packed is not None:

@@ -51,7 +51,7 @@ class Sample:
             parts = [core(local(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
             self._sources = [_sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
-            self._parts = parts
+            self._parts, self._count = parts, len(parameters)
             self._seed = zlib.crc32(repr([len(parameters), *(part.numel() for part in parts)]).encode())
             self._device = parts[0].device if parts else torch.device("cpu")
             self._gathered = torch.zeros(sum(map(_aligned_size, self._sources)), dtype=torch.uint8, device=self._device)
@@ -70,6 +70,13 @@ class Sample:
     def number(self) -> int:
         result = self.read()
         return result if isinstance(result, int) else result.number()
+
+    def first_release_number(self) -> int:
+        """Return the number that the release ``f634b89`` has logged for these parameters."""
+        hashed = xxhash.xxh3_64(b"%d" % self._count)
+        for part in self._parts:
+            hashed.update(b"%d," % part.numel() + trace(part))
+        return hashed.intdigest()
 
     def read(self) -> int | Late:
         """Return the number, or a ``Late`` one for parameters on a device, so that the program does not wait."""

@@ -24,8 +24,9 @@ from typing import Any
 import msgspec
 import torch
 
-from lmres.adapters.capture.state import FORMAT, Item, ProgramSnapshot
+from lmres.adapters.capture.state import Item, ProgramSnapshot
 from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, NAMES, bytes_of, quiet
+from lmres.adapters.capture.upgrade import check_format, upgrade
 from lmres.errors import CaptureError
 
 ALIGNMENT = 64
@@ -120,7 +121,8 @@ class Loaded:
 
 
 def read(own: memoryview, shared: memoryview) -> Loaded:
-    """Read an image from its two parts of exactly their lengths. Raises CaptureError if it is not an image."""
+    """Read an image from its two parts of exactly their lengths, and return it in the present format (``upgrade``).
+    Raises CaptureError if it is not an image."""
     try:
         return _read(own.cast("B"), shared.cast("B"))
     except CaptureError:
@@ -133,8 +135,7 @@ def _read(own: memoryview, shared: memoryview) -> Loaded:
     length = int.from_bytes(own[:8], "little") + 8
     header = json.loads(bytes(own[8:length]))
     meta = json.loads(header.pop("__metadata__")[META])
-    if meta["format"] not in range(1, FORMAT + 1):
-        raise CaptureError(f"the saved state has format {meta['format']!r}; this version reads 1 to {FORMAT}")
+    check_format(meta["format"])
     typed = meta.pop("types")
     header.pop(PADDING, None)
     own_tensor, shared_tensor = _as_tensor(own[length:]), _as_tensor(shared)
@@ -148,6 +149,7 @@ def _read(own: memoryview, shared: memoryview) -> Loaded:
         true_type = typed.get(name)
         dtype = DTYPES[true_type["dtype"] if true_type else _FROM_FORMAT[entry["dtype"]]]
         tensors[name] = _view(part, dtype, (true_type or entry)["shape"])
+    upgrade(meta, tensors)
     return Loaded(meta=meta, tensors=tensors)
 
 

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import torch
 
 FORMAT = 2
+"""Of the image, its notes and the log. Any change of them needs a new number, and a step in ``upgrade``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -38,12 +38,12 @@ class Captured:
         }
 
     def read_notes(self) -> None:
-        """Raises KeyError, TypeError or ValueError if they are damaged. Format 1 lacks some."""
+        """Raises KeyError, TypeError or ValueError if they are damaged."""
         notes, first = from_json(self.loaded.meta["extra"]), from_json(self._note(FIRST_NOTES))
         setup, gone = from_json(self._note(SETUP_NOTES)), frozenset(notes["gone"])
         last = {path: value for path, value in first.items() if path not in gone} | notes["changed"]
-        self.values = Values(first, last, notes["life"], setup.get("numbers", {}))
-        self.samples, self.built = from_json(self._note(FIRST_SAMPLES)), setup.get("built", {})
+        self.values = Values(first, last, notes["life"], setup["numbers"])
+        self.samples, self.built = from_json(self._note(FIRST_SAMPLES)), setup["built"]
         self.notes |= notes
 
     def generators_and_loaders(self) -> Any:
@@ -65,4 +65,4 @@ class Captured:
         return max((int(state["step"]) for state in states if "step" in state), default=None)
 
     def _note(self, name: str) -> bytes:
-        return as_bytes(self.tensor(name)) if name in self.items else b"{}"
+        return as_bytes(self.tensor(name))

@@ -100,6 +100,11 @@ class ProgramContents:
         sample = self._sampled()
         return sample.number() if sample is not None else 0
 
+    def fingerprints(self) -> tuple[int, ...]:
+        """Return the fingerprints that a log may have for the present parameters: it may begin in an older release."""
+        sample = self._sampled()
+        return (sample.number(), sample.first_release_number()) if sample is not None else (0,)
+
     def read_parameters(self) -> int | Late:
         """Return the fingerprint, or a ``Late`` one that arrives once a device has computed it."""
         sample = self._sampled()

@@ -250,6 +250,8 @@ class ResumeEngine:
         """Return whether the log has room for the elements of an array (``size`` bytes) that the program reads."""
         length = self.journal.length - self.journal.start if self.journal is not None else 0
         if self.replay is not None:
+            if self.replay.lacks_arrays:
+                return False
             length = self.replay.position - self.replay.start
         return has_room(length, self.steps, size)
 

@@ -17,8 +17,9 @@ tag       body                                            meaning
 ========= =============================================== =====================================================
 
 A site identifies the line that reads (``bytecode.site_of``). A read gets the next value of its site in its step, so the
-program may have gained or lost other reads. Format 1 had line numbers as sites, and the tags ``v`` (as ``w``), or
-earlier ``f``, ``i``, ``b`` (site, one number) and ``j`` (JSON). Its values are given in their order, whatever the site.
+program may have gained or lost other reads. Format 1 had line numbers as sites, and the tags ``v`` (as ``w``), or in
+its first release ``f``, ``i``, ``b`` (site, one number) and ``j`` (JSON). Its values are given in their order, whatever
+the line. The site 0 is no line: it has what lmres itself logs, which the first release did not.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ _HEAD = struct.Struct("<cHI")
 _COMPLEX = struct.Struct("<dd")
 _OLD_NUMBERS = {b"f": struct.Struct("<cHd"), b"i": struct.Struct("<cHq"), b"b": struct.Struct("<cH?")}
 _SIZES = {b"S": _STEP.size, b"Z": 1, **{tag: entry.size for tag, entry in _OLD_NUMBERS.items()}}
-_OLD_READS = frozenset({b"v", b"j", *_OLD_NUMBERS})
+_WITH_LENGTH = b"wrepvj"
+_FIRST_READS = frozenset({b"j", *_OLD_NUMBERS})
 _IN_ORDER = (b"v", 0)
 
 MAX_VALUE_BYTES = 1 << 20
@@ -189,6 +191,9 @@ class ResumeJournal:
 class Replay:
     """Reads the first ``length`` bytes of a log, step by step."""
 
+    lacks_arrays = False
+    """The first release has logged the values of this step. It logged no large arrays."""
+
     def __init__(self, memory: memoryview | bytes | bytearray, length: int) -> None:
         """Read the marks. Raises JournalError if the log is damaged."""
         self._memory = memory
@@ -227,11 +232,12 @@ class Replay:
 
     def go_to(self, mark: Mark) -> None:
         """Continue with the first value after the mark."""
-        self._at, self._unused = mark.end, {}
+        self._at, self._unused, self.lacks_arrays = mark.end, {}, False
         self._next = bisect_left(self.marks, mark.end, key=_START)
         end = self.marks[self._next].start if self._next < len(self.marks) else self._length
         for tag, site, start, stop in _entries(self._memory, mark.end, end):
-            self._unused.setdefault(_IN_ORDER if tag in _OLD_READS else (tag, site), deque()).append((start, stop))
+            self._unused.setdefault(_key(tag, site), deque()).append((start, stop))
+            self.lacks_arrays |= tag in _FIRST_READS
 
     def pass_mark(self, step: int) -> None:
         """Move past the next mark of ``step``, and past all older ones. The steps count, not the forwards."""
@@ -245,7 +251,7 @@ class Replay:
 
     def scalar(self, site: int) -> Any:
         """Return the next value that was read at this site in this step. Raises Unread if there is none."""
-        entry = self._take(_IN_ORDER if self.is_in_order else (b"w", site))
+        entry = self._take(_IN_ORDER if site and self.is_in_order else (b"w", site))
         if entry is None:
             raise Unread
         return _value(entry)
@@ -284,7 +290,7 @@ def find_value(memory: Any, at: int, end: int, site: int) -> tuple[int, Any] | N
     """Return the next value in a part of the log that was read at this site, after the offset behind it. None: there is
     no such value."""
     for tag, logged_site, start, stop in _entries(memory, at, end):
-        if (tag == b"w" and logged_site == site) or tag in _OLD_READS:
+        if _key(tag, logged_site) in ((b"w", site), _IN_ORDER if site else None):
             return stop, _value(bytes(memory[start:stop]))
     return None
 
@@ -318,13 +324,20 @@ def _entries(memory: Any, at: int, end: int) -> Iterator[tuple[bytes, int, int, 
     while at < end:
         tag, site = bytes(memory[at : at + 1]), 0
         size = _SIZES.get(tag)
-        if size is None and tag in b"wrepvj" and at + _HEAD.size <= end:
+        if size is None and tag in _WITH_LENGTH and at + _HEAD.size <= end:
             _, site, size = _HEAD.unpack_from(memory, at)
             size += _HEAD.size
         if size is None or at + size > end:
             raise JournalError(f"the log of tensor reads is damaged: found {tag!r} at byte {at} of {end}")
         yield tag, site, at, at + size
         at += size
+
+
+def _key(tag: bytes, site: int) -> tuple[bytes, int]:
+    """Return under which tag and site an entry is asked for."""
+    if tag == b"v" and not site:
+        return b"w", 0
+    return _IN_ORDER if tag == b"v" or tag in _FIRST_READS else (tag, site)
 
 
 def _mark(memory: Any, start: int, end: int) -> Mark:

@@ -173,13 +173,13 @@ class StateKeeper:
         return mark or Mark(step, 0, engine.iterators, replay.start, replay.start)
 
     def _step_of_program(self, marks: Sequence[Mark]) -> int:
-        engine, fingerprint = self._engine, self._contents.fingerprint()
+        engine, fingerprints = self._engine, self._contents.fingerprints()
         has_stepped = any(optimizer.state for optimizer in engine.optimizers)
         is_loaded = engine.has_loaded or has_stepped
         decides = self._restored is None or ranks.decides()
         later = self._verdict.expected if decides else {}  # not every host has these, so only one rank may use them
         known = [*((mark.step, mark.fingerprint) for mark in marks), *later.items()]
-        alike = sorted({step for step, each in known if each == fingerprint})
+        alike = sorted({step for step, each in known if each in fingerprints})
         if len(alike) == 1 or (alike and not is_loaded):
             return alike[0]
         if not decides and engine.is_followed and not is_loaded:

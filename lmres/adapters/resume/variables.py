@@ -68,6 +68,10 @@ class Comparison:
             is_constant = path in self.held.tensors and path not in then.notes["tensors"]
             if is_constant and then.samples.get(path, sample) != sample and not has_name(path, self._origins.clock):
                 found.append(f"the set-up has made other values for {certificate.readable(path)}")
+        if then.notes.get("may_lack_tensors"):
+            changed = [p for p, tensor in self.held.tensors.items() if not self._contents.is_constant(tensor)]
+            lacking = {certificate.readable(variable(p)) for p in changed if p not in then.notes["tensors"]}
+            found += [f"the older lmres that wrote the state left out tensors in {name}" for name in sorted(lacking)]
         return found
 
     def _is_changed_by_skipped_code(self, path: str) -> bool:

@@ -176,9 +176,8 @@ class Loaders:
 
     def want(self, notes: dict[int, tuple[int, list[bytes], int, int, int]]) -> None:
         """Set the captured notes as the ones to reach."""
-        for number, (delivered, states, loader, *more) in notes.items():
+        for number, (delivered, states, loader, batches, place) in notes.items():
             made, *last = map(unpack, states)
-            batches, place = more or (0, 0)  # an older version has not captured them
             self.wanted[number] = {
                 "delivered": delivered,
                 "rng_made": made,
@@ -202,9 +201,10 @@ class Loaders:
         or an empty text. Captured iterators without a counterpart are ignored: they may have been garbage."""
         here = {number: live for number, live in self.live.items() if not live.is_gone}
         left, pairs = dict(self.wanted), {}
+        # Iterators are paired in their order if there is only one, or if their loaders are not known.
+        is_in_order = len(here) == len(left) and (len(left) == 1 or not any(each["loader"] for each in left.values()))
         for live in [here[number] for number in sorted(here, reverse=True)]:
-            is_single = len(here) == len(self.wanted) == 1
-            alike = [number for number, known in left.items() if is_single or known["loader"] == live.loader]
+            alike = [number for number, known in left.items() if is_in_order or known["loader"] == live.loader]
             if not alike:
                 return "a data loader is in use that was not in use before the restart"
             known = left.pop(max(alike))

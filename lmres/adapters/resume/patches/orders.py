@@ -7,6 +7,7 @@ restored at the end. The states of the generators are therefore logged before ea
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import torch
@@ -22,6 +23,12 @@ STATES_BYTES = 12 << 10
 
 def install(engine: ResumeEngine) -> None:
     original = torch.randperm
+    unlogged: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+    """Permutations of steps that the first release has logged. It did not log the generators."""
+
+    def check() -> None:
+        if any(not order._version for order in unlogged.values()):  # the restore has not written into it
+            engine.differences.append("the data order may differ: the state of an older lmres lacks a torch.randperm")
 
     def randperm(*args: Any, **kwargs: Any) -> Any:
         if is_compiling() or not engine.logging or not engine.outside() or kwargs.get("generator") is not None:
@@ -32,6 +39,10 @@ def install(engine: ResumeEngine) -> None:
                 set_rng(unpack(noted))
             else:
                 engine.log_generators(Noted().packed())
-        return original(*args, **kwargs)
+        order = original(*args, **kwargs)
+        if engine.skipping and engine.replay is not None and engine.replay.lacks_arrays and not order.is_inference():
+            unlogged[id(order)] = order
+        return order
 
+    engine.on_restored.append(check)
     torch.randperm = layer(original, randperm)

@@ -150,7 +150,7 @@ class _Closure:
         self.begun: list[Any] = []
         """The result of a call that was already made for this step."""
         self._last: Any = None
-        self._is_over = False
+        self._is_over = self._is_called = False
 
     def __call__(self) -> Any:
         if self.begun:
@@ -163,8 +163,8 @@ class _Closure:
         return self._last
 
     def end(self) -> Any:
-        """Make the remaining calls during fast-forward, and return the last result."""
-        while self.given is not None and self._calls(False):
+        """Make the remaining calls during fast-forward, and return the last result. One, if the log does not tell."""
+        while self.given is not None and self._calls(self._engine.skipping and not self._is_called):
             self._last = self._engine.as_program(self.given)
             if self._engine.phase == "live":
                 break
@@ -172,6 +172,7 @@ class _Closure:
 
     def _calls(self, once_more: bool) -> bool:
         self._is_over = self._is_over or not self._engine.log_flag(once_more)
+        self._is_called = True
         return not self._is_over
 
 

@@ -1,0 +1,184 @@
+"""Bring an image of an older format to the present one, when it is read. Its files are not changed.
+
+====== =========== ===================================================================================================
+format release     differs from the next line in
+====== =========== ===================================================================================================
+1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
+1      ``c543680`` no notes about the set-up; in the log, line numbers as sites (``resume.journal``)
+2
+====== =========== ===================================================================================================
+
+Both releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
+here, because they are those of the stored files.
+
+The log is never rewritten: a run goes on with the log that it has found. So older entries are read where they are
+used (``resume.journal``, ``repacked``, ``Sample.first_release_number``).
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from typing import Any
+
+import msgspec
+import torch
+
+from lmres.adapters.capture.state import FORMAT
+from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.capture.values import encode
+from lmres.errors import CaptureError
+
+Meta = dict[str, Any]
+Tensors = dict[str, torch.Tensor]
+
+_GENERATORS = "states of the generators"
+_FIRST_VALUES = "values when the loop began"
+_FIRST_SAMPLES = "samples of tensors when the loop began"
+_SETUP = "settings of the set-up"
+_PACKED = b"\x95"
+"""MessagePack's list of five. The first release began with the size of torch's state, which is an even number."""
+_FIRST_HEAD = struct.Struct("<III?d?iBd")
+_IN_USE, _NOT_IN_USE = 1 << 62, -2
+"""Steps of the last use, for objects of which it is not known."""
+
+
+def check_format(found: object) -> None:
+    """Raise CaptureError unless this version reads the format."""
+    if found not in range(1, FORMAT + 1):
+        raise CaptureError(
+            f"the saved state has format {found!r:.40}, and this lmres reads formats 1 to {FORMAT}: use the lmres that"
+            " wrote it, or a newer one"
+        )
+
+
+def upgrade(meta: Meta, tensors: Tensors) -> None:
+    """Change the description of an image, and add tensors to it. The memory of the image is only read."""
+    if meta["format"] == 1:
+        if "cpu" not in meta["rng"]:
+            _pack_generators(meta, tensors)
+            _rewrite_notes(meta, tensors)
+        if _FIRST_VALUES in dict(meta["extra_tensors"]):  # ``lmres.enable`` stores no notes
+            _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{}}')
+    meta["format"] = FORMAT
+
+
+def repacked(data: bytes) -> bytes:
+    """Return the packed random generators of any release as ``rng.pack`` packs them."""
+    if data.startswith(_PACKED) or len(data) < _FIRST_HEAD.size:
+        return data
+    size, version, words, has_gauss, gauss, has_numpy, *of_numpy = _FIRST_HEAD.unpack_from(data)
+    rest, end = data[_FIRST_HEAD.size :], size + 4 * words
+    numpys = (rest[end:], *of_numpy) if has_numpy else None
+    return msgspec.msgpack.encode((rest[:size], version, rest[size:end], gauss if has_gauss else None, numpys))
+
+
+# -- from f634b89 to c543680 -------------------------------------------------------------------------------------------
+
+
+def _pack_generators(meta: Meta, tensors: Tensors) -> None:
+    """Make one item of the process's generators, which had one each."""
+    old = meta["rng"]
+    words, version, gauss = old["python"]
+    numpys = old["numpy"] and (as_bytes(tensors[old["numpy"][0]]), *old["numpy"][1:])
+    packed = as_bytes(tensors[old["torch"]]), version, as_bytes(tensors[words]), gauss, numpys
+    tensors["rng.cpu"] = _tensor(msgspec.msgpack.encode(packed))
+    meta["rng"] = {"cpu": "rng.cpu", "cuda": old["cuda"]}
+
+
+def _rewrite_notes(meta: Meta, tensors: Tensors) -> None:
+    notes, items = json.loads(meta["extra"]), dict(meta["extra_tensors"])
+    first = json.loads(as_bytes(tensors[items[_FIRST_VALUES]]))
+    generators = _split(as_bytes(tensors[items[_GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
+    _set_note(meta, tensors, _GENERATORS, msgspec.msgpack.encode(generators))
+    _set_note(meta, tensors, _FIRST_VALUES, json.dumps(_values(first)).encode())
+    _set_note(meta, tensors, _FIRST_SAMPLES, b"{}")
+    others = ("optimizers", "schedulers", "scalers")
+    notes |= {
+        "changed": _values(notes["changed"]),
+        "python_generators": {path: _generator(state) for path, state in notes["python_generators"].items()},
+        "offsets": {},
+        "first_generators": {},
+        "started_at": 0,
+        "learned": {},
+        "lost_times": [],
+        "living": {
+            "roots": _roots(meta["roots"]),
+            **{kind: [(at + 1, _IN_USE) for at in range(len(meta[kind]))] for kind in others},
+        },
+        "may_lack_tensors": True,
+    }
+    meta["extra"] = json.dumps(notes)
+
+
+def _split(data: bytes, initial: int, iterators: list[list[int]]) -> tuple[bytes, dict[int, Any]]:
+    """Return the generators of the first start, and the notes of the iterators. Their loader, their number of batches
+    and their place are not known, which is noted as 0."""
+    at, notes = initial, {}
+    for number, delivered, *sizes in iterators:
+        states = []
+        for size in sizes:
+            states.append(repacked(data[at : at + size]))
+            at += size
+        notes[number] = delivered, states, 0, 0, 0
+    return repacked(data[:initial]), notes
+
+
+def _roots(roots: list[Meta]) -> list[tuple[int, int]]:
+    """Return number and last use of each root. A part of an earlier root counted as a root too; now it has none."""
+    found, count, earlier = [], 0, list[set[str]]()
+    for root in roots:
+        items = {item for _, item in (*root["parameters"], *root["buffers"])}
+        is_part = bool(items) and any(items <= each for each in earlier)
+        count += not is_part
+        found.append((0, _NOT_IN_USE) if is_part else (count, _IN_USE))
+        earlier.append(items)
+    return found
+
+
+def _values(spelled: dict[str, Any]) -> dict[str, Any]:
+    return {path: _value(value) for path, value in spelled.items()}
+
+
+def _value(spelled: Any) -> Any:
+    match spelled:
+        case {"f": text}:
+            return float.fromhex(text)
+        case {"c": [real, imag]}:
+            return {"real": float.fromhex(real), "imag": float.fromhex(imag)}
+        case {"t": items}:
+            return items
+        case {"i": text}:
+            return int(text, 16)
+    return spelled
+
+
+def _generator(spelled: dict[str, Any]) -> Any:
+    """Return the state of a generator that the program has made, as ``rng.state_of`` does."""
+    ((kind, state),) = spelled.items()
+    if kind == "python":
+        return {"tuple": [state[0], {"tuple": state[1]}, state[2]]}
+    return _of_numpy(state)
+
+
+def _of_numpy(state: Any) -> Any:
+    match state:
+        case {"array": values, "dtype": dtype}:
+            import numpy
+
+            return encode(numpy.array(values, dtype=dtype), (), lambda *_: "")
+        case {"int": text}:
+            return int(text, 16)
+        case dict():
+            return {"dict": [[key, _of_numpy(value)] for key, value in state.items()]}
+    return state
+
+
+def _set_note(meta: Meta, tensors: Tensors, name: str, data: bytes) -> None:
+    items = dict(meta["extra_tensors"])
+    tensors[items.setdefault(name, f"x.{name}")] = _tensor(data)
+    meta["extra_tensors"] = list(map(list, items.items()))
+
+
+def _tensor(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
