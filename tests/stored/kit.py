@@ -1,0 +1,74 @@
+"""Unpack the stored files, and describe what they are made of."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from lmres.adapters.capture.image import META
+from lmres.adapters.capture.state import FORMAT
+from lmres.adapters.resume import contents, journal
+from tests.stored.make import HERE
+
+PRESENT = f"format-{FORMAT}"
+NAMES = sorted({PRESENT, *(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz"))})
+
+
+def unpack(name: str, folder: Path) -> Path:
+    with tarfile.open(HERE / f"{name}.tar.xz") as archive:
+        for entry in archive:
+            path = folder / "files" / entry.name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(archive.extractfile(entry).read())
+    return folder / "files"
+
+
+def newest(files: Path) -> Path:
+    """Return the manifest of rank 0 in the newest step."""
+    return max(files.rglob("rank-000000.json"))
+
+
+def parts(manifest: Path) -> tuple[memoryview, memoryview]:
+    """Return the own and the shared part of the image."""
+    data = memoryview(manifest.with_suffix(".safetensors").read_bytes())
+    length = json.loads(manifest.read_bytes())["parts"]["own"]["length"]
+    return data[:length], data[length:]
+
+
+def structure(manifest: Path) -> dict[str, Any]:
+    """Return the names and types in the files of one rank, as they are written: nothing is upgraded."""
+    data, log = manifest.with_suffix(".safetensors").read_bytes(), manifest.with_suffix(".log").read_bytes()
+    start = 8 + int.from_bytes(data[:8], "little")
+    header = json.loads(data[8:start])
+    meta = json.loads(header.pop("__metadata__")[META])
+
+    def item(name: str) -> bytes:
+        begin, end = header[name]["data_offsets"]
+        return data[start + begin : start + end]
+
+    items, fields = dict(meta["extra_tensors"]), json.loads(manifest.read_bytes())
+    notes = json.loads(meta["extra"])
+    initial, loaders = msgspec.msgpack.decode(item(items[contents.RNG_NOTES]))
+    return {
+        "versions": (meta["format"], fields["version"]),
+        "manifest": _types(fields, 3),
+        "meta": _types({**meta, "extra_tensors": None}, 4),
+        "notes": _types(notes, 1),
+        "notes that are tensors": sorted(items.keys() - notes["tensors"].keys()),
+        "set-up": _types(json.loads(item(items[contents.SETUP_NOTES])), 1),
+        "loaders": _types(list(loaders.values()), 2),
+        "generators": [_types(msgspec.msgpack.decode(each), 2) for each in (initial, item(meta["rng"]["cpu"]))],
+        "log": sorted({tag for tag, *_ in journal._entries(log, 0, len(log))}),
+    }
+
+
+def _types(value: Any, depth: int) -> Any:
+    if depth and isinstance(value, dict):
+        return {key: _types(part, depth - 1) for key, part in value.items()}
+    if depth and isinstance(value, list):
+        return [_types(part, depth - 1) for part in value]
+    return type(value).__name__

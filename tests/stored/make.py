@@ -1,0 +1,60 @@
+"""Let one version of lmres write its files: ``python -m tests.stored.make NAME [REVISION]``. See the README."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from lmres.drill.cluster import Cluster, ends_of_logs, wait_until
+from lmres.gemini.edge import durable
+
+HERE = Path(__file__).resolve().parent
+PROGRAMS = HERE / "programs"
+RUN_ID, STEP, RANKS = "stored", 14, 2
+
+
+def settings(files: Path) -> dict:
+    """Return the settings of a cluster that keeps its states in this folder."""
+    policy = f"checkpoint: {{interval_steps: 1, durable: {{directory: {files / 'durable'}, interval_steps: {STEP}}}}}\n"
+    return {"nnodes": "1:1", "nproc": RANKS, "run_id": RUN_ID, "policy": f"schema_version: 1\n{policy}"}
+
+
+def write(source: Path, scratch: Path, files: Path) -> None:
+    env = {"PYTHONPATH": str(source), "STORING": "1", "FILES": str(files), "STEP_S": "0.2", "HOLD_AT": str(STEP + 3)}
+    with Cluster(scratch / "run", program=[str(PROGRAMS / "train.py")], env=env, **settings(files)) as cluster:
+        cluster.start("a")
+        try:
+            wait_until("the files", lambda: len(durable.scan(files / "durable", RUN_ID).images) == RANKS, 60)
+        finally:
+            print(ends_of_logs(cluster.folder))
+    if (source / "lmres" / "adapters" / "enabled").exists():
+        command = [sys.executable, str(PROGRAMS / "enabled.py"), str(files / "enabled")]
+        subprocess.run(command, env={**os.environ, **env}, check=True, timeout=60)
+
+
+def main(name: str, revision: str = "") -> None:
+    with TemporaryDirectory() as folder:
+        scratch, source = Path(folder), HERE.parent.parent
+        files = scratch / "files"
+        files.mkdir()
+        if revision:
+            packed = subprocess.check_output(["git", "archive", revision, "lmres"], cwd=source)
+            source = scratch / "source"
+            source.mkdir()
+            subprocess.run(["tar", "-x"], input=packed, cwd=source, check=True)
+        os.chdir(scratch)  # ``python -m`` looks for lmres in the working directory first
+        write(source, scratch, files)
+        with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
+            for path in sorted(path for path in files.rglob("*") if path.is_file() and not path.name.startswith(".")):
+                entry = tarfile.TarInfo(str(path.relative_to(files)))  # without an owner and a time
+                entry.size = path.stat().st_size
+                with path.open("rb") as file:
+                    archive.addfile(entry, file)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
