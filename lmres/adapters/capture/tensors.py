@@ -112,6 +112,8 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
         sharded = dtensor_class()
         if sharded is not None and issubclass(kind, sharded):
             return local(tensor._local_tensor, where)
+        if kind.__name__ == "AsyncCollectiveTensor":  # the output of a parallel layer
+            return local(tensor.trigger_wait(), where)
         plain = _plain[kind] = is_plain(kind)
     if not plain:
         raise CaptureError(

@@ -201,7 +201,9 @@ class StateKeeper:
             then = self._arrival.captured.counted._replace(made=made)
         now = self.counted()._replace(made=self.step_of_optimizers())
         step = start_of(marks, alike, then, now, engine.resume_step)
-        return step if step is not None else UNKNOWN if has_stepped or (alike and beginning not in alike) else beginning
+        if step is None and (beginning in alike or not (alike or has_stepped)):
+            return beginning
+        return UNKNOWN if step is None else step
 
     def mark(self, step: int, iterators: int) -> None:
         """Record in the log that a training forward begins after ``step``. Raises JournalError."""

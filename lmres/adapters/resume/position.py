@@ -51,10 +51,11 @@ def start_of(marks: Sequence[Mark], alike: Collection[int], then: Counted, now: 
     if len(alike) == 1:
         return next(iter(alike))
     counted = counted_step(marks, then._replace(made=None), then, now)
-    if now.made:  # the optimizers have not counted the steps that a gradient scaler skipped
+    if now.made is not None:  # the optimizers have not counted the steps that a gradient scaler skipped
         highest = now.made + step - (then.made or step)
-        if counted is None or not (counted in alike or min(now.made, highest) <= counted <= highest):
-            counted = max(0, highest)
+        possible = range(min(now.made, highest), highest + 1)
+        if counted is None or not (counted in alike or counted in possible):
+            counted = next((each for each in alike if each in possible), max(0, highest))
     return counted
 
 

@@ -45,6 +45,8 @@ class Comparison:
             found = certificate.differences(paths, then, now, self._origins, loops=held.loops, has_own_start=own_start)
         skipped -= {each.path for each in found if each.path in held.loops}
         written = skipped | {each.path for each in found if each.kind in ("value", "listed")}
+        if self._has_own_start:  # its checkpoint need not have these, and this process has not made the earlier steps
+            skipped = written
         if written:
             attributes.put_back(held.owners, then.last, written, self._contents.first_objects)
             self.held = self._contents.walk()

@@ -39,7 +39,7 @@ class Verdict:
         self.expected: dict[int, int] = {}
         """The fingerprints that the earlier process had after the restored step, by step."""
         self._engine, self._contents, self._settings, self._report = engine, contents, settings, report
-        self._result = self._step = 0
+        self._result = self._step = self._before = 0
 
     def expect(self, log: memoryview, length: int) -> None:
         """Read what the earlier process logged after the state to restore, before new entries replace it."""
@@ -67,6 +67,8 @@ class Verdict:
     def restored(self, step: int) -> None:
         """Judge the restore of ``step`` after the next step."""
         self._step = step
+        if self.doubts:  # a step that changes no sampled element, as of frozen layers, proves nothing
+            self._before = self._contents.fingerprint()
         if self._engine.is_followed:  # the other replicas have changed the result
             self._result, self.expected = 0, {}
         if self._settings.exact_only and self._engine.differences:
@@ -89,8 +91,8 @@ class Verdict:
         differences, doubts, is_repeated = engine.differences, self.doubts, False
         if self._result or (doubts and step in self.expected):
             result = self._contents.fingerprint()
-            is_repeated = result in (self._result, self.expected.get(step))
-            if self._result and not is_repeated and not differences:
+            is_repeated = result in (self._result, self.expected.get(step)) and result != self._before
+            if self._result not in (0, result) and not differences:
                 differences = [*doubts, _other_result(step)]
         findings = [sentence([*differences, *doubts]) if differences else "", sentence(doubts), "yes" * is_repeated]
         differs, doubted, repeated = findings if engine.is_followed else _of_any_rank(findings)

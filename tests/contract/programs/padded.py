@@ -49,7 +49,7 @@ class Net(nn.Module):
         hidden = nn.functional.dropout(self.up(hidden), 0.1 * (kind != "tensor"), self.training)
         if "--fails" in sys.argv and not torch.is_grad_enabled():
             raise RuntimeError("this model needs gradients")
-        logits = self.down(hidden) + 0  # waits for a parallel layer
+        logits = self.down(hidden)
         if "--fails" in sys.argv:
             return logits
         choice = torch.distributions.Categorical(logits=logits)

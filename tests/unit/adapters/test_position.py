@@ -61,6 +61,10 @@ def test_the_optimizers_correct_a_counter_that_cannot_be_right() -> None:
     assert start({"step": 0}, {"step": 10}, {"step": 6}, alike=(), made=(7, 5)) == 6, "a scaler has skipped steps"
 
 
+def test_optimizers_that_have_counted_no_step_show_the_beginning() -> None:
+    assert start({}, {}, {}, alike=[0, 1], made=(None, 0)) == start({}, {}, {}, alike=[0, 1], made=(7, 0)) == 0
+
+
 def test_an_unknown_fingerprint_is_no_evidence_of_a_newer_checkpoint() -> None:
     assert start({}, {}, {}, alike=()) is None
 
