@@ -316,6 +316,7 @@ def _start(rules: _Rules) -> Decision:
         dismissed={},
         origin=1,
         fallback=fallback,
+        is_new_job=state is not None and state.step > 0,
     )
     return Commit(plan=named(resumed(plan, state)), settle="now")
 
@@ -584,7 +585,8 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
             again = made > 0 or rules.observed.generation_ms >= SHORT_MS
             case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
     plan = recovery_plan(rules.view, head, case, active, slots)
-    plan = replace(plan, steps_made=made, set_aside=newest if case.fallback.reason else None)
+    is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, head, max(made, state.step))
+    plan = replace(plan, steps_made=made, set_aside=newest if case.fallback.reason else None, is_new_job=is_new_job)
     return Commit(plan=named(resumed(plan, state)), settle=settle_time(rules.view, case, slots), pause=pause)
 
 

@@ -142,6 +142,7 @@ class Plan:
     - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
     - ``steps_made``: the steps that the run had completed before this plan, 0 if not known.
     - ``set_aside``: a state (step, origin) that every vault writes to files, because the run goes on without it.
+    - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
     - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank.
@@ -173,6 +174,7 @@ class Plan:
     fallback: Fallback = Fallback()
     steps_made: int = 0
     set_aside: tuple[int, int] | None = None
+    is_new_job: bool = False
     rehearsal: bool = False
     writers: dict[str, str] = field(default_factory=dict)
     sharing: tuple[int, ...] = ()

@@ -26,6 +26,7 @@ class ResumeSettings:
     ``exact_only``: fail rather than continue at the level ``state``. ``direct``: restore the state at the first
     training forward, wherever the loop is, because repeating the loop has failed. ``distrusts_log``: the steps after
     ``resume_step`` may have been computed wrongly before the restart, so their results prove nothing.
+    ``is_new_job``: this job found the state in files, and has not made a step yet.
     """
 
     vault: str
@@ -45,6 +46,7 @@ class ResumeSettings:
     exact_only: bool = False
     direct: bool = False
     distrusts_log: bool = False
+    is_new_job: bool = False
 
     def encode(self) -> str:
         return json.dumps(asdict(self))

@@ -203,6 +203,7 @@ class Safekeeping:
             exact_only=self._context.policy.workers.resume == "exact",
             direct=plan.fallback.direct,
             distrusts_log=plan.failure_class == "silent_corruption",
+            is_new_job=plan.is_new_job,
         )
 
     def close(self, *, hurry: bool = False) -> None:
