@@ -11,7 +11,7 @@ import pytest
 from tests.contract.resume_kit import PROGRAMS, Life, Nursery, Trial
 
 Start = Callable[..., Trial]
-NEW_JOB = {"generation": 1}
+NEW_JOB = {"is_new_job": True}
 
 
 @pytest.fixture(scope="module")
@@ -162,6 +162,13 @@ def test_a_repeated_step_with_another_result_shows_hidden_state(program: Start, 
     trial = program("stops.py", kind)
     trial.recorded(8, 11)
     assert [note[1] for note in trial.resumed(8, later=11).noted("returned")] == levels
+
+
+def test_a_restore_that_was_not_exact_is_no_evidence_for_the_next(program: Start, tmp_path: Path) -> None:
+    trial = program("stops.py", "counter")
+    assert trial.is_state(8, keep=[9]).level[0] == "state"
+    shutil.rmtree(tmp_path / "resume8")
+    assert trial.resumed(8, later=9).level[0] == "state"
 
 
 def test_steps_that_were_computed_wrongly_are_no_evidence(program: Start) -> None:

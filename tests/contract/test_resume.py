@@ -226,6 +226,10 @@ def test_an_own_checkpoint_and_data_in_a_random_order(program: Start, kind: str,
     program("checkpoints.py", kind, workers).is_exact(8, again=["last.pt"])
 
 
+def test_an_own_checkpoint_and_a_loader_with_a_generator_that_fetches_ahead(program: Start) -> None:
+    program("checkpoints.py", "ahead", "0").is_exact(8, 12, again=["last.pt"])
+
+
 def test_an_own_checkpoint_inside_an_epoch(program: Start) -> None:
     program("checkpoints.py", "place", "0").is_exact(11, again=["last.pt"])
 

@@ -7,7 +7,7 @@
 * Parameters come first, in the order of the roots, then those that only optimizers have, then the optimizer state.
 * A gradient is missing, all zero, or a tensor. Only a tensor becomes an item; a sparse one becomes two.
 * Fully sharded modules may have their gathered parameters registered at this moment. The shards are captured instead.
-* Functions in a scheduler's state are code of the program and are not captured.
+* Functions in a scheduler's state or an optimizer's settings are code of the program and are not captured.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.program import class_name, sharded_parameters, walk, without_code
+from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, without_code
 from lmres.adapters.capture.state import FORMAT, Item, ProgramSnapshot, State
 from lmres.adapters.capture.tensors import core, is_zero, local, quiet, spec_of
 from lmres.adapters.capture.values import Path, encode, spelled
@@ -310,7 +310,7 @@ class _Changing:
         return [
             self._own.value(
                 f"o{index}.g{group}",
-                {key: value for key, value in settings.items() if key != "params"},
+                {key: value for key, value in settings.items() if key != "params" and not is_code(value)},
                 (_name_of(index, optimizer), f"group {group}"),
             )
             for group, settings in enumerate(optimizer.param_groups)

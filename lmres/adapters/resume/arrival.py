@@ -55,7 +55,7 @@ class Arrival:
         verdict: Verdict,
     ) -> None:
         self._engine, self._contents, self._loaders, self._verdict = engine, contents, loaders, verdict
-        self._is_new_job, self._is_direct = settings.generation == 1, settings.direct
+        self._is_new_job, self._is_direct = settings.is_new_job, settings.direct
         self._is_others = self._has_own_iterators = False
         self._older: dict[str, torch.Tensor] = {}
         self._older_step = 0

@@ -34,19 +34,19 @@ _CALL = "()"
 
 def names_from_calls(source: str, calls: frozenset[str]) -> frozenset[str]:
     """Return the variables and attributes of one file that may come from these calls, none if it cannot be parsed."""
-    tree = parse(source)
+    tree = parse(source) if any(f"{call}(" in source for call in calls) else None
     if tree is None:
         return frozenset()
     flows, parameters = _flows(tree), _parameters(tree)
     names = {name + _CALL for name in calls | _own_clocks(tree, calls)}
+    for node in ast.walk(tree):
+        flows += _into_parameters(node, parameters) if isinstance(node, ast.Call) else ()
+    uses = [(targets, _used(value)) for targets, value in flows]
     for _ in range(MAX_ROUNDS):
         before = len(names)
-        for targets, value in flows:
-            if _is_volatile(value, names):
+        for targets, used in uses:
+            if not used.isdisjoint(names):
                 names.update(targets)
-        for node in ast.walk(tree):
-            if isinstance(node, ast.Call):
-                names.update(_into_parameters(node, parameters, names))
         if len(names) == before:
             break
     return frozenset(name for name in names if not name.endswith(_CALL))
@@ -56,7 +56,7 @@ def callee(call: ast.Call) -> str:
     return call.func.id if isinstance(call.func, ast.Name) else str(getattr(call.func, "attr", ""))
 
 
-@functools.lru_cache(maxsize=64)
+@functools.lru_cache(maxsize=256)
 def parse(source: str) -> ast.Module | None:
     try:
         return ast.parse(source)
@@ -136,16 +136,18 @@ def targets_of(target: ast.expr) -> list[str]:
             return []
 
 
-def _is_volatile(value: ast.expr, names: set[str]) -> bool:
+def _used(value: ast.expr) -> set[str]:
+    """Return the names that an expression reads, and the functions that it calls."""
+    used = set()
     for node in ast.walk(value):
         match node:
-            case ast.Call(func=ast.Name(id=name)) | ast.Call(func=ast.Attribute(attr=name)) if name + _CALL in names:
-                return True
-            case ast.Name(id=name, ctx=ast.Load()) | ast.Attribute(attr=name, ctx=ast.Load()) if name in names:
-                return True
+            case ast.Call():
+                used.add(callee(node) + _CALL)
+            case ast.Name(id=name, ctx=ast.Load()) | ast.Attribute(attr=name, ctx=ast.Load()):
+                used.add(name)
             case _:
                 pass
-    return False
+    return used
 
 
 def _parameters(tree: ast.AST) -> dict[str, list[list[str]]]:
@@ -159,10 +161,9 @@ def _parameters(tree: ast.AST) -> dict[str, list[list[str]]]:
     return by_function
 
 
-def _into_parameters(call: ast.Call, parameters: dict[str, list[list[str]]], names: set[str]) -> set[str]:
-    name = callee(call)
-    volatile: set[str] = set()
-    for own in parameters.get(name, ()):
-        volatile.update(own[i] for i, value in enumerate(call.args) if i < len(own) and _is_volatile(value, names))
-        volatile.update(k.arg for k in call.keywords if k.arg in own and _is_volatile(k.value, names))
-    return volatile
+def _into_parameters(call: ast.Call, parameters: dict[str, list[list[str]]]) -> list[tuple[list[str], ast.expr]]:
+    flows = []
+    for own in parameters.get(callee(call), ()):
+        flows += [([name], value) for name, value in zip(own, call.args, strict=False)]
+        flows += [([keyword.arg], keyword.value) for keyword in call.keywords if keyword.arg and keyword.arg in own]
+    return flows

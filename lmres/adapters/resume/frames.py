@@ -75,7 +75,8 @@ def leave_out(package: types.ModuleType) -> None:
 
 @dataclass(slots=True)
 class FrameContents:
-    """What was found, by path. ``files``: sources whose code or classes were met. ``long``: containers that are too
+    """What was found, by path. ``files``: sources whose code or classes were met. ``modules``: the source of
+    each of the program's modules. ``long``: containers that are too
     long to be walked. ``seen``: ids of everything that was met. ``bundled``: the tensors of each bundle in ``tensors``.
 
     Only for a restore: ``owners`` has the owner and the name of each variable and attribute, ``loops`` the variables of
@@ -86,6 +87,7 @@ class FrameContents:
     generators: dict[str, Any] = field(default_factory=dict)
     values: dict[str, Any] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
+    modules: dict[str, str] = field(default_factory=dict)
     owners: dict[str, tuple[Any, str]] = field(default_factory=dict)
     loops: set[str] = field(default_factory=set)
     long: dict[str, Any] = field(default_factory=dict)
@@ -124,8 +126,9 @@ def walk(
             _walk_globals(walker, frame.f_globals, done)
         frame = frame.f_back
     for source, names in _program_modules(len(sys.modules), sys.modules.get("__main__")):
-        files.add(source)
+        walker.held.modules[_module_name(names)] = source
         _walk_globals(walker, names, done)
+    walker.finish()
     if packages:
         walker.held.tensors.update(package_tensors.tensors(walker.seen, scratch))
     return walker.held
@@ -136,6 +139,7 @@ def walk_values(values: dict[str, Any], known: Collection[int]) -> FrameContents
     walker = _Walker(known, (), restores=False)
     for name, value in values.items():
         walker.visit(name, value, MAX_DEPTH)
+    walker.finish()
     return walker.held
 
 
@@ -189,6 +193,12 @@ class _Walker:
         self._restores = restores
         self._captured = modules
         self._left = MAX_VALUES
+        self._inside_packages: list[tuple[str, Any]] = []
+
+    def finish(self) -> None:
+        """Visit the models and dictionaries that only objects of packages hold, such as averaged weights."""
+        for path, value in self._inside_packages:  # the list may grow meanwhile
+            self.visit(path, value, 1)
 
     def frame(self, path: str, frame: types.FrameType, depth: int) -> None:
         names = variables_of(frame)
@@ -284,10 +294,13 @@ class _Walker:
             self._package_object(path, own)
 
     def _package_object(self, path: str, attributes: dict[str, Any]) -> None:
-        """Take the tensors and generators that an object of an installed package holds, directly or in a list."""
+        """Take the tensors and generators that an object of an installed package holds, directly or in a list.
+        Its models and dictionaries come last, so that those which the program holds too keep their paths."""
         for name, item in list(attributes.items()):
             if isinstance(item, (torch.Tensor, torch.Generator)):
                 self.visit(f"{path}.{name}", item, 1)
+            elif isinstance(item, torch.nn.Module) or _holds_tensors(item):
+                self._inside_packages.append((f"{path}.{name}", item))
             elif type(item) is list and item and len(item) <= MAX_ITEMS and isinstance(item[0], torch.Tensor):
                 for i, part in enumerate(item):
                     if isinstance(part, torch.Tensor):
@@ -301,6 +314,8 @@ class _Walker:
             for name in ("func", "args", "keywords"):
                 self.visit(f"{path}.{name}", getattr(value, name), depth)
         elif is_program(value.__code__.co_filename):
+            if value.__closure__:
+                self.held.files.add(value.__code__.co_filename)
             for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=False):
                 try:
                     item = cell.cell_contents
@@ -372,6 +387,10 @@ class _Walker:
             if source is not None and is_program(source):
                 self.held.files.add(source)
         return known
+
+
+def _holds_tensors(value: Any) -> bool:
+    return isinstance(value, dict) and isinstance(next(iter(dict.values(value)), None), torch.Tensor)
 
 
 def hash_text(text: str) -> str:

@@ -169,7 +169,8 @@ class ResumeJournal:
         self._put(b"e", call & 0xFFFF, packed)
 
     def result(self, fingerprint: int) -> None:
-        """Write the fingerprint of the parameters right after a step; 0 if they are not finite."""
+        """Write the fingerprint of the parameters right after a step. 0: the steps since the last capture
+        are no evidence, because their parameters were not finite, or their restore was not exact."""
         self._put(b"p", 0, _encode(fingerprint))
 
     def _put(self, tag: bytes, site: int, text: bytes) -> None:
@@ -306,7 +307,7 @@ def marks_left(memory: Any, at: int = 0) -> list[Mark]:
 
 def results_after(memory: Any, at: int) -> tuple[int, dict[int, int]]:
     """Return the fingerprints after this offset of a log of unknown length: that right after the next step (0 if there
-    is none), and that of each step's first mark. There are none if the parameters did not stay finite."""
+    is none), and that of each step's first mark. There are none if an entry revokes them."""
     first, by_step = 0, dict[int, int]()
     with contextlib.suppress(JournalError, msgspec.MsgspecError):  # the process died while it wrote an entry
         for tag, _, start, end in _entries(memory, at, len(memory)):

@@ -160,7 +160,9 @@ class StateKeeper:
         if problem := self._version_problem():
             engine.refuse(problem)
         if self._settings.direct and not engine.is_followed:
-            engine.differences.append("the program's loop could not be repeated, so it goes on from where it begins")
+            engine.differences.append(
+                "the program's loop could not be repeated, so it begins again, with the restored weights"
+            )
             return None
         step = self.start_step or self._step_of_program(replay.marks)
         if self._restored is not None:  # else the log is that of another replica
@@ -257,6 +259,7 @@ class StateKeeper:
         restored = self._restored
         journal = self._engine.journal = ResumeJournal(self._vault.log, restored.log_length)
         journal.void()
+        self._loaders.forget_batches()
         self._verdict.elsewhere(step, restored.step)
         self.begun()
 

@@ -25,6 +25,7 @@ class Comparison:
         """``has_own_start``: the program's loop has begun at a later step."""
         self._captured, self._contents, self._has_own_start = captured, contents, has_own_start
         self.held = contents.walk(restores=True)
+        self._files = set(self.held.files)  # not all modules: a program may lie beside hundreds
         self._assigned = frozenset(map(variable, self.held.owners))
 
     def write_back(self, *, is_compared: bool) -> list[Difference]:
@@ -38,6 +39,7 @@ class Comparison:
         paths = certificate.unequal(then, now, self._assigned)
         if not paths:
             return []
+        self._files |= {held.modules.get(path.partition(".")[0], "") for path in paths}
         skipped = {path for path in paths if not then.is_settled(path) and self._is_changed_by_skipped_code(path)}
         found = []
         if is_compared:
@@ -101,5 +103,5 @@ class Comparison:
 
     @functools.cached_property
     def _sources(self) -> list[str]:
-        files = [Path(file) for file in sorted(self.held.files)]
+        files = [Path(file) for file in sorted(self._files)]
         return [file.read_text(encoding="utf-8-sig", errors="replace") for file in files if file.is_file()]

@@ -103,6 +103,10 @@ class Verdict:
 
     def _lower(self, reasons: Sequence[str]) -> None:
         self.expected = {}
+        if (
+            self._engine.journal is not None
+        ):  # another restore of this state must not prove itself by repeating this one
+            self._engine.journal.result(0)
         if self._settings.exact_only:
             raise self._engine.fail(NotExact(f"the run would not continue exactly: {sentence(reasons)}"))
         self._report.returned("state", self._step, sentence(reasons))

@@ -19,9 +19,16 @@ parser.add_argument("--saves", default="")
 parser.add_argument("--compiled", action="store_true")
 args = parser.parse_args()
 
+
+def without_functions(state):
+    return {**state, "param_groups": [{**group, "decays": None} for group in state["param_groups"]]}
+
+
 torch.manual_seed(1)
 model = net()
-groups = [{"params": list(model.parameters())}]
+with torch.device("meta"):  # to count its operations
+    torch.nn.Linear(4, 4)(torch.zeros(4)).sum()
+groups = [{"params": list(model.parameters()), "decays": lambda parameter: parameter.ndim > 1}]
 optimizer = torch.optim.AdamW(groups, lr=args.lr)
 loader = DataLoader(torch.utils.data.Subset(Rows(), range(48)), batch_size=args.batch, shuffle=True)
 schedules = {
@@ -62,7 +69,11 @@ for epoch in range(first, args.epochs):
     history[epoch] = total
     if args.saves:
         weights = {name: value if args.saves == "full" else value.half() for name, value in model.state_dict().items()}
-        others = {"optimizer": optimizer.state_dict(), "schedule": schedule.state_dict(), "epoch": epoch + 1}
+        others = {
+            "optimizer": without_functions(optimizer.state_dict()),
+            "schedule": schedule.state_dict(),
+            "epoch": epoch + 1,
+        }
         torch.save({"model": weights, **others}, "last.pt")
     if args.saves == "full":
         kept = sorted(os.listdir(args.out))

@@ -11,10 +11,19 @@ import torch.nn.functional as F
 from common import Rows, finish, net, pace
 from torch.utils.data import DataLoader
 
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "site-packages"))
+from installed import ahead_of
+
 
 def endless(loader):
     while True:
         yield from loader
+
+
+def ahead(loader):
+    """As Accelerate does it: one batch waits in the wrapper, where no variable of the program shows it."""
+    while True:
+        yield from ahead_of(loader)
 
 
 def rest(step, **more):
@@ -36,9 +45,11 @@ if os.path.exists("last.pt"):
     step = saved["step"]
 if kind == "place":
     batches = rest(step, num_workers=workers)
+elif kind == "ahead":
+    batches = ahead(DataLoader(Rows(48), batch_size=8, shuffle=True, generator=torch.Generator().manual_seed(3)))
 else:
     batches = endless(DataLoader(Rows(48), batch_size=8, shuffle=True, num_workers=workers))
-every = 6 if kind == "epochs" else 5
+every = 6 if kind in ("epochs", "ahead") else 5
 while step < 18:
     x, y = next(batches)
     loss = F.cross_entropy(model(x), y)

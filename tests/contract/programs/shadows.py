@@ -8,7 +8,7 @@ from common import CLASSES, FEATURES, finish, pace
 from torch import nn
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "site-packages"))
-from installed import Averages
+from installed import Averages, ModelAverage
 
 torch.manual_seed(1)
 model = nn.Sequential(*(nn.Linear(FEATURES, FEATURES) for _ in range(140)), nn.Linear(FEATURES, CLASSES))
@@ -17,6 +17,7 @@ for layer in model[:-1]:
 target = nn.Linear(FEATURES, CLASSES)
 optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
 averages = Averages(model.parameters())
+last = ModelAverage(model[-1])
 for step in range(1, 9):
     x = torch.randn(8, FEATURES)
     with torch.no_grad():
@@ -28,5 +29,7 @@ for step in range(1, 9):
     for a, b in zip(target.parameters(), model[-1].parameters(), strict=True):
         a.data.copy_(0.1 * b.data + 0.9 * a.data)
     averages.add(model.parameters())
+    last.update(model[-1])
     pace(step)
-finish(model, optimizer, *(float(t.sum()) for t in (*target.parameters(), *averages.shadows)))
+kept = (*target.parameters(), *averages.shadows, *last.ema.parameters(), *last.shadow.values())
+finish(model, optimizer, *(float(t.sum()) for t in kept))

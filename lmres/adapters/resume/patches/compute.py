@@ -70,7 +70,7 @@ class Forwards:
             return
         # The wrapper of a training model may itself be in evaluation mode.
         trains = module.training or self._engine.evaluation_counts or any(part.training for part in module.children())
-        if trains and any(parameter.requires_grad for parameter in module.parameters()):
+        if trains and any(map(_is_trained, module.parameters())):
             self._engine.forward(module, (args, kwargs))
 
     def end(self, module: Any, result: Any) -> None:
@@ -88,6 +88,11 @@ class Forwards:
             return method(*args, **kwargs)
         finally:
             self._within = outer
+
+
+def _is_trained(parameter: Any) -> bool:
+    """Programs also run a model without values, to count its operations or its memory."""
+    return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
 
 
 # -- backwards ---------------------------------------------------------------------------------------------------------

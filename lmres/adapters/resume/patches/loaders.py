@@ -22,13 +22,15 @@ import functools
 import itertools
 import weakref
 import zlib
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters import frameworks
+from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.living import Living
 from lmres.adapters.rng import Noted, is_generator, kept_rng, set_rng, unpack
@@ -37,6 +39,9 @@ REAL_DELIVERIES = 4
 KEPT_ITERATORS = 64
 """Iterators that a program uses at the same time."""
 SMALL_BYTES = 1 << 16
+
+
+Notes = tuple[int, list[bytes], int, int, int, list[bytes]]
 
 
 class LiveIterator:
@@ -49,6 +54,10 @@ class LiveIterator:
         self.batches = batches
         self.delivered = 0
         self.rng_last: list[Noted] = []
+        self.generators: list[bytes] = []
+        """The states of the loader's own generators when the iterator was created."""
+        self.last_batches: deque[Any] = deque(maxlen=REAL_DELIVERIES)
+        """Kept only while the order may be wrong. A wrapper of the loader may hold them, to fetch ahead."""
         self.kept = False  # ``itertools.cycle`` stores its batches
         self.iterator: Callable[[], Any] | None = None
 
@@ -79,10 +88,11 @@ class LiveIterator:
         """Note that a cached batch is about to be delivered. The state of the generators means nothing then."""
         self.delivered += 1
         self.rng_last.clear()
+        self.last_batches.clear()
 
     def take_over(self, known: dict[str, Any]) -> None:
         """Use the captured notes, because this iterator is at the same place."""
-        self.delivered, self.batches = known["delivered"], known["batches"]
+        self.delivered, self.batches, self.generators = known["delivered"], known["batches"], known["generators"]
         self.rng_made, self.rng_last = Noted(known["rng_made"]), [Noted(state) for state in known["rng_last"]]
 
 
@@ -99,6 +109,7 @@ class Loaders:
         self.keeping = False
         """``itertools.cycle`` stores the batches of the next iterator."""
         engine.on_arrival.append(self._batches.clear)
+        engine.on_restored.append(self.forget_batches)
 
     @property
     def returning(self) -> bool:
@@ -118,12 +129,17 @@ class Loaders:
         if known is not None:
             set_rng(known["rng_made"])
         self.live[number] = LiveIterator(Noted(), self._used.use(loader, 0), _length(loader))
+        self.live[number].generators = [as_bytes(g.get_state()) for g in _generators(loader) if _is_of_torch(g)]
         # Not by number: while a program reads one epoch, it may create and drop many iterators for evaluations.
         for old in [n for n, iterator in self.live.items() if iterator.is_gone]:
             del self.live[old]
         for old in sorted(self.live)[:-KEPT_ITERATORS]:
             del self.live[old]
         return number, known
+
+    def forget_batches(self) -> None:
+        for live in self.live.values():
+            live.last_batches.clear()
 
     def watch(self, number: int, iterator: Any) -> None:
         """Drop the notes when the iterator is gone."""
@@ -159,9 +175,9 @@ class Loaders:
                 self._batches[key] = fetcher.fetch(indices)
         return pytree.tree_map_only(torch.Tensor, _copy_if_small, self._batches[key])
 
-    def notes(self) -> dict[int, tuple[int, list[bytes], int, int, int]]:
+    def notes(self) -> dict[int, Notes]:
         """Return the notes for the captured state: the deliveries, the noted generator states, the loader, the number
-        of batches and the place of each iterator."""
+        of batches, the place and the loader's own generators of each iterator."""
         return {
             number: (
                 live.delivered,
@@ -169,14 +185,15 @@ class Loaders:
                 live.loader,
                 live.batches,
                 live.place,
+                live.generators,
             )
             for number, live in self.live.items()
             if not live.is_gone
         }
 
-    def want(self, notes: dict[int, tuple[int, list[bytes], int, int, int]]) -> None:
+    def want(self, notes: dict[int, Notes]) -> None:
         """Set the captured notes as the ones to reach."""
-        for number, (delivered, states, loader, batches, place) in notes.items():
+        for number, (delivered, states, loader, batches, place, *generators) in notes.items():
             made, *last = map(unpack, states)
             self.wanted[number] = {
                 "delivered": delivered,
@@ -185,6 +202,7 @@ class Loaders:
                 "loader": loader,
                 "batches": batches,
                 "place": place,
+                "generators": generators[0] if generators else [],  # format 1 lacks them
             }
 
     @property
@@ -209,7 +227,7 @@ class Loaders:
                 return "a data loader is in use that was not in use before the restart"
             known = left.pop(max(alike))
             iterator: Any = live.iterator() if live.iterator is not None else None
-            reason = _why_not_again(live, iterator, known["batches"])
+            reason = _why_not_again(live, iterator, known)
             if reason is not None and not (known["place"] and live.place == known["place"]):
                 return f"a data loader cannot be set to its place: {reason}"
             pairs[max(alike)] = live, known, iterator, reason is None
@@ -226,7 +244,9 @@ class Loaders:
         set_rng(known["rng_made"])
         if loader.num_workers:
             iterator._shutdown_workers()
-        live.rng_made, live.delivered = Noted(), 0
+        live.rng_made, live.delivered, live.generators = Noted(), 0, known["generators"]
+        for generator, state in zip(_generators(loader), live.generators, strict=True):
+            generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
         live.rng_last.clear()
         type(iterator).__init__(iterator, loader)
         fetches = loader.num_workers or _is_iterable(loader)
@@ -237,12 +257,42 @@ class Loaders:
             live.deliver()
             try:
                 if rng is not None or fetches:
-                    next(iterator)
+                    batch, back = next(iterator), known["delivered"] - count + 1
+                    if back <= len(live.last_batches):
+                        _overwrite(live.last_batches[-back], batch)
                 else:
                     iterator._next_index()
                     iterator._num_yielded += 1
             except StopIteration:
                 return  # the last attempt may have ended it before the restart, too
+
+
+def _generators(loader: Any) -> list[Any]:
+    """Return the random generators that a loader and its samplers hold."""
+    found = (value for each in _samplers(loader) for value in getattr(each, "__dict__", {}).values())
+    return list({id(value): value for value in found if is_generator(value)}.values())
+
+
+def _samplers(outer: Any, depth: int = 4) -> Iterator[Any]:
+    yield outer
+    for name in ("batch_sampler", "sampler") if depth else ():
+        if (inner := getattr(outer, "__dict__", {}).get(name)) is not None:
+            yield from _samplers(inner, depth - 1)
+
+
+def _is_of_torch(generator: Any) -> bool:
+    return isinstance(generator, torch.Generator)
+
+
+def _overwrite(batch: Any, right: Any) -> None:
+    """Give the tensors of a batch the values of another one."""
+    for old, new in zip(_leaves(batch), _leaves(right), strict=False):
+        if type(old) is type(new) is torch.Tensor and old.dtype == new.dtype:
+            old.data = new.to(old.device)
+
+
+def _leaves(batch: Any) -> list[Any]:
+    return list(pytree.tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch))
 
 
 def _length(loader: Any) -> int:
@@ -252,9 +302,8 @@ def _length(loader: Any) -> int:
         return 0
 
 
-def _why_not_again(live: LiveIterator, iterator: Any, batches: int) -> str | None:
-    """Return why an iterator cannot begin again in the order that it had before the restart. None: it can. ``batches``:
-    how many it had then."""
+def _why_not_again(live: LiveIterator, iterator: Any, known: dict[str, Any]) -> str | None:
+    """Return why an iterator cannot begin again in the order that it had before the restart. None: it can."""
     from torch.utils.data import dataloader
 
     if type(iterator) not in (dataloader._SingleProcessDataLoaderIter, dataloader._MultiProcessingDataLoaderIter):
@@ -266,8 +315,8 @@ def _why_not_again(live: LiveIterator, iterator: Any, batches: int) -> str | Non
         return "it keeps its workers"
     if iterator._num_yielded > live.delivered:
         return "another thread uses it"
-    places = (loader, loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
-    if any(is_generator(value) for place in places for value in getattr(place, "__dict__", {}).values()):
+    batches, generators = known["batches"], _generators(loader)
+    if len(generators) != len(known["generators"]) or not all(map(_is_of_torch, generators)):
         return "it has a random generator of its own"
     if problem := frameworks.order_problem(loader):
         return problem
@@ -384,7 +433,10 @@ def install(engine: ResumeEngine) -> Loaders:
                 return loaders.cached(loader, indices)
         loaders.note_delivery(number)
         with engine.ours:
-            return deliver(self)
+            batch = deliver(self)
+        if live is not None and loaders.returning and self._auto_collation:  # else it may be a tensor of the data set
+            live.last_batches.append(batch)
+        return batch
 
     @functools.wraps(next_index)
     def _next_index(self: Any) -> Any:
