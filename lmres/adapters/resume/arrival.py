@@ -241,7 +241,8 @@ class Arrival:
             if self._is_others and (is_data or (has_moved and not place.is_floating_point())):
                 continue  # it is this rank's part of the data, such as a batch or ``order[rank::world]``
             is_plain = type(place) is torch.Tensor and path in tensors and path not in held.bundled
-            is_plain = is_plain and (self._engine.jump or id(place) not in contents.first_objects)  # not of the set-up
+            if self._is_new_job and not self._engine.jump and id(place) in contents.first_objects:
+                is_plain = False  # its size may follow from a new setting
             if path.startswith(ARGUMENT) and contents.is_constant(place):  # a batch that the set-up has made
                 if not self._is_others and trace_of(place) != trace_of(self.captured.tensor(path)):
                     self._engine.differences.append("the data order differs")
