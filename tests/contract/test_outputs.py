@@ -111,3 +111,15 @@ def test_files_that_are_named_by_a_variable(nursery: Nursery, tmp_path: Path) ->
     assert second.last_words == first.last_words
     assert second.files[0]["log-120500.txt"] == first.files[0]["log-120000.txt"]
     assert second.files[0]["best-120500.pt"] == first.files[0]["best-120000.pt"]
+
+
+@pytest.mark.parametrize("name", ["step-{}/state", "step-{}/model/state", "state-{}"])
+@pytest.mark.parametrize("step", [3, 7])
+def test_a_wrong_position_forges_no_checkpoint(nursery: Nursery, tmp_path: Path, name: str, step: int) -> None:
+    trial = Trial(nursery, tmp_path, "hidden_position.py", name)
+    trial.recorded(step, env={"BEGIN": "0"})
+    second = trial.resumed(step, env={"BEGIN": "70"})
+    assert second.codes == [0], second.err
+    written = {path: data for path, data in second.files[0].items() if data != b"(folder)"}
+    numbers = [*range(2, step + 1, 2), *range(71 + step, 81, 2)]
+    assert written == {"out/" + name.format(number): str(number).encode() for number in numbers}

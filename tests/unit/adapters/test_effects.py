@@ -249,3 +249,71 @@ effects.let_go()
     assert done.returncode == 0, done.stderr
     files = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*") if file.is_file()}
     assert files == {"kernels/a.py", "home/.cache/library/deep/kept", "named/kept"}
+
+
+IN_C = """
+import ctypes
+def write_in_c(path):
+    number = ctypes.CDLL(None).creat(path.encode(), 0o644)
+    assert number >= 0, path
+    os.close(number)
+def rank(work):
+    if (pid := os.fork()) == 0:
+        other = Effects(engine); other.hold_back(); work(other); os._exit(0)
+    return pid
+"""
+
+
+def test_a_writer_in_c_finds_the_folder_of_a_pruned_checkpoint(tmp_path: Path) -> None:
+    (tmp_path / "out" / "step-3").mkdir(parents=True)
+    code = """
+effects.hold_back()
+os.makedirs("out/tmp/deep"); write_in_c("out/tmp/deep/tokenizer.json")
+os.rename("out/tmp", "out/step-1"); write_in_c("out/step-1/deep/model.h5")
+os.mkdir("out/step-2"); assert os.access("out/step-2", os.W_OK); write_in_c("out/step-2/model.h5")
+os.makedirs("out/step-3", exist_ok=True)
+assert os.listdir("out/step-2") == ["model.h5"]
+assert sorted(os.listdir("out"), key=lambda name: os.path.getmtime("out/" + name)) == ["step-1", "step-2", "step-3"]
+shutil.rmtree("out/step-1"); assert not os.access("out/step-1", os.F_OK)
+os.mkdir("logs"); write_in_c("logs/stale"); log = open("logs/open", "w")
+effects.let_go()
+"""
+    done = run(tmp_path, IN_C + code)
+    assert done.returncode == 0, done.stderr
+    assert {str(each.relative_to(tmp_path)) for each in tmp_path.rglob("*")} == {
+        "out",
+        "out/step-3",
+        "logs",
+        "logs/open",
+    }
+
+
+def test_the_last_rank_removes_a_shared_folder(tmp_path: Path) -> None:
+    code = """
+made, found = os.pipe(), os.pipe()
+def first(other):
+    os.mkdir("step-1"); os.write(made[1], b"."); os.read(found[0], 1); other.let_go()
+pid = rank(first); os.close(made[1]); os.read(made[0], 1)
+effects.hold_back()
+assert os.path.isdir("step-1")
+os.write(found[1], b"."); assert os.waitpid(pid, 0)[1] == 0
+write_in_c("step-1/model.h5")
+effects.let_go()
+"""
+    done = run(tmp_path, IN_C + code)
+    assert done.returncode == 0, done.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_next_worker_removes_the_folders_of_a_killed_one(tmp_path: Path) -> None:
+    code = """
+def killed(other):
+    os.makedirs("out/step-1"); write_in_c("out/step-1/model.h5"); os.kill(os.getpid(), 9)
+os.waitpid(rank(killed), 0)
+assert os.path.exists("out/step-1/model.h5")
+os.environ["LMRES_GENERATION"] = "3"
+assert os.waitpid(rank(lambda other: None), 0)[1] == 0
+"""
+    done = run(tmp_path, IN_C + code)
+    assert done.returncode == 0, done.stderr
+    assert list(tmp_path.iterdir()) == []

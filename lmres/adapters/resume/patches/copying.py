@@ -29,7 +29,7 @@ def turn(old: Path, folder: Path) -> Iterator[bool]:
     path = folder / f"{PREFIX}{zlib.crc32(bytes(old)):08x}"
     with path.open("a+b") as lock:
         is_first = True
-        while not _try_lock(lock.fileno(), fcntl.LOCK_EX if is_first else fcntl.LOCK_SH):
+        while not try_lock(lock.fileno(), fcntl.LOCK_EX if is_first else fcntl.LOCK_SH):
             is_first = False
             threading.Event().wait(POLL_S)
             mark_progress()
@@ -39,7 +39,7 @@ def turn(old: Path, folder: Path) -> Iterator[bool]:
             path.unlink(missing_ok=True)
 
 
-def _try_lock(number: int, kind: int) -> bool:
+def try_lock(number: int, kind: int) -> bool:
     try:
         fcntl.flock(number, kind | fcntl.LOCK_NB)
     except OSError as error:  # on a file system without locks, several ranks may make the same copy

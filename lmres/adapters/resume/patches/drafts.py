@@ -71,12 +71,15 @@ class Drafts:
         if len(self._with_content) > MAX_CONTENTS:
             self.drop_content(self._with_content[0])
 
-    def copy(self, source: str, target: str) -> None:
-        """Let ``target`` be what ``source`` is, with everything below it."""
-        self._set(target, self.get(source) or Draft("written", next(self._numbers)))
+    def copy(self, source: str, target: str) -> list[str]:
+        """Let ``target`` be what ``source`` is, with everything below it. Return the new folders."""
+        top = self.get(source) or Draft("written", next(self._numbers))
+        self._set(target, top)
+        folders = [target] if top.is_folder else []
         for name, draft in list(self._folders.get(source, {}).items()):
             if draft is not None and not target.startswith(source + os.sep):
-                self.copy(source + os.sep + name, target + os.sep + name)
+                folders += self.copy(source + os.sep + name, target + os.sep + name)
+        return folders
 
     def remove(self, path: str) -> None:
         for name in list(self._folders.get(path, ())):

@@ -7,7 +7,8 @@ opened during fast-forward      what happens
                                 replaces the one on disk, since its whole content is right
 ``a``                           written in memory; if still open at the end, later writes append to the real file
 ``r+``                          a copy in memory; if still open at the end, later writes go to the real file
-folders, renaming, removing     nothing happens on the disk, but listings, ``stat`` and reads show it (``drafts``)
+renaming, removing              nothing happens on the disk, but listings, ``stat`` and reads show it (``drafts``)
+folders                         a missing one is on the disk until the end of fast-forward (``scaffolds``)
 files made by ``tempfile``      really created and used, because their names are new; a temporary file that the
                                 program moves to its final place is removed instead
 caches of compilers, libraries  written as usual (``compilers``), because they are needed now
@@ -26,6 +27,7 @@ import inspect
 import io
 import os
 import shutil
+import stat
 import sys
 import tempfile
 import threading
@@ -36,7 +38,9 @@ from typing import Any
 
 from lmres.adapters.resume.frames import is_program
 from lmres.adapters.resume.patches.compilers import cache_folders, writes_cache
+from lmres.adapters.resume.patches.copying import PREFIX
 from lmres.adapters.resume.patches.drafts import Draft, DraftEntry, Drafts, Entries
+from lmres.adapters.resume.patches.scaffolds import Scaffolds
 
 Replace = Callable[[Any, str, Any], None]
 
@@ -55,6 +59,7 @@ class Files:
 
     def __init__(self) -> None:
         self.drafts = Drafts()
+        self.scaffolds = Scaffolds()
         self.on_made: Callable[[Any], None] | None = None
         """Called with each folder that the program believes it has created."""
         self._opened: list[tuple[weakref.ref[Any], str, str]] = []
@@ -70,7 +75,7 @@ class Files:
         for name in ("listdir", "scandir"):
             replace(os, name, self._listing(getattr(os, name)))
         for name in ("stat", "lstat"):
-            replace(os, name, self._or_draft(getattr(os, name), Draft.status))
+            replace(os, name, self._status(self._or_draft(getattr(os, name), Draft.status)))
         replace(os, "open", self._or_draft(os.open, lambda _: _in_memory()))  # for fsync
         for owner in (builtins, io):
             replace(owner, "open", self._opening(owner.open))
@@ -81,7 +86,9 @@ class Files:
             file = reference()
             if file is not None and not file.closed:
                 with contextlib.suppress(OSError, ValueError):
+                    self.scaffolds.keep(Path(path))
                     _connect_to_real(file, path, mode)
+        self.scaffolds.release()
         self._opened.clear()
         self._scratch.clear()
         self.drafts.drop_contents()
@@ -127,6 +134,12 @@ class Files:
         """Note that the program believes it has saved an object. It is kept only if no real file can be loaded."""
         kept = None if is_folder or os.access(path, os.F_OK) else content
         self.drafts.add(absolute(path), "saved folder" if is_folder else "written", saved=kept)
+        if is_folder:
+            self._hold(absolute(path))
+
+    def _hold(self, path: str, *, create: bool = True) -> bool:
+        with self.unprotected():
+            return self.scaffolds.hold(path, create=create)
 
     def _changing(self, original: Any, change: str) -> Any:
         """Run ``original`` only for scratch paths. Otherwise only the drafts change."""
@@ -159,13 +172,17 @@ class Files:
     def _pretend(self, change: str, source: Any, target: Any) -> None:
         path = absolute(target)
         if change in ("move", "copy"):
-            self.drafts.copy(absolute(source), path)
+            for folder in self.drafts.copy(absolute(source), path):
+                self._hold(folder)
         if change in ("move", "remove") and (change == "remove" or absolute(source) != path):
             self.drafts.remove(absolute(source))
+            with self.unprotected():
+                self.scaffolds.release(absolute(source))
         if change == "touch" and not Path(path).exists():
             self.drafts.add(path, "written")
         if change == "make":
             self.drafts.add(path, "made")
+            self._hold(path)
             if self.on_made is not None:
                 self.on_made(target)
 
@@ -210,6 +227,19 @@ class Files:
 
         return call
 
+    def _status(self, original: Any) -> Any:
+        """Hold the scaffolds that the program finds, since it will not create them. They are as old as their drafts."""
+
+        @functools.wraps(original)
+        def call(path: Any, **kwargs: Any) -> Any:
+            status = original(path, **kwargs)
+            is_folder = stat.S_ISDIR(status.st_mode) and self._is_protected(path) and kwargs.get("dir_fd") is None
+            if is_folder and self._hold(absolute(path), create=False):
+                return (self._draft(path) or Draft("made", 0)).status()
+            return status
+
+        return call
+
     def _listing(self, original: Any) -> Any:
         """List a folder with its drafts, and without what the program believes it has removed."""
 
@@ -223,7 +253,7 @@ class Files:
                 if self._draft(path) is None:
                     raise
                 real = {}
-            names = self.drafts.listing(absolute(path), real)
+            names = self.drafts.listing(absolute(path), (name for name in real if not name.startswith(PREFIX)))
             if original.__name__ == "listdir":
                 return names
             return Entries(real.get(name) or DraftEntry(os.fspath(path), name) for name in names)
@@ -246,27 +276,18 @@ class Files:
         return any(full_path == made or full_path.startswith(made + os.sep) for made in self._scratch)
 
     def _watch_temporary(self, replace: Replace) -> None:
-        def noting(original: Any, place: int) -> Any:
-            """``place``: the position of the argument ``dir``."""
-            read_folder = argument(original, place)
-
+        def noting(original: Any) -> Any:
             @functools.wraps(original)
             def make(*args: Any, **kwargs: Any) -> Any:
-                folder = read_folder(args, kwargs)
-                if self._draft(folder) is not None and not os.access(folder, os.F_OK):
-                    if len(args) > place:
-                        args = (*args[:place], tempfile.gettempdir(), *args[place + 1 :])
-                    else:
-                        kwargs["dir"] = tempfile.gettempdir()
                 made = original(*args, **kwargs)
                 self._scratch.append(absolute(made[1] if isinstance(made, tuple) else made))
                 return made
 
             return make
 
-        for name, place in (("mkdtemp", 2), ("_mkstemp_inner", 0)):
+        for name in ("mkdtemp", "_mkstemp_inner"):
             if hasattr(tempfile, name):
-                replace(tempfile, name, noting(getattr(tempfile, name), place))
+                replace(tempfile, name, noting(getattr(tempfile, name)))
 
 
 def absolute(path: Any) -> str:

@@ -11,6 +11,8 @@ the loop has written before the restart is then copied to the new place.
 3. Only files that have changed since the loop first began are copied. So inputs are not.
 4. A file of a lost step is left out if its name has a number. Others, such as ``best.pt``, were overwritten in that
    step, and are the only version there is.
+5. The names that a loop gives depend on its position, which may have been guessed wrongly: ``step-80`` must not get the
+   files of ``step-10``. So such a name replaces another one only after a restore that leaves no doubt.
 """
 
 from __future__ import annotations
@@ -58,13 +60,21 @@ class Outputs:
         self._made: set[str] = set()
         self._older: dict[str, str] = {}
         """For each new folder, the one that it replaces."""
-        self._has_failed = self._is_restored = False
+        self._guessed: dict[str, str] = {}
+        """The same, with the pairs that ``_may_replace`` refuses."""
+        self._set_up: set[Path] = set()
+        """The folders that the set-up has created, and their parents."""
+        self._has_failed = self._is_restored = self._has_loaded = False
         self._copied = 0
         for owner, name in ((os, "mkdir"), (os, "makedirs"), (Path, "mkdir")):
             setattr(owner, name, self._making(getattr(owner, name)))
         self._files.on_made = self._note
-        engine.on_return.append(lambda: self._fill(self._older))
+        engine.on_return.append(self._begin)
         engine.on_restored.append(self._complete)
+
+    def _begin(self) -> None:
+        self._has_loaded = self._engine.has_loaded
+        self._fill(self._older)
 
     # -- which folder replaces which -----------------------------------------------------------------------------------
 
@@ -84,14 +94,34 @@ class Outputs:
         self._made.add(path)
         if writes_cache() or any(map(Path(path).is_relative_to, cache_folders())):
             return
+        if engine.phase == "setup":
+            self._set_up.update((Path(path), *Path(path).parents))
         step = str(engine.steps)
         self._keep(site, step, path)
         olds = [str(self._home / name) for name in self._then.get(site, {}).get(step, ())]
-        free = [old for old in olds if old not in self._made and old not in self._older.values()]
+        free = [old for old in olds if old not in self._made and old not in self._guessed.values()]
         if engine.phase != "live" and free and path not in olds:
-            self._older[path] = max(free, key=lambda old: difflib.SequenceMatcher(None, old, path).ratio())
-            if engine.is_returning:
-                self._fill([path])
+            self._guessed[path] = max(free, key=lambda old: difflib.SequenceMatcher(None, old, path).ratio())
+            if self._may_replace(path, self._guessed[path]):
+                self._older[path] = self._guessed[path]
+                self._fill([path] if engine.is_returning else [])
+
+    def _may_replace(self, new_path: str, old_path: str) -> bool:
+        """Return whether ``new_path`` may get the content of ``old_path``. The last names that differ decide."""
+        new, old = Path(new_path), Path(old_path)
+        while new.name == old.name and new.name:
+            new, old = new.parent, old.parent
+        if new == old or new in self._set_up:
+            return True
+        is_of_loop = str(new) in self._files.drafts
+        for steps in self._then.values():
+            made = [(step, self._home / name) for step, names in steps.items() for name in names]
+            is_of_loop = is_of_loop or any(path == old and step != "0" for step, path in made)
+            beside = {each for _, path in made for each in (path, *path.parents) if each.parent == old.parent}
+            if old in beside and len(beside) > 1 and len(steps) > 1:  # one of a series
+                return False
+        # A program that has loaded something may be further than its parameters have shown.
+        return not is_of_loop or (self._is_restored and not self._engine.differences and not self._has_loaded)
 
     def _site(self, frame: Any) -> str:
         """Return a name for the program's lines that create a folder. It is empty for the parents of the folder that
@@ -123,7 +153,7 @@ class Outputs:
             while new.name == old.name and new.name:
                 new, old = new.parent, old.parent
                 places[str(new)] = str(old)
-        return places
+        return {new: old for new, old in places.items() if self._may_replace(new, old)}
 
     def _find(self, path: str, places: Mapping[str, str]) -> str | None:
         """Return the path that this one replaces. A path that this process uses too is not replaced."""
@@ -133,14 +163,16 @@ class Outputs:
             renamed = renamed.replace(new, old) if len(new) >= MIN_NAME else renamed
         for old in dict.fromkeys((folder + rest, folder + renamed)):
             is_used = old == path or old in self._files.drafts or old in self._made
-            if not is_used and os.path.lexists(old):
+            if not is_used and os.path.lexists(old) and self._may_replace(path, old):
                 return old
         return None
 
     # -- copying -------------------------------------------------------------------------------------------------------
 
     def _complete(self) -> None:
-        places, drafts, self._is_restored = self._places(), self._files.drafts, True
+        self._is_restored = True
+        self._older.update(pair for pair in self._guessed.items() if self._may_replace(*pair))
+        places, drafts = self._places(), self._files.drafts
         self._pair_the_rest(places)
         self._fill(self._older)
         logs = set(open_files(os.O_APPEND).values()) if places else set()
@@ -154,7 +186,7 @@ class Outputs:
         if self._copied:
             where = "".join(f", from {old} to {new}" for new, old in sorted(self._older.items())[:1])
             self._say(f"lmres: the program writes to a new place: {self._copied} earlier files were copied{where}")
-        repeats.allow(self._engine, {path for path, _ in drafts if not os.path.lexists(path)})
+        repeats.allow(self._engine, {path for path, _ in drafts})
         self._files.drafts = Drafts()
 
     def _pair_the_rest(self, places: Mapping[str, str]) -> None:
@@ -209,6 +241,7 @@ class Outputs:
             is_numbered = re.search(r"\d", str(name)) and "tfevents" not in source.name
             if then.st_mtime < self._since_s or (kind == "made" and is_numbered and self._engine.is_lost(str(source))):
                 continue
+            self._files.scaffolds.keep(target)
             if not os.path.lexists(target):
                 yield copying.copy_folder if stat.S_ISDIR(then.st_mode) else copying.copy_file, source, target
             elif stat.S_ISREG(then.st_mode) and stat.S_ISREG((now := target.lstat()).st_mode):

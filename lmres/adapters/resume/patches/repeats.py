@@ -18,12 +18,12 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.files import absolute, argument
 
 
-def allow(engine: ResumeEngine, missing: set[str]) -> None:
-    """Patch the functions for the rest of this process. ``missing``: what the program believes it still has."""
+def allow(engine: ResumeEngine, believed: set[str]) -> None:
+    """Patch the functions for the rest of this process. ``believed``: what the program believes it still has."""
     excused: set[str] = set()
 
     def is_removed(path: str, error: OSError) -> bool:
-        return error.errno == errno.ENOENT and path in missing
+        return error.errno == errno.ENOENT and path in believed
 
     def is_created(path: str, error: OSError) -> bool:
         if error.errno not in (errno.EEXIST, errno.ENOTEMPTY) or not engine.is_lost(path):
@@ -49,7 +49,7 @@ def allow(engine: ResumeEngine, missing: set[str]) -> None:
 
         setattr(owner, name, call)
 
-    for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")) if missing else ():
+    for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")) if believed else ():
         patch(owner, name, 0, is_removed)
     for name, place in (("mkdir", 0), ("rename", 1), ("replace", 1), ("link", 1), ("symlink", 1)):
         patch(os, name, place, is_created)
