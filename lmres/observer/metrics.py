@@ -122,6 +122,7 @@ class Figures:
         self._replicas: int | None = None
         self._classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
+        self._rehearsals: set[int] = set()
         self._steps = StepLedger()
         self._keeping: Keeping | None = None
         self._kept: Values = {}
@@ -137,10 +138,12 @@ class Figures:
                 self._steps.resume(event["generation"], event["step"])
             case "fault_detected":
                 self._count("lmres_faults_total", _known(event["failure_class"]), event["verdict"])
-            case "plan_committed" if event["action"] in ACTIONS and not event.get("rehearsal"):
+            case "plan_committed" if event.get("rehearsal"):
+                self._rehearsals.add(event["to_generation"])
+            case "plan_committed" if event["action"] in ACTIONS:
                 failure_class = self._classes[event["to_generation"]] = _known(event["failure_class"])
                 self._count("lmres_recoveries_total", failure_class, event["action"])
-            case "recovery_completed":
+            case "recovery_completed" if event["generation"] not in self._rehearsals:
                 failure_class = self._classes.get(event["generation"], "unknown")
                 for phase in PHASES:
                     self._count("lmres_recovery_seconds_total", failure_class, phase, by=event[f"{phase}_s"] or 0.0)

@@ -113,3 +113,13 @@ def test_the_page_lists_the_metrics() -> None:
 def test_queries_use_metrics_that_exist(path: str) -> None:
     used = set(re.findall(r"\blmres_\w+", (ROOT / path).read_text(encoding="utf-8")))
     assert used and used <= {metric.name for metric in METRICS}
+
+
+def test_a_rehearsal_is_no_recovery() -> None:
+    figures = Figures()
+    plan = {"from_generation": 1, "to_generation": 2, "failure_class": "none", "action": "restart"}
+    figures.add_event(event("plan_committed", rehearsal=True, **plan))
+    phases = ("detect", "decide", "stop", "rendezvous", "start", "restore", "first_step")
+    figures.add_event(event("recovery_completed", **{f"{name}_s": 0.5 for name in phases}))
+    values = figures.values(0)
+    assert sum(values["lmres_recovery_seconds_total"].values()) == sum(values["lmres_recoveries_total"].values()) == 0
