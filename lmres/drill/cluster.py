@@ -328,7 +328,8 @@ class Cluster:
         folder.mkdir(exist_ok=True)
         # The caller may itself run under torchrun, or have its variables set.
         kept = {k: v for k, v in os.environ.items() if not k.startswith(("PET_", "TORCHELASTIC_"))}
-        full = {**kept, "OMP_NUM_THREADS": "1", **self.env, **(env or {}), MARK: self.mark}
+        own = {"OMP_NUM_THREADS": "1", "LMRES_SET_ASIDE_IN": str(self.folder)}
+        full = {**kept, **own, **self.env, **(env or {}), MARK: self.mark}
         if self.own_tmp:
             temporary = self.folder / "tmp"
             temporary.mkdir(exist_ok=True)

@@ -266,6 +266,7 @@ class SetAside(_Message):
     """Write these snapshots to the first of the ``directories`` that takes them.
 
     ``sharing``: ranks whose shared part is written by another rank. ``for_good``: the files are never pruned.
+    ``within_s``: the time for each directory.
     """
 
     key: Key

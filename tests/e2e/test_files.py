@@ -116,10 +116,7 @@ def test_the_last_finite_state_is_in_files(tmp_path: Path) -> None:
         assert any("step 9" in event["reason"] for event in run.cluster.all_events("protection_off")), run.logs()
 
 
-def test_a_state_that_a_smaller_group_gives_up_serves_a_later_job(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
+def test_a_state_that_a_smaller_group_gives_up_serves_a_later_job(tmp_path: Path) -> None:
     policy = "recovery: {on_no_standby: shrink}\n"
     with running(tmp_path / "first", "cycle.py", nnodes="2:2", policy=policy, run_id=RUN) as run:
         a, b = run.cluster.form("a", "b")
@@ -130,6 +127,6 @@ def test_a_state_that_a_smaller_group_gives_up_serves_a_later_job(
         assert (event["ranks"], event["problem"]) == ([0, 1], "")
         assert event["directory"] in a.log
     files = Path(event["directory"])
-    assert files.parent == tmp_path / "lmres-set-aside"
+    assert files.parent == run.cluster.folder / "lmres-set-aside"
     with next_job(files) as run:
         assert_continues(run, event["step"])

@@ -51,7 +51,7 @@ class VaultCore:
         self._histories: dict[int, int] = {}  # by generation, if it continues from a state
         self._restoration: Restoration | None = None
         self._asides: list[Aside] = []
-        self._listing = Listing(services, on_found=self._know_files)
+        self._listing = Listing(services, on_begin=self._listing_begins, on_found=self._know_files)
         self.ranks: dict[int, LocalRank] = {}
         self._retired: dict[int, LocalRank] = {}  # ranks that moved away; other vaults may have to restore from them
         self._conditions = Conditions(services.loop)
@@ -122,6 +122,9 @@ class VaultCore:
             unlisted=found.unlisted,
             unreadable=found.unreadable or ("" if is_any_whole else found.damaged),
         )
+
+    def _listing_begins(self) -> None:
+        self.persister.listing_begins()
 
     def _know_files(self, found: durable.Scanned) -> None:
         self.ever = self.ever or bool(found.images)

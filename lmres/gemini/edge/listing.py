@@ -19,10 +19,13 @@ _AGAIN_S = 1.0
 
 
 class Listing:
-    """``found``: the newest result. ``on_found`` is called after each one."""
+    """``found``: the newest result. ``on_begin`` is called before each reading, ``on_found`` after it."""
 
-    def __init__(self, services: Services, *, on_found: Callable[[durable.Scanned], None]) -> None:
+    def __init__(
+        self, services: Services, *, on_begin: Callable[[], None], on_found: Callable[[durable.Scanned], None]
+    ) -> None:
         self._services = services
+        self._on_begin = on_begin
         self._on_found = on_found
         self.found = durable.Scanned()
         self._waiting: list[Callable[[], None]] = []
@@ -52,6 +55,7 @@ class Listing:
     def _read(self, directory: str) -> None:
         if not self._is_reading:
             self._is_reading, self._is_outdated = True, False
+            self._on_begin()
             scan = partial(durable.scan, directory, self._services.options.run_id)
             self._services.scanning.run(scan, partial(self._done, directory))
 

@@ -40,6 +40,7 @@ class Persister:
         self._has_failed = False
         self._deleted: set[Key] = set()
         self._on_disk: dict[Key, dict[int, int]] = {}  # for each rank, its history
+        self._changed: set[Key] = set()  # written or removed since the last listing began
         self._assignment: Assignment | None = None
         self._history = 0
         self._last_finite: Key | None = None
@@ -62,11 +63,15 @@ class Persister:
             job = _Job(self._services, rank, index, self._cancel)
             self._services.touching.run(job.copy_aside, partial(self._copied, job))
 
+    def listing_begins(self) -> None:
+        self._changed = set()
+
     def note_files(self, files: Sequence[Copy]) -> None:
-        """Store which files exist, after the directory was read."""
-        self._on_disk = {}
+        """Store which files exist, after the directory was read. What this vault has changed meanwhile is newer."""
+        self._on_disk = {key: ranks for key, ranks in self._on_disk.items() if key in self._changed}
         for image in files:
-            self._on_disk.setdefault(image.key, {})[image.rank] = image.root
+            if image.key in self._on_disk or image.key not in self._changed:
+                self._on_disk.setdefault(image.key, {})[image.rank] = image.root
         self._find_durable()
 
     def on_disk(self, key: Key) -> frozenset[int]:
@@ -119,6 +124,7 @@ class Persister:
         self._deleted = set(keys)
         self._on_disk = {key: ranks for key, ranks in self._on_disk.items() if key not in fresh}
         self.durable -= fresh
+        self._changed |= fresh
         keep, ranks = set(self.durable), self._assignment.ranks
         prune = partial(durable.prune, directory, self._services.options.run_id, history=self._history, ranks=ranks)
 
@@ -159,6 +165,7 @@ class Persister:
             self._has_failed = True
         else:
             self._on_disk.setdefault(key, {})[job.copy.rank] = job.copy.root
+            self._changed.add(key)
         if error is not None:
             text = str(error)
             if not self._problem:

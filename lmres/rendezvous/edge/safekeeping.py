@@ -219,9 +219,9 @@ class Safekeeping:
 
     def _await_rescue(self) -> None:
         """Wait, for a limited time, while the vault writes a state that is set aside."""
-        began_s = time.monotonic()
+        began_s, places = time.monotonic(), len(aside_directories(self._context.policy, ""))
         while (status := self._upkeep.ask()) is not None and status["is_rescuing"]:
-            if time.monotonic() - began_s > write_limit_s(status["memory_bytes"]):
+            if time.monotonic() - began_s > places * write_limit_s(status["memory_bytes"]):
                 log.warning("the last state was not written to files in time, and is lost")
                 return
             time.sleep(RESCUE_POLL_S)

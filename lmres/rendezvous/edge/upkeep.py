@@ -24,6 +24,8 @@ from lmres.rendezvous.edge.crew import now_ms
 LINGER_S = 30.0
 LEAST_SHARE = 1 / 8
 ASIDE_NAME = "lmres-set-aside"
+ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
+"""Names the folder in which ``ASIDE_NAME`` is made, in place of the working directory."""
 STAYS_OFF = "Training continues without protection; a new vault is tried from time to time, and with the next plan"
 
 
@@ -154,8 +156,8 @@ def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
     """
     directory = durable_directory(policy)
     found = [] if directory is None else [directory]
-    with contextlib.suppress(OSError):  # it may have been removed
-        found.append(str(Path.cwd() / ASIDE_NAME / name))
+    with contextlib.suppress(OSError):  # the working directory may have been removed
+        found.append(str(Path(os.environ.get(ASIDE_VARIABLE, ""), ASIDE_NAME, name).absolute()))
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
     return (*found, str(Path(home, ASIDE_NAME, name)))
 
