@@ -7,7 +7,7 @@ the same key, so states of different steps or generations never mix. A key is sk
 - it holds values that are not finite;
 - it is doubted, because silent corruption may have reached it, unless nothing else is left (``choose_despite``);
 - its replicas differ, and the group had no time to compare them;
-- it belongs to a group of another shape.
+- it belongs to a group of another shape. If such a key is complete in files, no older one is chosen either.
 """
 
 from __future__ import annotations
@@ -16,7 +16,17 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
-from lmres.gemini.inventory import PART_NAMES, Copy, Doubt, Holdings, Key, StatePart, Trust, newest_first
+from lmres.gemini.inventory import (
+    PART_NAMES,
+    Copy,
+    Doubt,
+    Holdings,
+    Key,
+    StatePart,
+    Trust,
+    newest_first,
+    whole_in_files,
+)
 
 Source: TypeAlias = Literal["local", "replica", "peer", "durable"]
 _FARTHEST: dict[Source, int] = {"local": 0, "replica": 1, "peer": 2, "durable": 3}
@@ -74,9 +84,12 @@ def choose(
     stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
     homes = {s * local_world_size + i: slots[s] for s in sorted(slots) for i in range(local_world_size)}
     refused: list[str] = []
+    other: Copy | None = None
     for key in newest_first(c for copies in stock.copies.values() for c in copies):
         copies = [c for c in stock.copies[key] if c.topology == topology]
         if not copies:
+            if other is None and _is_in_files(stock.copies[key]):
+                other = None if _excluded(key, stock.copies[key], banned, trusted, doubts) else stock.copies[key][0]
             continue
         why = _excluded(key, stock.copies[key], banned, trusted, doubts) or _differing(stock, key, topology)
         by_rank: dict[int, list[Copy]] = {}
@@ -85,6 +98,10 @@ def choose(
         files = [_Availability(source="durable", trust=c.trust) for c in copies if c.for_all][:1]
         found = {r: _best(stock, by_rank.get(r, []), home, files) for r, home in homes.items()} if not why else {}
         missing = {rank: found[rank].missing for rank in found if found[rank].missing}
+        if not why and not missing and other is not None:
+            held = f"the newest state that is held, {_key_text(other.key)}, is of {other.topology}"
+            reason = f"{held}; this group is of {topology}, which only the earlier {_key_text(key)} fits"
+            return NothingToRestore(reason=reason, lost=True, refused=True)
         if not why and not missing:
             return _choice(key, found, slots, local_world_size, refused)
         refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
@@ -196,6 +213,12 @@ def _availability(stock: Stock, copy: Copy, home: str) -> _Availability:
     if sources.count("replica") and "durable" not in sources:
         sources = ["replica"]
     return _Availability(source=max(sources, key=_FARTHEST.__getitem__), missing=tuple(missing), trust=copy.trust)
+
+
+def _is_in_files(copies: list[Copy]) -> bool:
+    """Return whether these copies of one key are complete in files."""
+    files = {c.rank: c for c in copies if c.place == "durable"}
+    return any(c.for_all for c in copies) or bool(whole_in_files(files.values()))
 
 
 def _excluded(

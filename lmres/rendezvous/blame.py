@@ -21,6 +21,8 @@ from lmres.scout.evidence import WEIGHT_ORDER
 
 SOON_MS = 120_000
 """A failure this soon after the start of its generation may count as "the same" even if its step is not known."""
+NEAR_STEPS = 1000
+"""A failure that first comes more steps than this after a restore is the program's own."""
 _STRIKING = frozenset({"process_crash", "out_of_memory", "hang"})
 _LOCALIZED = frozenset({"hang", "collective_desync", "silent_corruption"})
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|[0-9]+")
@@ -133,18 +135,22 @@ def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_
 
     A failure at an unknown step counts as the same only soon after the start of its generation. No failure counts as
     the same if the run has made progress, that is if the next generation restores a later step than this one did. But
-    if a restore may be its cause, a newer state on the way to the same failing step is no progress.
+    if a restore may be its cause, or a state was given up, a newer state on the way to the same failing step is no
+    progress.
     """
     signature = _signature(first, clear, restored=resume_step > 0) if first is not None else ""
     if first is None or not signature:
         return Streak()
-    step = first.cause.step
-    is_comparable = bool(step) or generation_ms <= SOON_MS
-    no_progress = resume_step <= head.recovery_step or (head.streak.after_restore and bool(step))
+    step, before = first.cause.step, head.streak
+    new_steps = (step or 0) - head.recovery_step
+    is_comparable = bool(step) or first.cause.in_set_up or generation_ms <= SOON_MS
+    no_progress = resume_step <= head.recovery_step or bool(step and (before.after_restore or head.fallback.reason))
     after_restore = head.recovery_step > 0 and signature != head.fallback.own_failure
     if _is_again(signature, step, head) and is_comparable and no_progress:
-        return replace(head.streak, count=head.streak.count + 1, after_restore=after_restore)
-    return Streak(signature=signature, count=1, after_restore=after_restore)
+        is_late = before.is_late or new_steps > 0
+        return replace(before, count=before.count + 1, after_restore=after_restore, is_late=is_late)
+    after_restore = after_restore and new_steps <= NEAR_STEPS
+    return Streak(signature=signature, count=1, after_restore=after_restore, is_late=new_steps > 0)
 
 
 def _is_again(signature: str, step: int | None, head: Plan) -> bool:

@@ -41,7 +41,17 @@ from lmres.rendezvous.planning import (
     stop_plan,
 )
 from lmres.rendezvous.records import Declined, Done, Finished, Rehearsal, RunConfig
-from lmres.rendezvous.resume import Checkpointing, Known, Resume, is_inherited, newest_trusted, resume, unknown, untold
+from lmres.rendezvous.resume import (
+    Checkpointing,
+    Known,
+    Resume,
+    is_inherited,
+    newest_in_part,
+    newest_trusted,
+    resume,
+    unknown,
+    untold,
+)
 from lmres.rendezvous.vacancies import SlotChanges, Vacancy, assign, candidates, merged, missing, struck
 from lmres.rendezvous.view import View
 
@@ -220,7 +230,8 @@ class _Rules:
         reason = f"it is still not known which state there is{place}: {what}; start the job again when that is repaired"
         if head is None:
             return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
-        return Commit(plan=stop_plan(head, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak), settle="now")
+        plan = stop_plan(head, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak)
+        return Commit(plan=_keeping(self, head, plan, self.resume(head, head.active), 0), settle="now")
 
     def wait_for_pause(self, head: Plan, why: str) -> Wait | None:
         """Return a ``Wait`` if some workers have not yet stopped at the common step."""
@@ -346,14 +357,38 @@ def _part(rules: _Rules, head: Plan, parting: leaving.Farewell) -> Decision:
     waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None
     if waits is not None:
         return replace(waits, pause=pause)
-    plan = _with_files(rules, head, plan, rules.resume(head, head.active), made)
-    return Commit(plan=named(plan), settle="now", pause=pause)
+    plan = _keeping(rules, head, plan, rules.resume(head, head.active), made, is_asked=True)
+    return Commit(plan=plan, settle="now", pause=pause)
 
 
-def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume | None, made: int) -> Plan:
+def _keeping(rules: _Rules, head: Plan, plan: Plan, state: Resume | None, made: int, *, is_asked: bool = False) -> Plan:
+    """Return the stop plan with the orders that keep the newest state. ``is_asked``: say so even if there is none.
+
+    The state from which the next run continues goes to the directory. Without a directory it is set aside. So is a
+    newer one that is banned, and one that only a silent node could complete.
+    """
+    if state is None:
+        return plan
+    newest = state.newest or (newest_in_part(rules.known(head)) if state.silence else None)
+    has_directory = rules.checkpointing.directory is not None
+    if has_directory and (is_asked or (state.step and not is_inherited(rules.view, head, made))):
+        plan = _with_files(rules, head, plan, state, made)
+    aside = _unless_kept(newest, state if has_directory else None)
+    if aside is not None:
+        notice = aside_notice(aside) + ("" if state.newest else ", as far as the nodes have it")
+        plan = replace(plan, set_aside=aside, reason=f"{plan.reason}; {notice}")
+    return named(plan)
+
+
+def _unless_kept(newest: tuple[int, int] | None, kept: Resume | None) -> tuple[int, int] | None:
+    """Return the state to set aside: the newest one, unless the run continues from it."""
+    return None if kept is not None and newest == (kept.step, kept.from_origin) else newest
+
+
+def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume, made: int) -> Plan:
     """Return the stop plan with the order to write this state to files, from which the next run continues."""
     directory, size = rules.checkpointing.directory, rules.config.local_world_size
-    assert state is not None and directory is not None
+    assert directory is not None
     homes = {n.slot * size + i: n.node_id for n in head.active for i in range(size)}
     return leaving.with_files(
         plan,
@@ -562,8 +597,8 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
         reason = f"the captured states fit a group of {len(head.active)} nodes, not of {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
     state = case.state if active == head.active or slots.empty else rules.resume(head, active)
-    newest = (state.step, state.from_origin) if state is not None and state.step else None
-    if state is not None and newest is None and (state.lost or made):
+    newest = state.newest if state is not None else None
+    if state is not None and not state.step and (state.lost or made):
         waits = rules.wait_for_holdings(head) or (rules.wait_for_state(head) if case.first is not None else None)
         if waits is not None:
             return waits
@@ -586,7 +621,7 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
             case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
     plan = recovery_plan(rules.view, head, case, active, slots)
     is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, head, max(made, state.step))
-    plan = replace(plan, steps_made=made, set_aside=newest if case.fallback.reason else None, is_new_job=is_new_job)
+    plan = replace(plan, steps_made=made, set_aside=_unless_kept(newest, state), is_new_job=is_new_job)
     return Commit(plan=named(resumed(plan, state)), settle=settle_time(rules.view, case, slots), pause=pause)
 
 
@@ -598,30 +633,21 @@ def _end_instead(rules: _Rules, head: Plan, case: Case, made: int, *, has_failed
     """Return the last plan of a run that may not go on without its state. ``has_failed``: the way back has."""
     cause = case.first.cause if case.first is not None else None
     is_new_job = (has_failed or not shrinks) and is_inherited(rules.view, head, made)
-    code = ladder.ending_code(cause if has_failed else None, exact=rules.checkpointing.exact, is_new_job=is_new_job)
+    exact = rules.checkpointing.exact
+    code = ladder.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
     if code is None:
         return None
     reason = case.fallback.reason
     if code == ExitCode.TRAINING_FAILED:
         reason += f"; the run is ended after step {made}, because workers.resume is exact"
-    elif is_new_job:
+    elif code == ExitCode.BAD_CONFIGURATION:
         reason = _refusal(rules, reason)
     plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
-    if rules.checkpointing.directory is None and case.state is not None and case.state.step:
-        aside = (case.state.step, case.state.from_origin)
-        plan = named(replace(plan, set_aside=aside, reason=f"{reason}; {aside_notice(aside)}"))
     return Commit(plan=_keeping(rules, head, plan, case.state, made), settle="window")
 
 
-def _keeping(rules: _Rules, head: Plan, plan: Plan, state: Resume | None, made: int) -> Plan:
-    """Return the stop plan, with the order to write the newest state if there is a directory that lacks it."""
-    if rules.checkpointing.directory is None or state is None or not state.step or is_inherited(rules.view, head, made):
-        return plan
-    return named(_with_files(rules, head, plan, state, made))
-
-
 def _no_standby(head: Plan, rules: _Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
-    """Wait for a standby, or end the run. The newest state is then written, if there is a directory for files."""
+    """Wait for a standby, or end the run. The newest state is then written to files."""
     what = "; ".join(v.reason for v in empty)
     code = ExitCode.TRAINING_FAILED
     settle: Settle = "window"
@@ -635,9 +661,5 @@ def _no_standby(head: Plan, rules: _Rules, case: Case, empty: Sequence[Vacancy],
         return Wait(reason=f"{what}; waiting for a standby to join", for_standby=True, freeze=case.final)
     cause = case.first.cause if case.first is not None else None
     plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
-    if made and rules.checkpointing.directory is not None:
-        waits = rules.wait_for_holdings(head, rules.observed.silent)
-        if waits is not None:
-            return waits
-        plan = named(_with_files(rules, head, plan, case.state, made))
-    return Commit(plan=plan, settle=settle)
+    waits = rules.wait_for_holdings(head, rules.observed.silent) if made else None
+    return waits or Commit(plan=_keeping(rules, head, plan, case.state, made, is_asked=made > 0), settle=settle)

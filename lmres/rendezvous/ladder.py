@@ -9,14 +9,15 @@ failures what the workers do                                       when
          checkpoint if it has one; the state is set aside in files the program
 ======== ========================================================= ====================================================
 
-A way back has failed if the workers fail before their first new step. It has also failed if a later failure comes again
-at the same step, and the program has never had it without a restore. A failed way back spends no restart. A new step
-sets the count back to 0.
+A way back has failed if the workers fail before their first new step. That spends no restart. A new step sets the count
+back to 0. A later failure that follows each restore at the same step leads to the last row at once: ``direct`` would
+only run the whole loop again on trained weights.
 
-A failure is the program's *own* if it came in a generation that restored nothing, or if the run has already given up a
-state for it. It never leads down. Before the run ends with "no progress" (exit code 76), one attempt runs with nothing
-captured or watched in the workers (``hands_off``). Failures from outside (SIGKILL, a lost host, a stopped process)
-blame neither the program nor the way back, unless they keep coming.
+A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
+restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
+an error in the program's set-up. Before an own failure ends the run with "no progress" (exit code 76), one attempt runs
+with nothing captured or watched in the workers (``hands_off``). Failures from outside (SIGKILL, a lost host, a stopped
+process) blame neither the program nor the way back, unless they keep coming.
 """
 
 from __future__ import annotations
@@ -71,17 +72,16 @@ def next_rung(
     has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > head.recovery_step
     failures = 0 if has_stepped else before.failures
     same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
-    if cause is None:
-        return Rung(fallback=same, streak=streak)
+    if cause is None or (cause.in_set_up and head.recovery_step and not _is_ours(cause)):
+        return Rung(fallback=same, streak=streak)  # no state has been touched
     if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
         # The agent has banned that state. The older one gets all attempts.
         return Rung(fallback=Fallback(own_failure=before.own_failure), streak=Streak(), is_counted=False)
-    is_repeated = streak.after_restore and streak.count >= max(2, limit - 1) and not is_from_outside(cause)
-    if is_repeated:
-        failures = max(before.failures, DIRECT_AFTER - 1)  # its first time has failed as well
-    if _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and head.recovery_step):
+    follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
+    is_repeated = follows_restores and streak.count >= max(2, limit - 1)
+    if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and head.recovery_step):
         failures = MAX_FAILURES - 1  # another attempt would end in the same way
-    elif failures >= MAX_FAILURES or not (is_repeated or way_back_failed(head, cause, streak, limit=limit)):
+    elif failures >= MAX_FAILURES or not way_back_failed(head, cause, streak, limit=limit):
         return Rung(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
     return _one_down(head, cause, streak, failures + 1, exact=exact)
 
@@ -95,13 +95,15 @@ def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit
 
 def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> Rung:
     """Return the rung after a failed way back, which is number ``failures`` in a row."""
-    own, was_back = head.fallback.own_failure, came_back(cause)
+    own, was_back = head.fallback.own_failure, came_back(cause, streak)
+    # Failed ways back do not interrupt the count of the program's own failure, or the two would take turns for ever.
+    own_streak = head.streak if own and head.streak.signature == own else None
     if failures < MAX_FAILURES:
         is_last = failures >= DIRECT_AFTER
         fallback = Fallback(
             failures=failures, direct=is_last and not exact, hands_off=is_last and exact and was_back, own_failure=own
         )
-        return Rung(fallback=fallback, streak=streak, is_counted=False)
+        return Rung(fallback=fallback, streak=own_streak or streak, is_counted=False)
     if was_back:  # if it comes once more without a restore and without our parts, the run ends
         reason = f"the same failure follows each restore: {cause.headline()}"
         fallback = Fallback(reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or own)
@@ -111,7 +113,8 @@ def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact:
         reason = f"the state of step {head.recovery_step} does not fit the program: {cause.headline()}"
     if _is_ours(cause) and cause.exception is not None and cause.exception.message not in reason:
         reason += f" ({plain_text(cause.exception.message)})"  # the headline has only its beginning
-    return Rung(fallback=Fallback(reason=reason, failures=failures, own_failure=own), streak=Streak(), is_counted=False)
+    fallback = Fallback(reason=reason, failures=failures, own_failure=own)
+    return Rung(fallback=fallback, streak=own_streak or Streak(), is_counted=False)
 
 
 def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
@@ -123,25 +126,25 @@ def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> 
         return False
     if is_from_outside(cause):
         return cause.on_way_back and streak.count >= limit
-    return streak.after_restore or not streak.count
+    return (streak.after_restore and not streak.is_late) or not streak.count
 
 
-def came_back(cause: Cause) -> bool:
+def came_back(cause: Cause, streak: Streak) -> bool:
     """Return whether the state had been restored when the program failed, so that it fits the program."""
-    return not cause.on_way_back and not _is_ours(cause)
+    return (streak.is_late or not cause.on_way_back) and not _is_ours(cause)
 
 
-def ending_code(cause: Cause | None, *, exact: bool, is_new_job: bool) -> ExitCode | None:
+def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job: bool) -> ExitCode | None:
     """Return the exit code of a run that must end instead of giving up its state, None if it goes on.
 
     ``cause``: the failure of the last way back, None if no state is left. ``is_new_job``: the job found this state in
-    files and has made no step.
+    files and has made no step; it is refused only if the files are at fault.
     """
     if _has_raised(cause, NOT_EXACT):
         return ExitCode.TRAINING_FAILED
     if not exact and not is_new_job:
         return None
-    if cause is not None and came_back(cause):
+    if cause is not None and (not _is_ours(cause) if is_new_job else came_back(cause, streak)):
         return ExitCode.NO_PROGRESS
     return ExitCode.BAD_CONFIGURATION if is_new_job else ExitCode.TRAINING_FAILED
 

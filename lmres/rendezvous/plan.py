@@ -40,6 +40,7 @@ class Cause:
     - ``detect_ms``: the time from the failure to its detection, as far as the witness knows.
     - ``suspects``: the ranks that ``detail`` names, where all ranks were compared.
     - ``on_way_back``: the worker had restored a captured state and had not yet completed a new step.
+    - ``in_set_up``: the program has raised an exception or exited before its first forward.
     - ``output``: the last lines that it printed, if torchrun writes them to a file.
     """
 
@@ -57,6 +58,7 @@ class Cause:
     detect_ms: int | None = None
     suspects: tuple[Suspect, ...] = ()
     on_way_back: bool = False
+    in_set_up: bool = False
     output: tuple[str, ...] = ()
 
     def headline(self) -> str:
@@ -99,11 +101,13 @@ class Streak:
 
     The count starts again when the run has made progress, that is when a plan restores a later step than the plan
     before. ``after_restore``: a restore may be the cause, because the program has had this failure only after one.
+    ``is_late``: it has come after a new step, so the way back itself had ended.
     """
 
     signature: str = ""
     count: int = 0
     after_restore: bool = False
+    is_late: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,7 +145,7 @@ class Plan:
       of an earlier run with this id were found, so that the two can never be confused.
     - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
     - ``steps_made``: the steps that the run had completed before this plan, 0 if not known.
-    - ``set_aside``: a state (step, origin) that every vault writes to files, because the run goes on without it.
+    - ``set_aside``: a state (step, origin) that every vault writes to files, because it would be lost otherwise.
     - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
     - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from lmres.gemini.inventory import Doubt, Holdings, topology_text
+from lmres.gemini.inventory import Doubt, Holdings, newest_first, topology_text
 from lmres.gemini.restore import NothingToRestore, RestoreChoice, Stock, choose, choose_despite
 from lmres.policy import Policy
 from lmres.rendezvous.plan import ActiveNode, Plan
@@ -64,6 +64,7 @@ class Resume:
 
     - ``origin``: marks the states that the new generation will capture.
     - ``silence``: names the nodes that have not reported what they hold; it is also part of ``words``.
+    - ``newest``: the newest complete state, also if it is banned; None if there is none.
     - ``lost``: there was a state, but none can be restored; ``words`` say why.
     - ``refused``: none can be restored because the states are from a group of another shape.
     """
@@ -74,6 +75,7 @@ class Resume:
     trust: str
     origin: int
     words: str
+    newest: tuple[int, int] | None = None
     lost: bool = False
     refused: bool = False
     doubts: tuple[Doubt, ...] = ()
@@ -122,6 +124,13 @@ def unknown(view: View, known: Known) -> dict[str, str]:
     return silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
 
 
+def newest_in_part(known: Known) -> tuple[int, int] | None:
+    """Return the newest state of which each vault that has reported any has a part. A silent one may have the rest."""
+    held = [found for h in known.held if (found := [c for c in h.copies if c.place == "memory" and c.finite])]
+    keys = [{copy.key for copy in copies} for copies in held]
+    return next((key for key in newest_first(held[0] if held else ()) if all(key in each for each in keys)), None)
+
+
 def is_inherited(view: View, head: Plan, made: int) -> bool:
     """Return whether this job began with a state of an earlier one and has made no step. ``made``: the newest step."""
     first = view.get(Plan, 1)
@@ -134,7 +143,8 @@ def newest_trusted(view: View, head: Plan) -> tuple[int, int] | None:
     """Return the newest state that may be restored according to the evidence of this generation. None: any state
     may."""
     limits = [e.trusted for e in view.evidence(head.generation) if e.reaction == "recover" and e.trusted is not None]
-    return min((limit for limit in limits if limit[0]), default=None)  # a doubt never leads back to step 0
+    # Agents of earlier releases report (0, 0) if they trust nothing, but a doubt never leads back to step 0.
+    return min((limit for limit in limits if limit[0]), default=None)
 
 
 def _is_corrupt(view: View, head: Plan) -> bool:
@@ -172,18 +182,24 @@ def resume(
     newest = max((key.origin for key in known.stock.copies), default=0)
     origin = 1 + max(newest, head.origin if head is not None else 0)
 
-    def pick(doubts: tuple[Doubt, ...], trusted: tuple[int, int] | None = None) -> RestoreChoice | NothingToRestore:
+    banned = frozenset((b.step, b.origin) for b in view.banned())
+
+    def pick(
+        doubts: tuple[Doubt, ...], trusted: tuple[int, int] | None = None, banned: frozenset[tuple[int, int]] = banned
+    ) -> RestoreChoice | NothingToRestore:
         return choose(
             known.stock,
             slots=slots,
             local_world_size=config.local_world_size,
             topology=topology_text(nodes=len(slots), local_world_size=config.local_world_size),
-            banned=frozenset((b.step, b.origin) for b in view.banned()),
+            banned=banned,
             trusted=trusted,
             doubts=doubts,
         )
 
     found, silence = pick(doubts, trusted), _without(view, held)
+    best = pick(doubts, trusted, frozenset()) if banned else found
+    newest_key = (best.step, best.origin) if isinstance(best, RestoreChoice) else None
     if head is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and not silence:
         found, doubts = choose_despite(pick, head.doubts, doubts) or (found, doubts)
     elif head is not None and isinstance(found, RestoreChoice) and trusted is None and _is_corrupt(view, head):
@@ -197,6 +213,7 @@ def resume(
                 trust=found.trust,
                 origin=origin,
                 words=f"resumes at {found.reason}{silence}",
+                newest=newest_key or (found.step, found.origin),
                 doubts=doubts,
             )
         case NothingToRestore():
@@ -207,16 +224,17 @@ def resume(
                 found = replace(found, lost=_was_complete(known.stock))
             has_files = bool(known.stock.durable)
             nothing = _from_nothing(found, head, slots, origin, silence, from_zero=from_zero, has_files=has_files)
-            return replace(nothing, doubts=doubts, silence=silence)
+            return replace(nothing, newest=newest_key, doubts=doubts, silence=silence)
 
 
 def _was_complete(stock: Stock) -> bool:
     """Return whether an earlier job had a state in files, although none can be restored.
 
-    A single incomplete step is what a job leaves that was killed while it wrote its first one.
+    A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
     """
     is_any_whole = any(copy.for_all for copies in stock.copies.values() for copy in copies)
-    return is_any_whole or (bool(stock.ever) and len(stock.copies) != 1)
+    histories = {copies[0].root for copies in stock.copies.values()}
+    return is_any_whole or (bool(stock.ever) and not 0 < len(histories) == len(stock.copies))
 
 
 def _from_nothing(

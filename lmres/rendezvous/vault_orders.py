@@ -82,7 +82,7 @@ def setting_aside(
 ) -> SetAside | None:
     """Return what this vault writes of the state that the plan gives up, None if nothing.
 
-    A rank is written by its node if that has it. The node of slot 0 gets the ranks that no node has, and reports them.
+    A rank is written by its node, unless only another has reported it. So a node whose report is missing still tries.
     """
     plan, held = scene.plan, scene.holdings.values()
     if plan.set_aside is None:
@@ -91,8 +91,9 @@ def setting_aside(
     copies = [copy for h in held for copy in h.copies if copy.key == key]
     count = max((max(copy.rank + 1, copy.world_size) for copy in copies), default=0)
     nodes = {n.slot: n.node_id for n in plan.active}
-    writers = writers_of(held, key, {rank: nodes.get(rank // local_world_size, "") for rank in range(count)})
-    mine = tuple(rank for rank, writer in writers.items() if (writer or nodes[0]) == node_id)
+    homes = {rank: nodes.get(rank // local_world_size, nodes[0]) for rank in range(count)}
+    writers = writers_of(held, key, homes)
+    mine = tuple(rank for rank, writer in writers.items() if (writer or homes[rank]) == node_id)
     if not mine:
         return None
     size = sum({c.rank: c.shared.length + c.own.length + c.log.length for c in copies}.values())
@@ -100,7 +101,7 @@ def setting_aside(
         key=key,
         ranks=mine,
         sharing=sharing_of(held, key, writers),
-        directories=directories,
+        directories=directories[1:] if plan.writers else directories,  # the run's own must end with the writers' step
         for_good=plan.action != "stop",  # after a stop, the next run continues from it
         within_s=write_limit_s(size * len(mine) // count),
     )

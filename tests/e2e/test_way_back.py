@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.edge import durable
+from lmres.gemini.inventory import whole_in_files
 from tests.e2e.running import running
 
 pytestmark = pytest.mark.e2e
@@ -59,12 +60,24 @@ def test_the_third_try_restores_the_state_directly(tmp_path: Path) -> None:
         assert {(e["to"], e["step"]) for e in run.cluster.all_events("resume_degraded")} == {("state", step)}
 
 
+def test_an_error_in_the_set_up_ends_the_run_and_the_state_is_set_aside(tmp_path: Path) -> None:
+    with running(
+        tmp_path, "stumbles.py", nnodes="2:2", max_restarts=9, env={"HOLD_AT": "8", "STUMBLE": "set-up:2,3,4"}
+    ) as run:
+        killed_once(run)
+        assert exit_codes(run) == {76}
+        (step,) = {plan["recovery_step"] for plan in plans(run)[1:-1]}
+        (directory,) = {Path(event["directory"]) for event in run.cluster.all_events("checkpoint_set_aside")}
+        assert directory.is_relative_to(tmp_path)
+        assert list(whole_in_files(durable.scan(directory, run.cluster.run_id).images)) == [(step, 1)]
+
+
 def test_a_crash_after_each_restore_goes_down_the_levels_and_the_state_is_set_aside(tmp_path: Path) -> None:
     settings = with_files(tmp_path, max_restarts=2, env={"HOLD_AT": "8", "STUMBLE": "end"})
     with running(tmp_path, "stumbles.py", **settings) as run:
         killed_once(run)
         run.assert_bitwise()
-        assert [plan["recovery_step"] > 0 for plan in plans(run)] == [False, True, True, True, False]
+        assert [plan["recovery_step"] > 0 for plan in plans(run)] == [False, True, True, False]
         told = run.cluster.all_events("checkpoint_set_aside")
         assert told and all(not e["problem"] and Path(e["folder"]).is_dir() for e in told)
         assert told[0]["step"] in steps_in(tmp_path)

@@ -168,10 +168,11 @@ class Story:
         at_ms: int = 0,
         boot: str = "",
         on_way_back: bool = False,
+        in_set_up: bool = False,
     ) -> Story:
         finding = classify_exception(type_name=type_name, message=message)
         exception = ExceptionInfo(type_name=type_name, message=message)
-        what = {"status": 1, "exception": exception, "on_way_back": on_way_back}
+        what = {"status": 1, "exception": exception, "on_way_back": on_way_back, "in_set_up": in_set_up}
         return self._fails(node, finding, step=step, at_ms=at_ms, boot=boot, **what)
 
     def _fails(self, node: str, finding: Any, **what: Any) -> Story:
@@ -189,9 +190,10 @@ class Story:
             exception=what["exception"],
             step=what["step"],
             on_way_back=what["on_way_back"],
+            in_set_up=what.get("in_set_up", False),
         )
         self.sees(node, cause, weight=finding.weight, at_ms=what["at_ms"], boot=what["boot"])
-        where = " (on its way back)" if cause.on_way_back else ""
+        where = " (in its set-up)" if cause.in_set_up else " (on its way back)" if cause.on_way_back else ""
         self.lines.append(f"evidence: {finding.weight}, {cause.headline()}{where}")
         return self
 
@@ -465,7 +467,8 @@ def started(*, nodes: str = "ab", standbys: str = "", **settings: Any) -> Story:
 
 
 def _copy(text: str, place: Any, topology: str, *, ddp: bool, finite: bool) -> Copy:
-    """``RANK@STEP/ORIGIN``, then ``+part`` for each part that is there, if not all are."""
+    """``RANK@STEP/ORIGIN``, then ``+part`` for each part that is there, if not all are. ``^HISTORY`` may follow."""
+    text, _, history = text.partition("^")
     name, _, only = text.partition("+")
     rank, _, key = name.partition("@")
     step, _, origin = key.partition("/")
@@ -479,6 +482,7 @@ def _copy(text: str, place: Any, topology: str, *, ddp: bool, finite: bool) -> C
         finite=finite,
         trust="unverified",
         topology=topology,
+        history=int(history or 0),
         **{p: StatePart(digest=hashlib.md5(t.encode()).hexdigest(), length=100) for p, t in parts.items()},
     )
 
@@ -514,6 +518,7 @@ def _plan_told(decision: Commit) -> list[str]:
         "strikes": " ".join(s.node_id for s in plan.strikes),
         "streak": f"{plan.streak.count} x {plan.streak.signature}" if plan.streak.count else "",
         "resumes": _resumes(plan) if plan.recovery_step and plan.action != "stop" else "",
+        "new job": "yes" if plan.is_new_job else "",
         "falls back": _falls_back(plan),
         "sets aside": "step {}/{}".format(*plan.set_aside) if plan.set_aside else "",
         f"writes step {plan.recovery_step}/{plan.recovery_origin}": " ".join(

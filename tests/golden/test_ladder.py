@@ -11,6 +11,8 @@ from tests.golden.story import Story, started
 WAY_BACK = (NO_WAY_BACK, "step 7 was reached, but the program does not stand where it stood")
 WIDER = (MISMATCH, "0.weight has the shape (32, 16) in the state and (64, 16) in the program")
 FILES = "0@100/3 1@100/3"
+NO_DATA = ("OSError", "Transport endpoint is not connected: /data")
+IN_SET_UP: dict[str, Any] = {"on_way_back": True, "in_set_up": True}
 
 
 def _held(story: Story, key: str = "7/1") -> Story:
@@ -102,15 +104,60 @@ def failure_first_seen_after_a_restore_is_not_taken_for_the_program() -> Story:
 def failure_at_the_end_follows_each_restore() -> Story:
     story, missing = _restored(), ("FileNotFoundError", "best.pt")
     _fails(story, 1, *missing, step=40, key="38/2")
-    _fails(story, 1, *missing, step=40, key="39/3")
-    return _fails(story, 1, *missing, step=79, key="78/4")  # the whole loop has run once more
+    return _fails(story, 1, *missing, step=40, key="39/3")
+
+
+def failure_at_the_end_follows_each_restore_of_the_last_step() -> Story:
+    story, missing = _restored(), ("FileNotFoundError", "best.pt")
+    _fails(story, 1, *missing, step=40, key="40/2")
+    return _fails(story, 2, *missing, step=40, key="40/2", on_way_back=True)
+
+
+def failure_long_after_a_restore_is_the_programs_own() -> Story:
+    return _fails(_restored(directory="/files"), 3, "ValueError", "bad sample", step=50_003, key="50000/2")
+
+
+def failure_in_the_set_up_never_leads_down() -> Story:
+    return _fails(_restored(), 3, *NO_DATA, **IN_SET_UP)
+
+
+def failure_of_the_program_and_of_the_way_back_take_turns() -> Story:
+    story = started(checkpointing=True)
+    for origin in (1, 5):
+        _fails(story, 1, "ValueError", "bad sample", step=503, key=f"500/{origin}")
+        _fails(story, 3, *WAY_BACK, step=500, key=f"500/{origin}", on_way_back=True)
+    return _fails(story, 1, "ValueError", "bad sample", step=503, key="502/9")
+
+
+def last_finite_state_is_banned_and_set_aside() -> Story:
+    return _fails(_restored().bans(7, 1), 1, "ValueError", "loss is nan", step=9)
 
 
 # -- a new job --------------------------------------------------------------------------------------------------------
 
 
 def new_job_has_another_model() -> Story:
-    return _from_files(1, *WIDER)
+    return _from_files(1, *WIDER, **IN_SET_UP)
+
+
+def new_job_fails_in_its_set_up() -> Story:
+    return _from_files(3, *NO_DATA, **IN_SET_UP)
+
+
+def new_job_fails_in_the_code_of_the_program_on_its_way_back() -> Story:
+    return _from_files(3, "ValueError", "bad sample", on_way_back=True)
+
+
+def new_job_fits_only_an_earlier_history() -> Story:
+    story = _new_job()
+    story.holds("a", files="0@100/3^1 1@100/3^1").holds("b", files="0@60/4^4", nodes=1).decides()
+    return story
+
+
+def new_job_follows_two_that_were_killed_in_their_first_writes() -> Story:
+    story = _new_job()
+    story.holds("a", files="0@100/1 0@100/2").holds("b", files="0@100/1 0@100/2").commits()
+    return story
 
 
 def new_job_finds_no_way_back() -> Story:
@@ -157,6 +204,12 @@ def only_a_node_that_does_not_report_may_have_the_state() -> Story:
     story = started(checkpointing=True)
     story.exits("b", -9, step=7).holds("b").waits(holdings_overdue=frozenset("a"))
     story.commits(holdings_overdue=frozenset("a"), state_overdue=True)
+    return story
+
+
+def a_node_that_does_not_report_may_have_the_rest_of_the_state() -> Story:
+    story = started(checkpointing=True)
+    story.exits("b", -9, step=7).holds("b", "1@7/1").commits(holdings_overdue=frozenset("a"), state_overdue=True)
     return story
 
 

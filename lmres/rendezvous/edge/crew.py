@@ -442,8 +442,14 @@ class Crew:
             step=worker.progress.step if worker.reported.attached else None,
             detect_ms=max(0, now_ms() - at_ms),
             on_way_back=self._restored is not None and not worker.reported.stepped,
+            in_set_up=status > 0 and self._is_in_set_up(worker),
         )
         self.add_evidence(cause, finding.weight, at_ms)
+
+    def _is_in_set_up(self, worker: WorkerProcess) -> bool:
+        """Return whether the first forward is known not to have begun. Only a watched worker marks it."""
+        page = worker.progress.look(worker.pid) if self._context.policy.detection.enabled else None
+        return page is not None and not page.in_loop and not worker.reported.stepped
 
     def add_evidence(
         self, cause: Cause, weight: Any, at_ms: int, *, generation: int | None = None, **more: Any

@@ -35,4 +35,5 @@ class NothingDropped(Invariant):
 
 def _is_exhausted(plan: Plan, previous: Plan) -> bool:
     exception = plan.cause.exception if plan.cause is not None else None
-    return previous.fallback.direct or (exception is not None and exception.type_name == MISMATCH)
+    follows_restores = plan.streak.is_late and plan.streak.after_restore and plan.streak.count > 1
+    return previous.fallback.direct or follows_restores or (exception is not None and exception.type_name == MISMATCH)

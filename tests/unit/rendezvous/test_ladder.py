@@ -93,10 +93,11 @@ def test_a_replica_that_finds_no_way_to_the_others_comes_to_an_end():
         (cause(MISMATCH), True, True, ExitCode.BAD_CONFIGURATION),
         (None, False, True, ExitCode.BAD_CONFIGURATION),
         (cause(), False, True, ExitCode.NO_PROGRESS),
+        (cause(on_way_back=True), False, True, ExitCode.NO_PROGRESS),
     ],
 )
 def test_which_runs_end_instead_of_giving_up_their_state(failure, exact, is_new_job, code):
-    assert ending_code(failure, exact=exact, is_new_job=is_new_job) == code
+    assert ending_code(failure, NEW, exact=exact, is_new_job=is_new_job) == code
 
 
 @pytest.mark.parametrize(("status", "times"), [(1, 3), (-11, 3), (-9, 15), (-15, 15)])

@@ -1,7 +1,7 @@
 """Trains with DDP, and fails where ``STUMBLE=KIND:GENERATIONS`` says. With ``--width`` the model is another one.
 
 ``raises``, ``memory``, ``hangs``: rank 1 does so in its third iteration, which is on the way back. ``end``: it fails
-at its end if it was restored. ``sample``: it fails in step 15.
+at its end if it was restored. ``sample``: it fails in step 15. ``set-up``: it fails before its loop.
 """
 
 import argparse
@@ -18,7 +18,7 @@ def stumble(place):
     kind, _, generations = os.environ.get("STUMBLE", "").partition(":")
     if dist.get_rank() != 1 or (generations and os.environ["LMRES_GENERATION"] not in generations.split(",")):
         return
-    if (kind, place) in (("raises", 2), ("sample", 14)):
+    if (kind, place) in (("raises", 2), ("sample", 14), ("set-up", "set-up")):
         raise ValueError("planted")
     if (kind, place) == ("memory", 2):
         raise torch.OutOfMemoryError("CUDA out of memory (planted)")
@@ -37,6 +37,7 @@ def main():
     torch.manual_seed(7)
     model = DistributedDataParallel(net(options.width, dropout=0.0))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    stumble("set-up")
     for step in range(options.steps):
         stumble(step)
         drawn = torch.Generator().manual_seed(1000 * step + dist.get_rank())
