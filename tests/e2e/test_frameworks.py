@@ -52,7 +52,7 @@ def nursery() -> Iterator[Nursery]:
 
 @contextlib.contextmanager
 def nursery_with(modules: Sequence[str]) -> Iterator[Nursery]:
-    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh"
+    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh --all frameworks"
     with pytest.MonkeyPatch.context() as patch:
         for each in BEFORE_IMPORTS:
             patch.setenv(*each.split("="))
