@@ -159,7 +159,7 @@ class Arrival:
         settings = [each for each in differing if each.kind == "setting"]
         if not settings and not built and self._is_new_job and not self._is_others:  # only a library holds them
             settings = tuning.changes(self.captured.values.numbers, command_numbers()) if not engine.jump else []
-        engine.other_names = {each.then: each.now for each in names if type(each.then) is type(each.now) is str}
+        engine.other_names = {d.then: d.now for d in (*names, *settings) if type(d.then) is type(d.now) is str}
         # Within one job a set-up differs by chance more often than by the user's hand.
         (engine.differences if self._is_new_job else verdict.doubts).extend(map(str, settings))
         engine.differences += map(str, [*built, *one_of_each(d for d in differing if d.kind in ("loop", "derived"))])

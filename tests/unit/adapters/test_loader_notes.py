@@ -44,8 +44,8 @@ def test_the_generators_are_restored_after_the_block() -> None:
 
 def loaders(*, returning: bool = False) -> Loaders:
     engine: Any = SimpleNamespace(
-        on_arrival=[], on_restored=[], resume_step=5 if returning else 0, jump=False, phase="skip" if returning else "live",
-        started_at=0, iterators=0,
+        on_arrival=[], on_restored=[], resume_step=5 if returning else 0, jump=False,
+        phase="skip" if returning else "live", started_at=0, iterators=0,
     )  # fmt: skip
     return Loaders(engine)
 
