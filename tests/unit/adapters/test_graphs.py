@@ -72,7 +72,7 @@ def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
     touched: list[str] = []
     engine.keeper = SimpleNamespace(  # type: ignore[assignment]
         forget=lambda: None,
-        begun=lambda mark: None,
+        begun=lambda: None,
         own_start=lambda: 0,
         at_boundary=lambda *_: touched.append("boundary"),
         before_step=lambda: None,
