@@ -104,7 +104,7 @@ class ResumeError(LmresError):
 
 
 class StateMismatch(ResumeError):
-    """The parameters in the state have other names or shapes than the program's. Another attempt cannot succeed."""
+    """The state does not fit the program: other parameters, or more steps than it makes. Do not try again."""
 
 
 class NotExact(ResumeError):

@@ -188,9 +188,22 @@ def test_a_run_that_must_be_exact_ends_instead(program: Start, kind: str, says: 
     assert resumed.noted("failure")[0][2] == "NotExact"
 
 
-def test_a_state_of_another_model_is_refused_with_both_shapes(program: Start) -> None:
-    resumed = program("stops.py", "shape").is_stopped(8, "'0.weight'", "[32, ", "[24, ")
+@pytest.mark.parametrize("is_new_job", [False, True])
+def test_a_state_of_another_model_is_refused_with_both_shapes(program: Start, is_new_job: bool) -> None:
+    trial = program("stops.py", "shape")
+    resumed = trial.is_stopped(8, "'0.weight'", "[32, ", "[24, ", settings={"is_new_job": is_new_job})
     assert resumed.noted("failure")[0][2] == "StateMismatch"
+    assert ("returning" in resumed.err[0]) != is_new_job, "a new job is refused before it copies outputs"
+
+
+def test_a_new_job_with_fewer_steps_than_the_state_is_refused(program: Start) -> None:
+    resumed = program("changes.py").is_stopped(9, "step 6", arguments=["--epochs", "1"], settings=NEW_JOB)
+    assert resumed.noted("failure")[0][2] == "StateMismatch"
+
+
+def test_a_captured_batch_with_nan_does_not_replace_a_good_one(program: Start) -> None:
+    resumed = program("stops.py", "bad_batch").is_state(8, "NaN")
+    assert resumed.noted("nonfinite") == []
 
 
 def test_a_loop_that_ends_too_early_fails(program: Start) -> None:

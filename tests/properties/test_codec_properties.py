@@ -25,6 +25,8 @@ SIMPLE: tuple[type, ...] = (
     records.Gone,
     records.Hold,
     records.StopRequest,
+    records.Rehearsal,
+    records.Declined,
     records.Leaving,
     records.Saved,
     records.Ready,

@@ -105,8 +105,9 @@ class StepCounter:
         self._step = step
         self._made += 1
         self._each_step()
-        self._lasting.at_step()
         session = self._session
+        if session.attached:
+            self._lasting.at_step()
         if self._made == 1 and session.attached:
             FIRST.pack_into(session.page, FIRST_AT, moment)
             session.send(b'{"kind": "first_step", "step": %d, "monotonic_ms": %d}' % (step, moment // 1_000_000))

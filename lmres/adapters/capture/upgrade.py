@@ -59,7 +59,7 @@ def upgrade(meta: Meta, tensors: Tensors) -> None:
             _pack_generators(meta, tensors)
             _rewrite_notes(meta, tensors)
         if _FIRST_VALUES in dict(meta["extra_tensors"]):  # ``lmres.enable`` stores no notes
-            _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{}}')
+            _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{},"shapes":""}')
     meta["format"] = FORMAT
 
 

@@ -25,7 +25,7 @@ from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume import frames, generators, ranks, tuning
 from lmres.adapters.resume.bundles import unbundle
 from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.certificate import Difference, one_of_each, variable
+from lmres.adapters.resume.certificate import MISSING, Difference, one_of_each, variable
 from lmres.adapters.resume.constants import trace_of
 from lmres.adapters.resume.contents import ARGUMENT, ProgramContents, command_numbers, is_usable, offset_of, tensors_of
 from lmres.adapters.resume.engine import ResumeEngine
@@ -108,6 +108,19 @@ class Arrival:
         self.captured = Captured(restored, equal)
         self.captured.read_notes()
 
+    def check_model(self) -> None:
+        """Raise StateMismatch before a new job with another model has repeated steps and copied outputs. Other shapes
+        than in the state prove nothing yet, since a loop may change them; other ones than at the last start do."""
+        captured, engine = self.captured, self._engine
+        if not self._is_new_job or engine.has_loaded or captured.first_shapes in ("", self._contents.shapes()):
+            return
+        items = dict(captured.loaded.meta["roots"][0]["parameters"])
+        for name, parameter in next(iter(engine.roots)).named_parameters():
+            if name in items and type(parameter) is torch.nn.Parameter:
+                then, now = list(captured.loaded.tensors[items[name]].shape), list(parameter.shape)
+                if then != now:
+                    raise StateMismatch(f"parameter '{name}' was captured with the shape {then}, but here it has {now}")
+
     def put_loaders_back(self) -> None:
         """Set the data loaders to the captured place if they are elsewhere. This may fetch many batches."""
         engine = self._engine
@@ -158,7 +171,9 @@ class Arrival:
         names = [each for each in differing if each.kind == "name"]
         settings = [each for each in differing if each.kind == "setting"]
         if not settings and not built and self._is_new_job and not self._is_others:  # only a library holds them
-            settings = tuning.changes(self.captured.values.numbers, command_numbers()) if not engine.jump else []
+            then, now = self.captured.values.numbers, command_numbers()
+            is_known = self.captured.first_shapes and not engine.jump  # format 1 has no numbers
+            settings = tuning.changes({**dict.fromkeys(now, MISSING), **then}, now) if is_known else []
         engine.other_names = {d.then: d.now for d in (*names, *settings) if type(d.then) is type(d.now) is str}
         # Within one job a set-up differs by chance more often than by the user's hand.
         (engine.differences if self._is_new_job else verdict.doubts).extend(map(str, settings))
@@ -190,7 +205,7 @@ class Arrival:
         try:
             restore.apply(state, replace(loaded, meta=meta), left_out)
         except restore.Misfit as error:
-            raise StateMismatch(f"step {self.captured.step}: {error}") from error
+            raise StateMismatch(str(error)) from error
 
     def _restore_unshared(self, held: frames.FrameContents) -> None:
         """Set the tensors that the other replica lacks to their older values. Fast-forward has computed nonsense."""
@@ -230,7 +245,7 @@ class Arrival:
         """Return the program's tensors that receive captured values. One that has another shape, or shows other rows of
         a larger tensor, gets memory of its own first."""
         notes, contents = self.captured.notes, self._contents
-        tensors, places = held.tensors | tensors_of(arguments), {}
+        tensors, places, batch = held.tensors | tensors_of(arguments), {}, tensors_of(arguments).values()
         arrays = {path: torch.from_numpy(array) for path, array in held.arrays.items() if is_usable(array)}
         for path, (shape, dtype) in notes["tensors"].items():
             place = tensors.get(path, arrays.get(path))
@@ -240,6 +255,9 @@ class Arrival:
             is_data = contents.is_constant(place._base)
             if self._is_others and (is_data or (has_moved and not place.is_floating_point())):
                 continue  # it is this rank's part of the data, such as a batch or ``order[rank::world]``
+            if any(place is each for each in batch) and _has_nan(self.captured.tensor(path)) and not _has_nan(place):
+                self._engine.differences.append("the captured batch has NaN, so the present one is used")
+                continue
             is_plain = type(place) is torch.Tensor and path in tensors and path not in held.bundled
             if self._is_new_job and not self._engine.jump and id(place) in contents.first_objects:
                 is_plain = False  # its size may follow from a new setting
@@ -276,3 +294,7 @@ class Arrival:
             for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
                 meta[key] = [meta[key][at] for at in kept]
         return chosen
+
+
+def _has_nan(tensor: torch.Tensor) -> bool:
+    return type(tensor) is torch.Tensor and tensor.element_size() > 1 and bool(tensor.isnan().any())

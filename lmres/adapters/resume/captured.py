@@ -29,6 +29,7 @@ class Captured:
         self.values = Values({}, {})
         self.samples: Mapping[str, str] = {}
         self.built: Mapping[str, Any] = {}
+        self.first_shapes = ""
         self.notes: dict[str, Any] = {
             **{name: {} for name in ("tensors", "offsets", "python_generators", "first_generators", "learned", "life")},
             "generators": [],
@@ -44,6 +45,7 @@ class Captured:
         last = {path: value for path, value in first.items() if path not in gone} | notes["changed"]
         self.values = Values(first, last, notes["life"], setup["numbers"])
         self.samples, self.built = from_json(self._note(FIRST_SAMPLES)), setup["built"]
+        self.first_shapes = setup["shapes"]
         self.notes |= notes
 
     def generators_and_loaders(self) -> Any:

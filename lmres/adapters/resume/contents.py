@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 import torch
+from torch.nn.parameter import is_lazy
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.fingerprint import Late, Sample
@@ -85,11 +86,16 @@ class ProgramContents:
         self.first_values = held.values
         self.first_generators = generators.digests(generators.states(held.generators))
         self.built = tuning.built_settings(self._engine)
-        setup = {"built": self.built, "numbers": command_numbers()}
+        setup = {"built": self.built, "numbers": command_numbers(), "shapes": self.shapes()}
         notes = {FIRST_NOTES: held.values, FIRST_SAMPLES: self.first_samples, SETUP_NOTES: setup}
         self._first_notes = {
             name: torch.frombuffer(bytearray(to_json(note).encode()), dtype=torch.uint8) for name, note in notes.items()
         }
+
+    def shapes(self) -> str:
+        """Return a hash of the shapes of the first model's parameters."""
+        parameters = (each for root in list(self._engine.roots)[:1] for each in root.parameters())
+        return frames.hash_text(repr([tuple(each.shape) for each in parameters if not is_lazy(each)]))
 
     def is_constant(self, tensor: Any) -> bool:
         """Return whether this tensor has not changed since the loop began."""

@@ -41,7 +41,7 @@ from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, Boundaries
 from lmres.adapters.resume.journal import JournalError, Mark, Replay, ResumeJournal, Unread, has_room
 from lmres.adapters.resume.living import Living, Roots
 from lmres.adapters.resume.ours import Ours
-from lmres.errors import ResumeError
+from lmres.errors import ResumeError, StateMismatch
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.keeper import StateKeeper
@@ -496,10 +496,10 @@ class ResumeEngine:
         """Handle the end of the program. If it ends during fast-forward, its results are not valid."""
         self.roots.on_drop = self.optimizers.on_drop = None  # from now on Python drops everything
         if self._returning:
-            self._fail(
-                f"the program ended after step {self.steps}, before it was back at step {self.resume_step}: its loop"
-                f" is shorter than before the restart, or ends by the clock"
-            )
+            with self.ours:  # a new job with fewer epochs is refused; without its loop it would train them once more
+                kind = StateMismatch if self.keeper is not None and self.keeper.is_changed_job() else ResumeError
+            ended = f"the program ended after step {self.steps}, before it was back at step {self.resume_step}"
+            self.fail(kind(f"{ended}: its loop is shorter than before the restart, or ends by the clock"))
 
     def refuse(self, reason: str) -> None:
         """Switch protection off, because the program uses something that cannot be restored."""

@@ -143,8 +143,16 @@ class StateKeeper:
         if self._restored is None:
             return False
         then = self._arrival.captured
-        now = tuning.built_settings(self._engine) | command_numbers()
-        return bool(tuning.changes({**then.built, **then.values.numbers}, now))
+        is_typed = bool(then.first_shapes) and then.values.numbers != command_numbers()  # format 1 has neither
+        return is_typed or bool(tuning.changes(then.built, tuning.built_settings(self._engine)))
+
+    def is_changed_job(self) -> bool:
+        """Return whether this is a new job whose set-up has made another whole number, such as its epochs."""
+        if not self._settings.is_new_job:
+            return False
+        then, now = self._arrival.captured.values, self._contents.first_values
+        counts = (path for path, value in then.first.items() if type(value) is int and then.is_settled(path))
+        return self.has_new_settings() or any(now.get(p, then.first[p]) != then.first[p] for p in counts)
 
     def is_at_beginning(self) -> bool:
         """Return whether the program's loop begins where it began before the restart."""
@@ -159,6 +167,8 @@ class StateKeeper:
         assert replay is not None
         if problem := self._version_problem():
             engine.refuse(problem)
+        if not engine.is_followed:
+            self._arrival.check_model()
         if self._settings.direct and not engine.is_followed:
             engine.differences.append(
                 "the program's loop could not be repeated, so it begins again, with the restored weights"

@@ -209,7 +209,7 @@ class NcclGroup(GlooGroup):
             return communicator
         log.warning(
             "NCCL does not start between the replicas (%s). They use gloo, which is slower; NCCL_DEBUG=WARN shows more",
-            errors[0] if errors else "it has failed on another one",
+            str(errors[0]) if errors else "it has failed on another one",  # the error would keep the group alive
         )
         self._use.is_possible = False
         self.cut()  # the first kernel of a member may still run

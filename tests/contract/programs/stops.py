@@ -1,5 +1,6 @@
 """Programs that do not repeat what they did before the restart, selected by name."""
 
+import math
 import os
 import random
 import sys
@@ -22,7 +23,8 @@ entropy = random.SystemRandom()
 values, numbers, longer, memory = [], {}, [], bytearray(4)
 for step in range(3 if kind == "later" and life == 2 else 1, 13 if kind != "shorter" or life == 1 else 6):
     rows = [(step * 5 + i) % len(data) for i in range(8)]
-    loss = F.cross_entropy(model(data.x[rows]), data.y[rows])
+    x = data.x[rows] * (math.nan if (kind, life, step) == ("bad_batch", 1, 9) else 1)
+    loss = F.cross_entropy(model(x), data.y[rows])
     if life == 2 and step == {"hidden_now": 9, "hidden_later": 10}.get(kind):
         loss = loss * 2
     optimizer.zero_grad()

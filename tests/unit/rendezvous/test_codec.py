@@ -70,6 +70,8 @@ RECORDS: tuple[Any, ...] = (
     records.Gone(node_id="a", incarnation="a.1", how="lost", reason="quiet", by="b"),
     records.Hold(node_id="a", kind="drain", generation=3, reason="m"),
     records.StopRequest(reason="enough"),
+    records.Rehearsal(number=1, generation=2, reason="asked"),
+    records.Declined(number=1, reason="not protected"),
     records.Leaving(node_id="a", incarnation="a.1", reason="SIGTERM", within_ms=30_000),
     records.Saved(generation=2, node_id="a", incarnation="a.1", step=5, origin=2, problem="no space"),
     records.Refused(node_id="e", host="host-e", reason="another policy"),
