@@ -91,7 +91,8 @@ class Copy:
     """A snapshot as one vault knows it: the digests of all parts, and which parts this vault can send (``has``).
 
     ``finite``: no NaN or infinity was found in its floating-point tensors. ``history``: 0 if its files do not name
-    one. ``for_all``: the files of this key are complete, and this copy stands for those of all ranks.
+    one. ``for_all``: the files of this key are complete, and this copy stands for those of all ranks. ``is_aside``: its
+    files are never removed. ``is_banned``: a job has ended with an older state, from which the next one continues.
     """
 
     rank: int
@@ -107,6 +108,8 @@ class Copy:
     topology: str
     history: int = 0
     for_all: bool = False
+    is_aside: bool = False
+    is_banned: bool = False
 
     def __post_init__(self) -> None:
         if min(self.rank, self.step, self.origin) < 0:
@@ -192,15 +195,19 @@ def topology_text(*, nodes: int, local_world_size: int) -> str:
 def newest_first(copies: Iterable[Copy]) -> list[Key]:
     """Return the keys of these copies, from the newest to the oldest. The history that was continued last comes first.
 
-    An earlier history may have higher steps, but a run has gone on without them.
+    An earlier history may have higher steps, but a run has gone on without them. Keys that are banned in files come
+    after all others.
     """
     histories: dict[Key, int] = {}
+    banned: set[Key] = set()
     for copy in copies:
+        if copy.is_banned:
+            banned.add(copy.key)
         histories[copy.key] = max(histories.get(copy.key, 0), copy.history)
     continued: dict[int, int] = {}
     for key, history in histories.items():
         continued[history] = max(continued.get(history, 0), key.origin)
-    return sorted(histories, key=lambda key: (continued[histories[key]], key), reverse=True)
+    return sorted(histories, key=lambda key: (key not in banned, continued[histories[key]], key), reverse=True)
 
 
 def whole_in_files(files: Collection[Copy]) -> dict[Key, Copy]:

@@ -44,7 +44,7 @@ class VaultReport:
     - ``seen``: keys of which the vault has at least one sealed snapshot.
     - ``floor``: a step. Keys of this generation up to this step that are not in ``whole`` will never be whole. A key
       that still waits for its copies keeps the floor below it.
-    - ``durable``: keys whose files are complete for all ranks of the vault.
+    - ``durable``: keys whose files are complete for all ranks of the vault, without those that are set aside.
     - ``prints``: of the snapshots of its ``ranks`` that are not older than the safe key.
     - ``replays``: the newest of each rank.
     - ``room``: whether there is memory for the kept keys.
@@ -133,6 +133,7 @@ class Hub:
     _seen: set[Key] = field(default_factory=set)
     _dead: set[Key] = field(default_factory=set)
     _persist: tuple[Key, ...] = ()
+    _restored: Key | None = None
     _behind: int = -1
     _newest: int = -1
     _gate: int = 0
@@ -149,7 +150,7 @@ class Hub:
         if self.keep < 1:
             raise ValueError(f"hub: at least one durable key must be kept, found {self.keep}")
         if self.safe is not None:
-            self._newest = self.safe.step
+            self._restored, self._newest = self.safe, self.safe.step
 
     def report(self, report: VaultReport) -> GroupVerdict:
         """Add the report of a vault and return the verdict. Reports of vaults outside the group are ignored."""
@@ -299,6 +300,8 @@ class Hub:
 
     def _deletable(self) -> tuple[Key, ...]:
         """Return the keys older than the kept ones that are still in files somewhere."""
+        if self._restored is not None and self.safe == self._restored:
+            return ()  # it is not known yet whether the program can continue from this state
         kept = self._kept_in_files()
         anywhere = frozenset().union(*self._durable.values()) if kept else frozenset()
         return tuple(sorted(k for k in anywhere if k < kept[-1]))

@@ -270,7 +270,7 @@ def _anew(rules: _Rules) -> str:
 
 def _refusal(rules: _Rules, why: str) -> str:
     """Return the last message of a new job that can not continue from the files under its id."""
-    return f"the job can not continue from the files under its id: {why}; the files are untouched; {_anew(rules)}"
+    return f"the job can not continue from the files under its id, which are untouched; {_anew(rules)}. Cause: {why}"
 
 
 def _check_files(rules: _Rules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:

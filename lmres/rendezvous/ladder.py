@@ -26,7 +26,7 @@ import signal
 from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.plan import Cause, Fallback, Plan, Streak, plain_text
+from lmres.rendezvous.plan import Cause, Fallback, Plan, Streak
 
 NO_WAY_BACK = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state in this attempt."""
@@ -108,11 +108,13 @@ def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact:
         reason = f"the same failure follows each restore: {cause.headline()}"
         fallback = Fallback(reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or own)
         return Rung(fallback=fallback, streak=streak, is_counted=False)
-    reason = f"returning to step {head.recovery_step} failed: {cause.headline()}"
-    if _has_raised(cause, MISMATCH):
-        reason = f"the state of step {head.recovery_step} does not fit the program: {cause.headline()}"
-    if _is_ours(cause) and cause.exception is not None and cause.exception.message not in reason:
-        reason += f" ({plain_text(cause.exception.message)})"  # the headline has only its beginning
+    if _is_ours(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
+        cause = replace(cause, detail=cause.exception.message)  # the detail has only its beginning
+    reason = cause.headline()
+    if not _has_raised(cause, MISMATCH):
+        reason = f"returning to step {head.recovery_step} failed: {reason}"
+    elif "does not fit" not in reason:
+        reason = f"the state of step {head.recovery_step} does not fit the program: {reason}"
     fallback = Fallback(reason=reason, failures=failures, own_failure=own)
     return Rung(fallback=fallback, streak=own_streak or Streak(), is_counted=False)
 

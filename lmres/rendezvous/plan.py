@@ -66,7 +66,8 @@ class Cause:
         if not self.node_id or self.suspects:  # the detail names them
             return plain_text(self.detail)
         place = f"rank {self.rank} on {self.node_id}" if self.rank is not None else f"node {self.node_id}"
-        step = f" after step {self.step}" if self.step is not None else ""
+        is_ours = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
+        step = f" after step {self.step}" if self.step is not None and not is_ours else ""
         return plain_text(f"{place} (host {self.host}): {self.detail}{step}")
 
 

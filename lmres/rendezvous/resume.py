@@ -224,7 +224,19 @@ def resume(
                 found = replace(found, lost=_was_complete(known.stock))
             has_files = bool(known.stock.durable)
             nothing = _from_nothing(found, head, slots, origin, silence, from_zero=from_zero, has_files=has_files)
+            if nothing.lost and not nothing.refused and not has_files and (aside := _given_up(view, head)):
+                words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
+                nothing = replace(nothing, words=words)
             return replace(nothing, newest=newest_key, doubts=doubts, silence=silence)
+
+
+def _given_up(view: View, plan: Plan | None) -> tuple[int, int] | None:
+    """Return the state that was set aside last, if no plan has restored one since."""
+    while plan is not None and not plan.recovery_step:
+        if plan.set_aside is not None:
+            return plan.set_aside
+        plan = view.get(Plan, plan.generation - 1)
+    return None
 
 
 def _was_complete(stock: Stock) -> bool:

@@ -89,6 +89,8 @@ def setting_aside(
         return None
     key = Key(*plan.set_aside)
     copies = [copy for h in held for copy in h.copies if copy.key == key]
+    if plan.writers and any(copy.for_all and copy.is_aside for copy in copies):
+        return None  # it stays in the run's directory
     count = max((max(copy.rank + 1, copy.world_size) for copy in copies), default=0)
     nodes = {n.slot: n.node_id for n in plan.active}
     homes = {rank: nodes.get(rank // local_world_size, nodes[0]) for rank in range(count)}

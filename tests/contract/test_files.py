@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -15,12 +16,13 @@ import pytest
 
 from lmres.gemini.edge import durable
 from lmres.gemini.edge.client import WorkerVault
+from lmres.gemini.edge.durable_write import mark_set_aside
 from lmres.gemini.inventory import MAX_COPIES, Holdings, Key, to_report
 from lmres.gemini.restore import RestoreChoice, choose
 from lmres.gemini.session import SetAside
 from lmres.policy import parse_policy
 from lmres.rendezvous.edge.events import EventLog
-from lmres.rendezvous.vault_orders import VaultScene
+from lmres.rendezvous.vault_orders import VaultScene, setting_aside
 from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.contract.test_safekeeping import FIRST, SECOND, Agent
@@ -281,7 +283,61 @@ def test_only_steps_that_are_understood_are_removed(tmp_path: Path) -> None:
     assert durable.discard_after(tmp_path, RUN, make(step=0).image).removed == ((8, 1),)
 
 
+def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stack: ExitStack, tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    folders = {step: write(files, step, history=1) for step in (672, 704, 705)}
+    other = write(files, 900, 0)
+    for folder in (folders[704], folders[705], other):
+        (folder / durable.SET_ASIDE).touch()
+
+    def next_job() -> tuple[int, int]:
+        found = durable.scan(files, RUN)
+        assert not found.problems
+        copies = to_report((), [image for image in found.images if image.origin])
+        return chosen(Holdings(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=copies))
+
+    def end_with(step: int) -> None:
+        node = node_of(stack, tmp_path / str(step), files)
+        node.vault.freeze(0)
+        node.vault.save(step, 1, (0,))
+        assert until(lambda: node.told("saved"), "it is saved")[0]["problem"] == ""
+
+    assert next_job() == (705, 1)
+    end_with(672)
+    assert next_job() == (672, 1)
+    assert [folder for folder in (*folders.values(), other) if (folder / "banned").exists()] == [
+        folders[704],
+        folders[705],
+    ]
+    shutil.rmtree(folders[672])
+    assert next_job() == (705, 1)
+    end_with(704)
+    assert next_job() == (704, 1)
+
+
+def test_steps_that_are_set_aside_displace_none(stack: ExitStack, tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    node = node_of(stack, tmp_path, files, durable_keep=3)
+    node.assign(1, 0)
+    train(node, worker_of(stack, node, 1), 1, 2, 3)
+    mark_set_aside(files, RUN, Key(3, 1))
+    restore(node, 2, node.vault.freeze(1), (3, 1), (0,))
+    until(lambda: node.told("restored"), "it is restored")
+    train(node, worker_of(stack, node, 2), 4, 5)
+    until(lambda: keys(files) == {(2, 1), (3, 1), (4, 2), (5, 2)}, "only step 1 is removed")
+
+
 # -- setting aside
+
+
+@pytest.mark.parametrize("is_aside", [False, True])
+def test_a_state_that_stays_in_the_directory_gets_no_second_copy(is_aside: bool) -> None:
+    copy = replace(make(step=7, origin=1, rank=0).image, place="durable", for_all=True, is_aside=is_aside)
+    held = Holdings(node_id="n0", incarnation="i", generation=1, address="a", port=1, copies=(copy,))
+    plan = replace(SECOND, action="stop", exit_code=1, set_aside=(7, 1), writers={"n0": (0,)})
+    scene = VaultScene(plan=plan, slot=0, holdings={"n0": held}, domains={})
+    found = setting_aside(scene, "n0", local_world_size=1, directories=("files", "other"))
+    assert (found and found.directories) == (None if is_aside else ("other",))
 
 
 @pytest.mark.parametrize("place", ["directory", "none", "broken"])

@@ -86,6 +86,12 @@ def way_back_meets_another_model() -> Story:
     return _fails(_restored(), 1, *WIDER)
 
 
+def failure_after_the_state_was_set_aside() -> Story:
+    story = _fails(_restored(), 1, *WIDER).exits("a", -9, step=2)
+    story.holds("a", ever=True).holds("b", ever=True).commits()
+    return story
+
+
 def way_back_finds_a_damaged_state() -> Story:
     story = _restored()
     story.bans(7, 1).raises("b", DAMAGED, "a digest is wrong", step=7, on_way_back=True)

@@ -320,7 +320,7 @@ class VaultCore:
             whole=whole,
             seen=seen,
             floor=floor,
-            durable=frozenset(self.persister.durable),
+            durable=frozenset(self.persister.durable - self.persister.aside),
             ranks=tuple(sorted(self.ranks)) if comparing else (),
             prints=self._prints() if comparing else {},
             replays=tuple((r.rank, replayed) for r in ranks for replayed in r.replayed) if comparing else (),

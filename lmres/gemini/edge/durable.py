@@ -16,7 +16,8 @@ Rules:
 5. Other programs may write to the folder. Files that are not valid are skipped, and each scan reports them once.
 6. What cannot be read is never taken for absent: a scan says so (``Scanned``).
 7. A step is removed only by its own history, and only if all its files are understood. A step that is set aside has a
-   file ``set-aside`` in its folder and is never removed.
+   file ``set-aside`` in its folder and is never removed. If a job has ended with an older step, it also has a file
+   ``banned``, and is restored only if there is no other. Both files are empty.
 8. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
    begins with a dot belongs to something incomplete or removed.
 
@@ -39,7 +40,7 @@ import secrets
 import shutil
 import stat
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
@@ -51,6 +52,7 @@ from lmres.gemini.inventory import PART_NAMES, Copy, Key, StatePart, Trust
 
 MAX_PROBLEMS = 50
 SET_ASIDE = "set-aside"
+BANNED = "banned"
 _VERSIONS = (1, 2, 3)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
@@ -250,7 +252,7 @@ class _Reader:
             name = _RANK.fullmatch(path.name)
             if name is not None:
                 found[int(name[1])] = found.get(int(name[1]), False) or name[2] == "json"
-            elif path.name != SET_ASIDE:
+            elif path.name not in (SET_ASIDE, BANNED):
                 self.problems.append(f"{path} was not written by lmres: skipped")
         return found
 
@@ -275,12 +277,12 @@ class _Reader:
 def scan(directory: str | Path, run_id: str) -> Scanned:
     """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does."""
     reader = _Reader(run_id)
-    images = [
-        image
-        for key, folder in reader.steps(run_folder(directory, run_id)).items()
-        for rank in reader.ranks(reader.entries(folder))
-        if (image := reader.image(folder, key, rank)) is not None
-    ]
+    images: list[Copy] = []
+    for key, folder in reader.steps(run_folder(directory, run_id)).items():
+        entries = reader.entries(folder)
+        is_aside, is_banned = folder / SET_ASIDE in entries, folder / BANNED in entries
+        found = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
+        images += [replace(image, is_aside=is_aside, is_banned=is_banned) for image in found if image is not None]
     return Scanned(
         images=tuple(sorted(images, key=lambda found: (-found.step, -found.origin, found.rank))),
         problems=tuple(reader.problems[:MAX_PROBLEMS]),
@@ -288,6 +290,17 @@ def scan(directory: str | Path, run_id: str) -> Scanned:
         unreadable=reader.unreadable,
         damaged=reader.damaged,
     )
+
+
+def set_aside_after(directory: str | Path, run_id: str, image: Copy) -> list[Path]:
+    """Return the folders of the newer steps of this snapshot's history that are set aside."""
+    reader, found = _Reader(run_id), []
+    for key, folder in reader.steps(run_folder(directory, run_id)).items():
+        if key > image.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
+            images = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
+            if next((other.root for other in images if other is not None), None) == image.root:
+                found.append(folder)
+    return found
 
 
 def read_part(directory: str | Path, run_id: str, image: Copy, part: str, into: memoryview) -> None:

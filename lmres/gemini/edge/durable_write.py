@@ -18,7 +18,16 @@ from pathlib import Path
 import xxhash
 
 from lmres.errors import DurableError
-from lmres.gemini.edge.durable import SET_ASIDE, data_files, encode_manifest, manifest_name, run_folder, step_folder
+from lmres.gemini.edge.durable import (
+    BANNED,
+    SET_ASIDE,
+    data_files,
+    encode_manifest,
+    manifest_name,
+    run_folder,
+    set_aside_after,
+    step_folder,
+)
 from lmres.gemini.inventory import Copy, Key, StatePart
 
 CHUNK_BYTES = 4 << 20
@@ -63,6 +72,19 @@ def mark_set_aside(directory: str | Path, run_id: str, key: Key) -> None:
         _sync_folder(folder)
     except OSError as error:
         raise DurableError(f"{folder} cannot be marked as set aside: {error.strerror or error}") from error
+
+
+def ban_after(directory: str | Path, run_id: str, image: Copy) -> None:
+    """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
+    try:
+        for folder in set_aside_after(directory, run_id, image):
+            (folder / BANNED).touch()
+            _sync_folder(folder)
+        own = step_folder(run_folder(directory, run_id), image.key) / BANNED
+        if own.exists():
+            own.unlink(missing_ok=True)  # another host may be faster
+    except OSError as error:
+        raise DurableError(f"the next job may continue from another step than {image.step}: {error}") from error
 
 
 class _Cancelled(Exception):

@@ -30,7 +30,10 @@ _MAX_KEYS = 64
 
 
 class Persister:
-    """Writes snapshots in the background. ``durable``: keys whose files are complete for all ranks of this vault."""
+    """Writes snapshots in the background. ``durable``: keys whose files are complete for all ranks of this vault.
+
+    ``aside``: keys whose files were set aside when the directory was last read.
+    """
 
     def __init__(self, services: Services, *, on_change: Callable[[], None]) -> None:
         self._services = services
@@ -49,6 +52,7 @@ class Persister:
         self._problem = ""
         self._cancel = threading.Event()
         self.durable: set[Key] = set()
+        self.aside: set[Key] = set()
 
     def persist(self, key: Key, ranks: Sequence[LocalRank]) -> None:
         """Start to write the snapshots of this key, unless that has already started."""
@@ -69,6 +73,7 @@ class Persister:
     def note_files(self, files: Sequence[Copy]) -> None:
         """Store which files exist, after the directory was read. What this vault has changed meanwhile is newer."""
         self._on_disk = {key: ranks for key, ranks in self._on_disk.items() if key in self._changed}
+        self.aside = {image.key for image in files if image.is_aside}
         for image in files:
             if image.key in self._on_disk or image.key not in self._changed:
                 self._on_disk.setdefault(image.key, {})[image.rank] = image.root

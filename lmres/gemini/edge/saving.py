@@ -4,7 +4,7 @@
 
 1. Every snapshot with all its parts in this vault can be written, also a copy held for another vault.
 2. Files of newer steps of the same history are removed first. The agents have decided against these steps, so the next
-   run must not take them.
+   run must not take them. Those that are set aside stay, and are marked as banned.
 3. Several snapshots are written at once, and parts that ranks share only once. If the disk is full, older steps of the
    same history are removed, but never the newest complete one.
 4. Without a directory for files, the vault waits until other hosts hold copies.
@@ -24,7 +24,7 @@ from pathlib import Path
 
 from lmres.errors import DurableError
 from lmres.gemini.edge import durable
-from lmres.gemini.edge.durable_write import write_image
+from lmres.gemini.edge.durable_write import ban_after, write_image
 from lmres.gemini.edge.loop import Threads
 from lmres.gemini.edge.services import Services
 from lmres.gemini.inventory import PART_NAMES, Copy, Key
@@ -128,10 +128,12 @@ class Saver:
             if left <= 0:
                 self._tell(key, problems[0] if problems else "")
 
-        def discarded(_: durable.Pruned | None, error: Exception | None) -> None:
+        def discarded(problem: str | None, error: Exception | None) -> None:
             if error is not None or not images:
-                self._tell(key, str(error) if error is not None else "")
+                self._tell(key, str(error) if error is not None else problem or "")
                 return
+            if problem:
+                problems.append(problem)
             for image in images:
                 threads.run(partial(self._write_image, directory, image), written)
 
@@ -139,7 +141,17 @@ class Saver:
         if known is None:
             discarded(None, None)
         else:
-            threads.run(partial(durable.discard_after, directory, self._services.options.run_id, known), discarded)
+            threads.run(partial(self._discard_after, directory, known), discarded)
+
+    def _discard_after(self, directory: str, image: Copy) -> str:
+        """Remove or ban the newer steps, in a thread. Return the problem, if any: it must not prevent the writing."""
+        run_id = self._services.options.run_id
+        durable.discard_after(directory, run_id, image)
+        try:
+            ban_after(directory, run_id, image)
+        except DurableError as error:
+            return str(error)
+        return ""
 
     def _write_image(self, directory: str, image: Copy) -> Path | None:
         """Write one snapshot, in a thread. On failure free disk space and try once more. Raises DurableError."""
@@ -167,7 +179,7 @@ class Saver:
             if self._has_made_room is None:
                 run_id = self._services.options.run_id
                 images = durable.scan(directory, run_id).images
-                ranks = Counter(copy.key for copy in images if copy.root == image.root)
+                ranks = Counter(copy.key for copy in images if copy.root == image.root and not copy.is_aside)
                 keep = [key for key, count in ranks.items() if count == self._world_size()][:1]
                 self._has_made_room = bool(durable.prune(directory, run_id, keep, history=image.root).removed)
             return self._has_made_room

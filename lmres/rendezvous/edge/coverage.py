@@ -26,6 +26,10 @@ log = logging.getLogger("lmres")
 ATTACH_MS = 10_000
 """A worker attaches while its interpreter starts, before it imports anything."""
 HANDS_OFF = "the workers run without protection until their next restart, because it may be the cause of the failures"
+NOT_FINITE = (
+    "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training goes on,"
+    " but only the last finite state is kept: end the job, mend the cause, and start it again"
+)
 NOT_ATTACHED = (
     "lmres is not active in {}, so no step is seen or captured. Let torchrun start the training script itself: not with"
     " python -I, -E or -S, and not through a wrapper that changes PYTHONPATH or starts it as a child process"
@@ -40,6 +44,7 @@ class Coverage:
         self._plan: Plan | None = None
         self._exposure: Exposure | None = None
         self._has_stepped = False
+        self._captured: dict[int, int] = {}  # the newest step of each rank
         self._no_vault = ""
         self.record: Unprotected | None = None
         """For the store; None while this generation has always been protected."""
@@ -52,6 +57,7 @@ class Coverage:
         interval = fixed if isinstance(fixed, int) else replica.first_interval_steps if replica is not None else 1
         with self._lock:
             self._plan, self._has_stepped, self.record = plan, False, None
+            self._captured = {}
             self._exposure = Exposure(restored_step=plan.recovery_step, interval_steps=interval, keeping=keeping)
 
     def worker_note(self, generation: int, rank: int, message: Mapping[str, Any]) -> None:
@@ -64,9 +70,12 @@ class Coverage:
                     self._has_stepped = True
                 case "captured" if isinstance(step, int):
                     exposure.captured(rank, step)
+                    self._captured[rank] = step
                 case "nonfinite" if isinstance(step, int):
-                    found = f"parameters are NaN or infinite at step {step} (first seen on rank {rank})"
-                    self._report(exposure.end(f"{found}; such states are not kept, the last finite one stays", step))
+                    last = self._captured.get(rank, self._plan.recovery_step)
+                    finite = f", where step {last} was finite" if 0 < last < step else ""
+                    reason = NOT_FINITE.format(step=step, rank=rank, finite=finite)
+                    self._report(exposure.end(reason, step), opening="")
                 case "protection" if message.get("armed") is not True and "parts" not in message:
                     exposure.end(f"rank {rank}: {message.get('reason', 'unknown')}")
             self._publish()
@@ -118,7 +127,7 @@ class Coverage:
             or (needs_torch and worker.reported.unwatched is None)  # the watch reports as soon as torch is imported
         ]
 
-    def _report(self, change: Change | None) -> None:
+    def _report(self, change: Change | None, *, opening: str = "the training state is not protected: ") -> None:
         if change is None or self._plan is None:
             return
         event = "protection_armed" if change.is_protected else "protection_off"
@@ -127,7 +136,7 @@ class Coverage:
         if change.is_protected:
             log.info("the training state is protected again: %s", change.reason)
         else:
-            log.warning("the training state is not protected: %s", change.reason)
+            log.warning("%s%s", opening, change.reason)
 
     def _publish(self) -> None:
         assert self._plan is not None and self._exposure is not None

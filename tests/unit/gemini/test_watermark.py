@@ -109,6 +109,14 @@ def test_files_older_than_the_kept_ones_are_deleted():
     assert group.report(has("b", floor=0, durable=keys(40))).delete == keys_in_order(10, 20)
 
 
+def test_no_files_are_deleted_before_a_new_key_is_safe():
+    group = hub(durable_interval=10, keep=2, safe=key(30))
+    for name in "ab":
+        assert group.report(has(name, floor=30, durable=keys(10, 20, 30))).delete == ()
+    group.report(has("a", 31, floor=31, durable=keys(10, 20, 30)))
+    assert group.report(has("b", 31, floor=31, durable=keys(10, 20, 30))).delete == keys_in_order(10)
+
+
 def test_deleted_files_do_not_pile_up():
     group, files = hub(durable_interval=1), {"a": set(), "b": set()}
     for step in range(1, 200):
