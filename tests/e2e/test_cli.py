@@ -18,6 +18,8 @@ from tests.unit.test_docs import PAGES, commands
 
 pytestmark = pytest.mark.e2e
 
+TESTED_ELSEWHERE = ("bench", "drill", "rehearse", "top")
+
 
 def lmres(c: Cluster, *argv: str, code: int | None = 0) -> str:
     """Run the command and return its output. The run is selected by the variables of torchrun. ``code``: the expected
@@ -75,13 +77,13 @@ def look(c: Cluster) -> None:
 
 
 def run_the_commands_of_the_docs(c: Cluster) -> None:
-    """Run them with the names of this run. Those that start a training or need a terminal have tests of their own."""
+    """Run them with the names of this run. Those that start workers or need a terminal have tests of their own."""
     folder, ran = c.folder / "docs", set()
     folder.mkdir()
     ours = {"host0:29400": c.endpoint, "FIRST_NODE:29400": c.endpoint, "my-run": c.run_id, "JOB": c.run_id}
     ours |= {"policy.yaml": str(c.policy), "/path/to/state/*": str(c.nodes["a"].state_dir)}
     ours |= {name: str(folder / Path(name).name) for name in ("/etc/lmres-secret", "incidents.html", "recoveries.json")}
-    calls = (words for page in PAGES for words in commands(page, "lmres") if words[0] not in ("bench", "drill", "top"))
+    calls = (words for page in PAGES for words in commands(page, "lmres") if words[0] not in TESTED_ELSEWHERE)
     for argv in sorted({tuple(ours.get(part, part) for word in words for part in word.split("=")) for words in calls}):
         said = lmres(c, *argv, code=None if argv[0] == "doctor" else 0)  # it may find a problem of this host
         assert argv[0] != "doctor" or ("open_files" in said and "Traceback" not in said), said

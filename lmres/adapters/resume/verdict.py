@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from lmres.adapters.bootstrap.protect import Reporter
 
 MAX_SHOWN = 6
+_WAYS_OUT = "Set workers.resume: auto to continue all the same, or start the loop at LMRES_RESUME_STEP"
 _FIRST_STEP = "fingerprints before and after the first step"
 
 
@@ -108,7 +109,7 @@ class Verdict:
         ):  # another restore of this state must not prove itself by repeating this one
             self._engine.journal.result(0)
         if self._settings.exact_only:
-            raise self._engine.fail(NotExact(f"the run would not continue exactly: {sentence(reasons)}"))
+            raise self._engine.fail(NotExact(f"the run would not continue exactly: {sentence(reasons)}. {_WAYS_OUT}"))
         self._report.returned("state", self._step, sentence(reasons))
 
     def _on_cpu(self) -> int:
