@@ -28,7 +28,7 @@ POLICY = "schema_version: 1\nheartbeat: {timeout_s: 120}\n"  # a run is stopped 
 
 
 def recovery_s(trial: Trial) -> float:
-    """Let the run work alone, kill a worker, and stop the run again once its next warm workers are ready."""
+    """Let the run work alone, kill a worker, and stop the run again after its recovery."""
     signal_all(trial.processes(), signal.SIGCONT)
     time.sleep(BLOCK_S)
     resumed = trial.resumed(trial.kill_worker(trial.agents[1]), START_S)
@@ -72,6 +72,7 @@ def main() -> None:
                 compare(trials, options.blocks, steps)
                 for name in [*trials] * options.kills:
                     recoveries[name].append(recovery_s(trials[name]))
+                    print(f"{name}: recovered in {recoveries[name][-1]:.2f} s", flush=True)
     rows = {
         "step ms": [steps[name].step_ms for name in pythons],
         "recovery s, median": [statistics.median(recoveries[name]) for name in pythons],
