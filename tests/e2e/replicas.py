@@ -76,11 +76,11 @@ class Run(Notes):
     def wait_standby(self) -> None:
         wait_until("a standby", lambda: self.agents.all_events("agent_parked"))
 
-    def wait_back(self, slot: int, pid: int) -> None:
-        """Wait until a new process has made some steps in this slot."""
+    def wait_back(self, slot: int, *pids: int) -> None:
+        """Wait until a process other than these has made some steps in this slot."""
 
         def new_steps() -> bool:
-            return sum(note["pid"] != pid for note in self.notes(slot)[-MORE_STEPS:]) == MORE_STEPS
+            return sum(note["pid"] not in pids for note in self.notes(slot)[-MORE_STEPS:]) == MORE_STEPS
 
         wait_until(f"a new worker in slot {slot}", new_steps)
 

@@ -85,12 +85,14 @@ def test_newcomers_die_while_they_join(tmp_path: Path) -> None:
         pids = run.pid(0), run.pid(1)
         node = run.holder(pids[1])
         os.kill(pids[1], signal.SIGKILL)
+        killed = [pids[1]]
         for generation in (2, 3):
             (newcomer,) = node.worker_pids(generation)
+            killed.append(newcomer)
             time.sleep(0.3 * generation)  # in its set-up, or while it meets the others
             with contextlib.suppress(ProcessLookupError):
                 os.kill(newcomer, signal.SIGKILL)
-        run.wait_back(1, pids[1])
+        run.wait_back(1, *killed)
         run.end()
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
 
