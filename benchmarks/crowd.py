@@ -30,17 +30,17 @@ import psutil
 from lmres.cli.text import table
 from lmres.drill.cluster import free_port, wait_until
 from lmres.errors import StoreError
-from lmres.policy import Recovery
-from lmres.ports import Store, Txn, TxnResult
-from lmres.rendezvous.agent import Agent
-from lmres.rendezvous.edge.driver import Driver
-from lmres.rendezvous.edge.stores.client import StoreClient
-from lmres.rendezvous.edge.stores.opening import open_store
-from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
-from lmres.rendezvous.edge.watching import StoreWatch
-from lmres.rendezvous.records import Keys, Member, RunConfig
-from lmres.rendezvous.rounds import AgentSettings, Inputs, Outcome
-from lmres.rendezvous.store_address import StoreAddress
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.agent.driver import Driver
+from lmres.rendezvous.agent.store_watch import StoreWatch
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
+from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Outcome
+from lmres.store.address import StoreAddress
+from lmres.store.api import Store, Txn, TxnResult
+from lmres.store.client import StoreClient
+from lmres.store.open import open_store
+from lmres.store.tcp.spawn import bind_endpoint, start_server
 
 BEAT_S, LEASE_S = 30.0, 900.0
 FORM_S = 900.0

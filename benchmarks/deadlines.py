@@ -22,13 +22,13 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.measure import show
 from lmres.errors import LmresError, StoreUnavailable, TransferError
-from lmres.gemini.edge.transfer import Puller, PullLimits
-from lmres.gemini.inventory import StatePart
-from lmres.policy import Policy
-from lmres.ports import Put, Txn
-from lmres.rendezvous.edge.stores.tcp import TcpStore
-from lmres.rendezvous.edge.workers.proctree import read_process
-from lmres.rendezvous.edge.workers.stop import stop_workers
+from lmres.gemini.protocol.inventory import StatePart
+from lmres.gemini.vault.replication.transfer import Puller, PullLimits
+from lmres.policy.schema import Policy
+from lmres.rendezvous.workers.proctree import read_process
+from lmres.rendezvous.workers.stop import stop_workers
+from lmres.store.api import Put, Txn
+from lmres.store.tcp.client import TcpStore
 
 WRITE = Txn(success=(Put(key="n", value="1"),))
 WATCHED_S = 6.0

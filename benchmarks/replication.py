@@ -31,9 +31,9 @@ from pathlib import Path
 
 import xxhash
 
-from lmres.gemini.edge.memory import PartIndex, Segment
-from lmres.gemini.edge.transfer import PartServer, Puller
-from lmres.gemini.inventory import StatePart
+from lmres.gemini.memory import PartIndex, Segment
+from lmres.gemini.protocol.inventory import StatePart
+from lmres.gemini.vault.replication.transfer import PartServer, Puller
 
 RUN = "benchmark"
 CALL_BYTES = 4 << 20

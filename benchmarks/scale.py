@@ -27,19 +27,19 @@ from pathlib import Path
 from typing import Any
 
 from lmres.cli.text import table
-from lmres.gemini.inventory import Copy, Holdings, StatePart, topology_text
-from lmres.policy import Recovery
-from lmres.ports import Put, StoreEntry, Txn, TxnResult
-from lmres.rendezvous.agent import Agent
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.decide import Commit, Observed, decide
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.ledger import OBSERVERS
-from lmres.rendezvous.plan import Cause
-from lmres.rendezvous.records import Door, Evidence, Gone, Keys, Lease, Member, Ready, RunConfig
-from lmres.rendezvous.resume import Checkpointing
-from lmres.rendezvous.rounds import AgentSettings, Inputs, Outcome
-from lmres.rendezvous.view import View
+from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Door, Evidence, Gone, Keys, Lease, Member, Ready, RunConfig
+from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Outcome
+from lmres.rendezvous.protocol.store_cache import OBSERVERS
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import Put, StoreEntry, Txn, TxnResult
+from lmres.store.tcp.engine import StoreEngine
 
 SAMPLE = OBSERVERS + 4
 STANDBYS = 8

@@ -33,7 +33,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from lmres.adapters.bootstrap.page import PAGE_BYTES
+from lmres.adapters.runtime.page import PAGE_BYTES
 from lmres.adapters.watch.install import build
 from lmres.adapters.watch.marks import FORWARD, WatchedGroup, WorkerWatch
 

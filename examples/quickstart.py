@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from lmres.drill.cluster import Cluster, ClusterError, Node, exit_on_signals, wait_until
-from lmres.observer.edge.event_files import read_events
+from lmres.observer.event_files import read_events
 from lmres.observer.events import incidents_of_events
 from lmres.rendezvous.phases import PHASES
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import threading
 
 from lmres.errors import StoreUnavailable
-from lmres.ports import Txn, TxnResult
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.edge.stores.limits import check_wait
+from lmres.store.api import Txn, TxnResult
+from lmres.store.limits import check_wait
+from lmres.store.tcp.engine import StoreEngine
 
 
 class _Shared:
@@ -30,7 +30,7 @@ class MemoryStore:
         self._closed = False
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
-        """See ``lmres.ports.Store``. The timeout is not needed."""
+        """See ``lmres.store.api.Store``. The timeout is not needed."""
         del timeout_ms
         with self._shared.changed:
             self._check_open()
@@ -41,7 +41,7 @@ class MemoryStore:
             return result
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
-        """See ``lmres.ports.Store``."""
+        """See ``lmres.store.api.Store``."""
         check_wait(prefixes)
         engine = self._shared.engine
         with self._shared.changed:
@@ -52,13 +52,13 @@ class MemoryStore:
             return engine.changed_since(prefixes, after_revision)
 
     def clone(self) -> MemoryStore:
-        """See ``lmres.ports.Store``."""
+        """See ``lmres.store.api.Store``."""
         other = MemoryStore()
         other._shared = self._shared
         return other
 
     def close(self) -> None:
-        """See ``lmres.ports.Store``."""
+        """See ``lmres.store.api.Store``."""
         with self._shared.changed:
             self._closed = True
             self._shared.changed.notify_all()

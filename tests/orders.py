@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.rendezvous.rounds import Freeze, Look, Outcome, Pause, Save, StopWorkers
+from lmres.rendezvous.protocol.rounds import Freeze, Look, Outcome, Pause, Save, StopWorkers
 
 
 def freeze(outcome: Outcome) -> int | None:

@@ -5,7 +5,7 @@ from pathlib import Path
 from time import thread_time
 from typing import Any
 
-from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.spi.framework import Framework
 
 
 class SkipTimer(Framework):

@@ -2,7 +2,7 @@
 
     adapter: adapter:HouseTrainer        # in the policy; this folder is that of the program
 
-``lmres/adapters/frameworks/interface.py`` describes all that an adapter can do.
+``lmres/adapters/spi/framework.py`` describes all that an adapter can do.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from typing import Any, ClassVar
 
-from lmres.adapters.bootstrap import session as attached
+from lmres.adapters.runtime import agent_link as attached
 
 
 class Session:

@@ -21,8 +21,8 @@ from lmres.cli.text import columns, seconds, table, wrap
 from lmres.drill.bench import FAULTS, QUIET_S, Bench
 from lmres.drill.cluster import Cluster, exit_on_signals
 from lmres.errors import ConfigError
-from lmres.fields import shown
-from lmres.rendezvous.edge.policy_file import load_policy
+from lmres.policy.load import load_policy
+from lmres.policy.messages import shown
 from lmres.rendezvous.options import parse_endpoint
 from lmres.rendezvous.phases import PHASES
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from lmres.errors import ConfigError
-from lmres.fields import shown
+from lmres.policy.messages import shown
 
 
 class Parser(argparse.ArgumentParser):

@@ -10,8 +10,8 @@ from lmres.cli.live import LiveRun
 from lmres.cli.requests import hold_in, reason_or_command
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.dashboard.server import Dashboard
-from lmres.observer.edge.observer import Observer
-from lmres.observer.edge.requests import HoldResult, Kind
+from lmres.observer.client import Observer
+from lmres.observer.requests import HoldResult, Kind
 
 DEFAULT_PORT = 8400
 

@@ -21,8 +21,8 @@ from lmres.drill.schedule import due_faults
 from lmres.drill.score import BurstScore, Effectiveness, effectiveness
 from lmres.drill.trace import length_days, read_trace
 from lmres.errors import ConfigError, ExitCode
-from lmres.policy import AUTO, Policy
-from lmres.rendezvous.edge.policy_file import load_policy
+from lmres.policy.load import load_policy
+from lmres.policy.schema import AUTO, Policy
 
 MAX_MINUTES = 100_000.0
 MAX_LISTED = 10

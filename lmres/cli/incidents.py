@@ -10,19 +10,19 @@ from collections.abc import Sequence
 import msgspec
 
 from lmres.cli.command import Command, CommandOutput, write_file
-from lmres.cli.replicas import find_replicas
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
 from lmres.cli.status import lost_text, unreadable_lines
 from lmres.cli.text import columns, cut, seconds, table, wrap
 from lmres.dashboard.page import build_page
 from lmres.dashboard.trace import trace_of
 from lmres.errors import ConfigError
-from lmres.fields import listed, shown
-from lmres.observer.edge.event_files import read_events
-from lmres.observer.edge.observer import Observer
+from lmres.observer.client import Observer
+from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
 from lmres.observer.incidents import PENDING, Incident, NodePhases, Observation, WorkerActivity, incidents_of_run
+from lmres.observer.replicas import find_replicas
 from lmres.observer.run import Unreadable, unreadable
+from lmres.policy.messages import listed, shown
 from lmres.rendezvous.phases import PHASES
 
 LAST = "last"

@@ -12,13 +12,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from types import TracebackType
 
-from lmres.cli.replicas import find_replicas
-from lmres.observer.edge.observer import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
+from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
 from lmres.observer.incidents import Incident, incidents_of_run
 from lmres.observer.live import Heartbeats, LiveView, Speed, live_view, without_answer
+from lmres.observer.replicas import find_replicas
 from lmres.observer.run import RunSnapshot
 from lmres.observer.status import RunStatus, status_of
-from lmres.rendezvous.edge.stores.limits import MAX_WAIT_PREFIXES
+from lmres.store.limits import MAX_WAIT_PREFIXES
 
 PAUSE_S = 1.0
 LEAST_PAUSE_S = 0.05

@@ -10,21 +10,9 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from lmres.cli import (
-    bench,
-    dashboard,
-    doctor,
-    drill,
-    incidents,
-    policy,
-    requests,
-    secret,
-    simulate,
-    status,
-    top,
-    version,
-)
+from lmres.cli import bench, dashboard, drill, incidents, policy, requests, secret, simulate, status, top, version
 from lmres.cli.command import Command, CommandOutput, Parser, add_json_option
+from lmres.cli.doctor import command as doctor
 from lmres.cli.text import clean
 from lmres.errors import LmresError
 

@@ -7,8 +7,8 @@ import json
 
 from lmres.cli.command import Command, CommandOutput, add_json_option
 from lmres.errors import ConfigError
-from lmres.policy import policy_digest, policy_schema, policy_to_dict, policy_to_yaml
-from lmres.rendezvous.edge.policy_file import load_policy, unavailable
+from lmres.policy.load import load_policy, unavailable
+from lmres.policy.schema import policy_digest, policy_schema, policy_to_dict, policy_to_yaml
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:

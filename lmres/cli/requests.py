@@ -9,15 +9,15 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from lmres.cli.command import Command, CommandOutput, up_to
-from lmres.cli.replicas import find_replicas
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import columns, wrap
 from lmres.errors import ConfigError
-from lmres.fields import shown
-from lmres.observer.edge.observer import Observer
-from lmres.observer.edge.rehearsing import RehearsalResult, refused, rehearse
-from lmres.observer.edge.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
-from lmres.rendezvous.rehearsal import NOT_IN_QUORUM
+from lmres.observer.client import Observer
+from lmres.observer.rehearsal import RehearsalResult, refused, rehearse
+from lmres.observer.replicas import find_replicas
+from lmres.observer.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
+from lmres.policy.messages import shown
+from lmres.rendezvous.protocol.rehearsal import NOT_IN_QUORUM
 
 MAX_REASON_CHARS = 300
 MAX_WAIT_S = 86_400.0

@@ -17,7 +17,7 @@ import os
 from collections.abc import Mapping
 
 from lmres.errors import ConfigError
-from lmres.observer.edge.observer import RunAddress
+from lmres.observer.client import RunAddress
 from lmres.rendezvous.options import STORE_KEYS, split_conf
 
 TORCHRUN_DEFAULT_ID = "none"

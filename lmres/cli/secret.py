@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 
 from lmres.cli.command import Command, CommandOutput
-from lmres.secret import make_secret
+from lmres.system.auth import make_secret
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:

@@ -16,12 +16,12 @@ from lmres.cli.command import Command, CommandOutput, between, write_file
 from lmres.cli.text import columns, table, wrap
 from lmres.drill.trace import DAYS, SERVERS, read_trace
 from lmres.errors import ConfigError
-from lmres.fields import nearest_name, shown
 from lmres.fleet.faults import DAY_S, KINDS, RATES, REPAIR_S, RUN_LOST, Fault, drawn, replayed
 from lmres.fleet.history import measured, restart_s
 from lmres.fleet.sizing import RESTART_S, RESTORE_S_PER_GIB, Advice, PlannedRun, Played, advise
-from lmres.observer.edge.event_files import read_events
-from lmres.rendezvous.edge.policy_file import load_policy
+from lmres.observer.event_files import read_events
+from lmres.policy.load import load_policy
+from lmres.policy.messages import nearest_name, shown
 
 MAX_NODES = 100_000
 LEAST_RUNS, MOST_RUNS = 10, 200

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 import msgspec
 
 from lmres.cli.command import Command, CommandOutput
-from lmres.cli.replicas import find_replicas
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import columns, size_text, table, wrap
-from lmres.observer.edge.observer import Observer, RunAddress
+from lmres.observer.client import Observer, RunAddress
+from lmres.observer.replicas import find_replicas
 from lmres.observer.run import Unreadable
 from lmres.observer.status import NodeStatus, RunStatus
 from lmres.observer.way_back import WayBack

@@ -8,7 +8,7 @@ from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as installed_version
 
 from lmres.cli.command import Command, CommandOutput
-from lmres.policy import SCHEMA_VERSION
+from lmres.policy.schema import SCHEMA_VERSION
 
 
 def _version(package: str) -> str | None:

@@ -30,9 +30,9 @@ import msgspec
 
 from lmres.dashboard.page import build_page, content_policy
 from lmres.errors import ConfigError, LmresError
-from lmres.observer.edge.requests import HoldResult, Kind
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
+from lmres.observer.requests import HoldResult, Kind
 
 TOKEN_HEADER = "X-Lmres-Token"
 MAX_BODY_BYTES = 4096

@@ -16,8 +16,8 @@ from typing import Any
 
 from lmres.drill.cluster import Cluster, ClusterError, T, ends_of_logs, wait_until
 from lmres.errors import LmresError
-from lmres.observer.edge.observer import Observer, RunAddress
-from lmres.observer.edge.requests import stop_run
+from lmres.observer.client import Observer, RunAddress
+from lmres.observer.requests import stop_run
 from lmres.rendezvous.phases import PHASES
 
 FAULTS = ("worker", "node")

@@ -20,10 +20,10 @@ from msgspec import Meta
 
 from lmres.drill.faults import KINDS
 from lmres.errors import ConfigError
-from lmres.fields import nearest_name, shown
-from lmres.policy import AUTO, Count, Line, Policy, Seconds, setting
-from lmres.rendezvous.edge.policy_file import read_text
-from lmres.strict_yaml import Section, read_section
+from lmres.policy.load import read_text
+from lmres.policy.messages import nearest_name, shown
+from lmres.policy.schema import AUTO, Count, Line, Policy, Seconds, setting
+from lmres.policy.strict_yaml import Section, read_section
 
 FOLDER: Final = Path(__file__).parent / "campaigns"
 SHIPPED: Final = tuple(sorted(path.stem for path in FOLDER.glob("*.yaml")))

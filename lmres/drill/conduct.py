@@ -18,9 +18,9 @@ from lmres.drill.schedule import Due
 from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score
 from lmres.drill.watch import DrillWatch
 from lmres.errors import LmresError
-from lmres.observer.edge.observer import Observer, RunAddress
-from lmres.observer.edge.requests import stop_run
-from lmres.policy import AUTO, Policy, policy_to_yaml
+from lmres.observer.client import Observer, RunAddress
+from lmres.observer.requests import stop_run
+from lmres.policy.schema import AUTO, Policy, policy_to_yaml
 
 PROGRAM = Path(__file__).with_name("training.py")
 STEP_S = 0.03

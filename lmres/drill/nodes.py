@@ -17,8 +17,8 @@ from lmres.drill.cluster import Cluster, ClusterError, Node, wait_until
 from lmres.drill.faults import KINDS
 from lmres.drill.score import Planted
 from lmres.drill.watch import DrillWatch
-from lmres.observer.edge.observer import NoSuchRun, Observer
-from lmres.observer.edge.requests import hold_node
+from lmres.observer.client import NoSuchRun, Observer
+from lmres.observer.requests import hold_node
 from lmres.observer.run import Role, RunSnapshot, all_members, node_role
 
 START_S = 180.0

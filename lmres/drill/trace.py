@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.fields import listed, shown
+from lmres.policy.messages import listed, shown
 
 SHIPPED = Path(__file__).parent / "data" / "fault_trace.csv"
 SERVERS = 400

@@ -13,7 +13,7 @@ from typing import Final
 
 from lmres.fleet.faults import OF_HOSTS
 from lmres.fleet.slots import Interruption
-from lmres.scout.hangs import AUTO_LEAST_MS
+from lmres.scout.hangs.timeout import AUTO_LEAST_MS
 
 SOURCES: Final = (
     "captures",

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
 
-from lmres.policy import Recovery
-from lmres.ports import StoreEntry
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.decide import Commit, Observed, Wait, decide
-from lmres.rendezvous.plan import ActiveNode, Cause, Plan, Strike
-from lmres.rendezvous.records import Evidence, Gone, HostHealth, Keys, Member, RunConfig
-from lmres.rendezvous.view import View
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
+from lmres.rendezvous.protocol.planner.decide import Commit, Observed, Wait, decide
+from lmres.rendezvous.protocol.records import Evidence, Gone, HostHealth, Keys, Member, RunConfig
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import StoreEntry
 
 _NOW_MS = 10**12
 _VICTIM, _OTHER, _STANDBY = "victim", "other", "standby"

@@ -16,7 +16,7 @@ from lmres.adapters.resume.pace import CapturePace, Span
 from lmres.fleet.faults import DAY_S, OF_HOSTS, Fault
 from lmres.fleet.losses import DETECT_S, SOURCES, Times, in_quorum, restarting
 from lmres.fleet.slots import Interruption, interruptions
-from lmres.policy import Policy
+from lmres.policy.schema import Policy
 
 WORTH_IT: Final = 0.005
 """A setting other than the default must save at least this part of the time."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from lmres.fleet.faults import OF_HOSTS, Fault
 from lmres.fleet.reactions import reaction
-from lmres.policy import Recovery
+from lmres.policy.schema import Recovery
 
 JOIN_TIMEOUT_S = 600.0
 """The default of ``join_timeout``."""

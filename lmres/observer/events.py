@@ -14,7 +14,6 @@ from typing import Any
 import msgspec
 
 from lmres.errors import ConfigError, RecordError
-from lmres.fields import nearest_name, shown
 from lmres.observer.incidents import (
     PENDING,
     Incident,
@@ -25,10 +24,11 @@ from lmres.observer.incidents import (
     started_again,
     worker_activities,
 )
-from lmres.rendezvous.levels import NOT_REPORTED, depth
-from lmres.rendezvous.plan import Plan
+from lmres.policy.messages import nearest_name, shown
+from lmres.rendezvous.protocol.levels import NOT_REPORTED, depth
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.scout.evidence import WEIGHT_ORDER
-from lmres.scout.sighting import WorkerSight
+from lmres.scout.hangs.report import WorkerSight
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

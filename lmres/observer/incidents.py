@@ -10,13 +10,13 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from lmres.observer.run import has_made_no_step, next_decision, recoveries
-from lmres.rendezvous.decide import Commit, Finish, Wait
-from lmres.rendezvous.joining import run_is_over
-from lmres.rendezvous.levels import RESTORED, lowest
-from lmres.rendezvous.plan import Cause, Plan, Quarantined
-from lmres.rendezvous.records import Evidence, Gone, LastOutput
-from lmres.rendezvous.view import View
-from lmres.scout.sighting import Sighting, WorkerSight
+from lmres.rendezvous.protocol.joining import run_is_over
+from lmres.rendezvous.protocol.levels import RESTORED, lowest
+from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined
+from lmres.rendezvous.protocol.planner.decide import Commit, Finish, Wait
+from lmres.rendezvous.protocol.records import Evidence, Gone, LastOutput
+from lmres.rendezvous.protocol.view import View
+from lmres.scout.hangs.report import Sighting, WorkerSight
 
 PENDING = "pending"
 """The action of an incident without a plan."""

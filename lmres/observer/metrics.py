@@ -14,10 +14,10 @@ from typing import Any, Literal, get_args
 
 from lmres.observer.goodput import StepLedger
 from lmres.rendezvous import phases
-from lmres.rendezvous.levels import LEVELS
-from lmres.rendezvous.plan import Action
-from lmres.rendezvous.records import Keeping, Recovered, Unprotected
-from lmres.rendezvous.rounds import Inputs, Outcome, Standing
+from lmres.rendezvous.protocol.levels import LEVELS
+from lmres.rendezvous.protocol.plan import Action
+from lmres.rendezvous.protocol.records import Keeping, Recovered, Unprotected
+from lmres.rendezvous.protocol.rounds import Inputs, Outcome, Standing
 from lmres.scout.evidence import FailureClass
 
 Values = dict[str, dict[tuple[str, ...], float]]

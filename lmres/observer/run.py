@@ -8,11 +8,11 @@ from typing import Literal
 
 import msgspec
 
-from lmres.policy import Policy, Recovery
-from lmres.rendezvous.decide import Commit, Decision, Finish, Observed, Wait, decide
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Gone, Lease, Member, Ready, Recovered, RunConfig
-from lmres.rendezvous.view import View
+from lmres.policy.schema import Policy, Recovery
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.records import Gone, Lease, Member, Ready, Recovered, RunConfig
+from lmres.rendezvous.protocol.view import View
 
 State = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "failed"]
 RoleName = Literal["active", "standby", "quarantined", "drained", "dismissed", "joined", "gone"]

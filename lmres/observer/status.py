@@ -18,11 +18,11 @@ from lmres.observer.run import (
     unreadable,
 )
 from lmres.observer.way_back import WayBack, way_back, worst_way_back
-from lmres.policy import AUTO, Policy
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Keeping, Member, Ready, Refused, Unprotected
-from lmres.rendezvous.resume import Checkpointing
-from lmres.rendezvous.view import View
+from lmres.policy.schema import AUTO, Policy
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Keeping, Member, Ready, Refused, Unprotected
+from lmres.rendezvous.protocol.view import View
 
 MAX_LOCAL_WORLD_SIZE = 4096
 MAX_UNPROTECTED = 3

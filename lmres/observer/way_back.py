@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from lmres.observer.run import has_made_no_step, recoveries
-from lmres.rendezvous.levels import LEVELS, lowest
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.view import View
+from lmres.rendezvous.protocol.levels import LEVELS, lowest
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.view import View
 
 _WORST_LAST = ("none", "untried", "unknown", *LEVELS, "failed")
 

@@ -1,5 +1,81 @@
-"""Holds the wrappers of a model, under the module path of torchft."""
+"""The wrappers of a model that average its gradients through the manager. The names are torchft's."""
 
-from lmres.quorum.edge.wrappers import DistributedDataParallel, PureDistributedDataParallel
+from __future__ import annotations
 
-__all__ = ["DistributedDataParallel", "PureDistributedDataParallel"]
+from typing import Any
+
+import torch
+from torch import nn
+from torch._C._distributed_c10d import Work
+from torch.nn import parallel
+
+from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
+from lmres.quorum.collectives.program_group import in_backward
+from lmres.quorum.manager import Manager
+
+
+class _Gradients(GradientGroup):
+    """The gradients of a model that is wrapped for this manager. They count only if this replica has got samples."""
+
+    def __init__(self, manager: Manager) -> None:
+        super().__init__(None, 0, 1, replicas=manager.replicas)
+        self._manager = manager
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+        if not in_backward():
+            return super().allreduce(tensors, opts)
+        self._manager.wait_quorum()
+        dealer = self._manager.dealer
+        if dealer is None or not self._elements or self.ddp._comm_hooks:
+            return super().allreduce(tensors, opts)
+        is_first = not self._reductions
+        if dealer.is_idle and tensors[0].is_floating_point():
+            tensors[0].zero_()
+        work = super().allreduce(tensors, opts)
+        if is_first:
+            self._reductions.start(dealer.count())
+        return work
+
+    def _missing(self, living: int) -> float:
+        dealer = self._manager.dealer
+        return 1.0 / dealer.contributors() if dealer is not None else super()._missing(living)
+
+    def _fill(self, flat: torch.Tensor, index: int) -> None:
+        if self._manager.dealer is not None and self._manager.dealer.is_idle:
+            flat.zero_()
+        else:
+            super()._fill(flat, index)
+
+
+class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore[misc]
+    """``torch.nn.parallel.DistributedDataParallel`` over the replicas. Buffers are not synchronized, as in torchft."""
+
+    def __init__(self, manager: Manager, module: torch.nn.Module, **settings: Any) -> None:
+        group = _Gradients(manager)
+        # A new replica could not follow if the buckets were ordered anew after the first step.
+        settings["find_unused_parameters"] = True
+        make_refillable(settings)
+        super().__init__(module, process_group=group, **settings)
+        group.serve(self)
+
+    def will_sync_module_buffers(self) -> bool:
+        """Return False. torch asks before and after each forward. ``broadcast_buffers`` is going to be removed."""
+        return False
+
+
+class PureDistributedDataParallel(nn.Module):  # type: ignore[misc]
+    """Averages each gradient by itself, without torch's reducer. ``DistributedDataParallel`` is faster."""
+
+    def __init__(self, manager: Manager, module: nn.Module) -> None:
+        super().__init__()
+        self.module = module
+
+        def average(parameter: torch.Tensor) -> None:
+            manager.allreduce(parameter.grad)
+
+        for parameter in module.parameters():
+            if parameter.requires_grad:
+                parameter.register_post_accumulate_grad_hook(average)
+
+    def forward(self, *args: Any, **settings: Any) -> Any:
+        return self.module(*args, **settings)

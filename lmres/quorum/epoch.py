@@ -17,8 +17,8 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import count
 
-from lmres.rendezvous.plan import Cause
-from lmres.rendezvous.records import RunConfig
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.records import RunConfig
 
 NEAR_STEPS = 100
 """Repeating so many steps takes well below a tenth of a second."""

@@ -1,5 +1,313 @@
-"""Holds the manager, under the module path of torchft."""
+"""Quorum mode for programs that are written for it, with the names of torchft's API.
 
-from lmres.quorum.edge.manager import Manager, WorldSizeMode
+A step is never lost. If a replica dies, the others finish the same step without it. A new replica gets its state when
+the others begin a step.
+"""
 
-__all__ = ["Manager", "WorldSizeMode"]
+from __future__ import annotations
+
+import atexit
+import functools
+import logging
+import os
+import re
+import zlib
+from collections.abc import Callable
+from datetime import timedelta
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from lmres.adapters.runtime import agent_link as attached
+from lmres.errors import ConfigError
+from lmres.quorum.checkpointing import CheckpointTransport
+from lmres.quorum.collectives.endpoint import RankPlace, connect_replica, leave
+from lmres.quorum.collectives.gloo import reducing
+from lmres.quorum.collectives.nccl import NcclUse
+from lmres.quorum.collectives.program_group import in_backward
+from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
+from lmres.quorum.epoch import Holds
+from lmres.quorum.process_group import ProcessGroupGloo, ProcessGroupNCCL
+
+if TYPE_CHECKING:
+    from lmres.quorum.sampling.sample_assigner import Dealer
+
+log = logging.getLogger("lmres")
+
+_NO_DIGEST = -1 << 40
+"""Of a rank that has averaged nothing. Less than any other one, with any sign."""
+
+
+class WorldSizeMode(Enum):
+    """How many replicas count in a mean. Only DYNAMIC, all living ones, is supported."""
+
+    DYNAMIC = 0
+    FIXED_WITH_SPARES = 1
+
+
+class Manager:
+    """This process among the replicas.
+
+    ``load_state_dict`` and ``state_dict`` set and return the program's state, for new replicas. ``min_replica_size``:
+    without so many replicas training waits. ``replica_id``: the digits at its end are the replica's slot; without any,
+    it gets a free one. ``timeout``: how long a replica may be silent before the others continue without it. ``rank``
+    and ``world_size``: the place of this process within its replica, by default from the environment. ``init_sync``:
+    all replicas start with the state of the first. The other parameters are accepted for torchft's programs. They have
+    no effect on the results: there is no server to connect to, and nothing fails that could be tried again.
+
+    Raises ConfigError if LMRES_QUORUM_ENDPOINT is not set, or if a parameter asks for what quorum mode does not have.
+    """
+
+    first: object = None
+    """The optimizer that begins each step."""
+
+    def __init__(
+        self,
+        pg: ProcessGroupGloo | None = None,
+        load_state_dict: Callable[[Any], None] | None = None,
+        state_dict: Callable[[], Any] | None = None,
+        min_replica_size: int = 1,
+        use_async_quorum: bool = True,
+        timeout: timedelta = timedelta(seconds=5),
+        quorum_timeout: timedelta | None = None,
+        connect_timeout: timedelta | None = None,
+        rank: int | None = None,
+        world_size: int | None = None,
+        world_size_mode: WorldSizeMode = WorldSizeMode.DYNAMIC,
+        store_addr: str | None = None,
+        store_port: int | None = None,
+        lighthouse_addr: str | None = None,
+        replica_id: str | None = None,
+        port: int | None = None,
+        hostname: str | None = None,
+        heartbeat_interval: timedelta | None = None,
+        checkpoint_transport: CheckpointTransport | None = None,
+        init_sync: bool = True,
+        max_retries: int | None = None,
+        quorum_retries: int = 0,
+    ) -> None:
+        _check_supported(pg, world_size_mode, checkpoint_transport)
+        _leave_state_to_replicas()
+        self._use_async_quorum = use_async_quorum
+        self._functions: dict[str, tuple[Callable[[Any], None], Callable[[], Any]]] = {}
+        if load_state_dict is not None and state_dict is not None:
+            self.register_state_dict_fn("default", load_state_dict, state_dict)
+        self._step = self._batches = 0
+        self._least = min_replica_size
+        self._initial = Holds.INITIAL if init_sync else Holds.ALIKE
+        rank = rank if rank is not None else int(os.environ.get("RANK", "0"))
+        ranks = world_size if world_size is not None else int(os.environ.get("WORLD_SIZE", "1"))
+        meeting = None
+        if ranks > 1:
+            host, place = store_addr or os.environ["MASTER_ADDR"], store_port or int(os.environ["MASTER_PORT"])
+            attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
+            found = dist.TCPStore(host, place, is_master=False, wait_for_workers=False)
+            number = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
+            meeting = dist.PrefixStore(f"lmres/quorum/{attempt}/{number}", found)
+        digits = re.search(r"\d+$", replica_id or "")
+        self._membership, self.replicas, self._store = connect_replica(
+            RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, meeting=meeting),
+            timeout_s=timeout.total_seconds(),
+        )
+        self.replicas.state = lambda newcomer, far: self._state()
+        self.replicas.nccl = NcclUse() if isinstance(pg, ProcessGroupNCCL) else None
+        self._units = self.replicas.new_group()
+        self.reductions = Reductions(self.replicas, self._units)
+        self._has_joined = False
+        self._error: Exception | None = None
+        self.dealer: Dealer | None = None
+        """Deals the samples, if the program's sampler knows this manager."""
+        atexit.register(self.shutdown)
+
+    # -- the program's state -------------------------------------------------------------------------------------------
+
+    def register_state_dict_fn(
+        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
+    ) -> None:
+        """Add a part to the state that new replicas get."""
+        if key in self._functions:
+            raise ValueError(f"the state {key!r} is registered already")
+        self._functions[key] = load_state_dict, state_dict
+
+    def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]) -> None:
+        """Do the same as ``register_state_dict_fn``. torchft has both."""
+        self.register_state_dict_fn("set_state_dict_fns", load_state_dict, state_dict)
+
+    def allow_state_dict_read(self) -> None:
+        """Do nothing: the state is read only when a step begins, never beside the training."""
+
+    def disallow_state_dict_read(self) -> None:
+        """Do nothing, see ``allow_state_dict_read``."""
+
+    def state_dict(self) -> dict[str, int]:
+        """Return the counters, for the program's checkpoints."""
+        return {"step": self._step, "batches_committed": self._batches}
+
+    def load_state_dict(self, state_dict: dict[str, int]) -> None:
+        """Set the counters from a checkpoint."""
+        self._step, self._batches = state_dict["step"], state_dict["batches_committed"]
+
+    def _state(self) -> object:
+        return self.state_dict(), {key: save() for key, (_, save) in self._functions.items()}
+
+    # -- a step --------------------------------------------------------------------------------------------------------
+
+    def start_quorum(
+        self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
+    ) -> None:
+        """Begin a step with all living replicas. New ones receive the state here, and wait for that.
+
+        Raises ConfigError if new replicas shall not join in this step, because they always may."""
+        if shrink_only or not allow_heal:
+            raise ConfigError(
+                "start_quorum does not support shrink_only=True and allow_heal=False: replicas always join"
+            )
+        self._raise_reported()
+        self.replicas.contributors.begin_step()
+        if self._has_joined:
+            self.replicas.at_boundary(self._step)
+            # If too few replicas are left to finish this step, a new one must be able to take part in it. The ranks of
+            # a larger replica could not agree on that.
+            self.replicas.can_give = self.replicas.local is None
+            return
+        self._has_joined = True
+        self.replicas.at_boundary(self._step)
+        received = self.replicas.enter(self._membership.join().number, self._initial, least=self._least)
+        if received is not None:
+            counters, parts = received
+            if not self._functions:
+                raise ConfigError("this replica can not take over the others' state: give Manager load_state_dict")
+            self.load_state_dict(counters)
+            for key, (load, _) in self._functions.items():
+                load(parts[key])
+        elif len(self.replicas.slots) == 1:  # the others may have finished the training while this one was away
+            log.warning("no other replica trains, so this one begins with its own state, at step %d", self._step)
+
+    def wait_quorum(self) -> None:
+        """Check that a step has begun: ``start_quorum`` has waited for the replicas."""
+        if not self._has_joined:
+            raise RuntimeError(
+                "no step has begun: call zero_grad() of lmres.quorum.Optimizer, or Manager.start_quorum()"
+            )
+
+    def allreduce(
+        self, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: Any = dist.ReduceOp.AVG
+    ) -> LaterWork:
+        """Start to reduce a tensor over all replicas, by default to its mean. The result is there after ``wait``, and
+        after the backward in which this is called.
+
+        ``should_quantize`` has no effect: the tensor is sent as it is."""
+        self._raise_reported()
+        self.wait_quorum()
+        is_mean = reduce_op == dist.ReduceOp.AVG
+        if is_mean and not tensor.is_floating_point():
+            raise ValueError(f"a mean needs a floating point tensor, found {tensor.dtype}")
+        if in_backward():  # torch waits for the results of hooks where only C++ code runs
+            torch.autograd.Variable._execution_engine.queue_callback(self.reductions.finish)
+        return self.reductions.start(
+            Reduction(
+                tensor=tensor,
+                options=reducing(dist.ReduceOp.SUM if is_mean else reduce_op),
+                restore=functools.partial(tensor.copy_, tensor.clone()),
+                scale=lambda living: 1.0 / living if is_mean else 1.0,
+                answer=LaterWork([tensor], self.reductions.finish),
+                value=tensor,
+            )
+        )
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        """End the step. Return whether the optimizer may step (see ``is_complete``). Raises RuntimeError after
+        ``report_error``."""
+        if self.dealer is not None:
+            self.dealer.check_counted()
+        if not self.is_complete():
+            return False
+        self.replicas.can_give = False
+        self._step += 1
+        self._batches += self.num_participants()
+        return True
+
+    def is_complete(self) -> bool:
+        """Return whether the optimizers may use the gradients. All ranks of this replica must call this.
+
+        It is False only if another replica dies when some of its ranks have given their gradients and others have not.
+        Then the ranks here have means over different replicas, and would not stay equal. All replicas find the same.
+        """
+        self._raise_reported()
+        self.wait_quorum()
+        self.reductions.finish()
+        if self.replicas.local is None:
+            return True
+        changes = self.replicas.contributors.changes
+        digest = zlib.crc32(repr(changes).encode())
+        bounds = torch.tensor([digest, -digest] if changes else [_NO_DIGEST, _NO_DIGEST])
+        self.replicas.run_within("allreduce", ([bounds], reducing(dist.ReduceOp.MAX)))
+        return bool(bounds[0] <= -bounds[1])
+
+    def report_error(self, e: Exception) -> None:
+        """Say that this replica has computed something wrong. It leaves at once, and the others finish the step without
+        it. Its next collective, or the end of the step, raises RuntimeError. A new process gets the others' state."""
+        self._error = e
+        self.shutdown()
+
+    def errored(self) -> Exception | None:
+        """Return what was reported. A failed collective is not: it is repeated."""
+        return self._error
+
+    def _raise_reported(self) -> None:
+        if self._error is not None:
+            raise RuntimeError("this replica has reported an error, so it ends; the others continue") from self._error
+
+    # -- numbers -------------------------------------------------------------------------------------------------------
+
+    def current_step(self) -> int:
+        """Return the number of completed steps."""
+        return self._step
+
+    def batches_committed(self) -> int:
+        """Return the number of batches in all completed steps and replicas."""
+        return self._batches
+
+    def num_participants(self) -> int:
+        """Return the number of replicas in the last mean, or of those that begin a step now. 0 before the first one."""
+        return len(self.replicas.contributors.slots) if self._has_joined else 0
+
+    def participating_rank(self) -> int | None:
+        """Return the place of this replica among ``num_participants``, None before the first step."""
+        if not self._has_joined:
+            return None
+        return self.replicas.contributors.slots.index(self.replicas.slot)
+
+    def is_participating(self) -> bool:
+        """Return whether the gradients of this replica count in this step."""
+        return self._has_joined and not (self.dealer is not None and self.dealer.is_idle)
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Leave. The other replicas continue. This also happens when the program ends."""
+        if self._has_joined:
+            self._has_joined = False
+            leave(self.replicas, self._membership, has_failed=self._error is not None)
+            if self._store.upkeep is not None:
+                self._store.upkeep.stop()
+            self._store.store.bye(timeout_ms=1000)
+
+
+def _check_supported(pg: object, world_size_mode: WorldSizeMode, transport: object) -> None:
+    """Raise ConfigError if the program wants what would change its results."""
+    if pg is not None and not isinstance(pg, ProcessGroupGloo):
+        raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {type(pg).__name__}")
+    if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
+        raise ConfigError("world_size_mode must be DYNAMIC: all living replicas count")
+    if transport is not None and not isinstance(transport, CheckpointTransport):
+        raise ConfigError(
+            f"checkpoint_transport {type(transport).__name__} can not be used: the replicas send the state themselves"
+        )
+
+
+def _leave_state_to_replicas() -> None:
+    """End the protection by this worker's agent: it would bring the program back to a step that is over."""
+    worker = attached.current()
+    if worker is not None and worker.attachment is not None:
+        worker.attachment.engine.give_up("the program uses lmres.quorum, so its state is kept by the other replicas")

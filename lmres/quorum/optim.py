@@ -1,7 +1,55 @@
-"""Holds the wrapper of an optimizer, under the module path of torchft."""
+"""The wrapper of an optimizer that begins and commits steps through the manager. The names are torchft's."""
 
-from lmres.quorum.edge.wrappers import Optimizer
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from lmres.quorum.manager import Manager
+
+
+class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
+    """Wraps an optimizer: ``zero_grad`` begins a step with all living replicas, ``step`` ends it.
+
+    Call ``zero_grad`` before the forward, because a new replica gets its state there. If there are several optimizers,
+    only the one that is used first begins and ends steps.
+    """
+
+    def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
+        self.manager = manager
+        self.optim = optim
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        self.optim.add_param_group(param_group)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.optim.load_state_dict(state_dict)
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = self.optim.state_dict()
+        return state
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        self.manager.first = self.manager.first or self
+        if self.manager.first is self:
+            self.manager.start_quorum()
+        self.optim.zero_grad(set_to_none)
+
+    def step(self, closure: None = None) -> None:
+        if closure is not None:
+            raise ValueError("an optimizer with a closure can not be used in quorum mode")
+        if self.manager.should_commit() if self.manager.first is self else self.manager.is_complete():
+            self.optim.step()
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        groups: list[dict[str, Any]] = self.optim.param_groups
+        return groups
+
+    @property
+    def state(self) -> Any:
+        return self.optim.state
+
 
 OptimizerWrapper = Optimizer
-
-__all__ = ["Optimizer", "OptimizerWrapper"]

@@ -22,8 +22,8 @@ from typing import Final, TypeVar
 from urllib.parse import quote
 
 from lmres.errors import ConfigError
-from lmres.fields import nearest_name, shown
-from lmres.rendezvous.store_address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
+from lmres.policy.messages import nearest_name, shown
+from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
 
 NO_STORE_TYPE: Final = {
     "file": "the file store was removed; use tcp, which needs no other service and also works on one host "

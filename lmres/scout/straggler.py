@@ -13,8 +13,8 @@ without waiting for other ranks and without file access. It consists of computin
 5. If a node has several ranks and all are slow for the same reason, the node is named instead of its ranks. So no rank
    is named while another rank of its node is slow but not yet for enough windows. With one rank per node the two cases
    look the same, and the rank is named.
-6. Two cases are reported without replacing a node (``lmres.rendezvous.edge.scouting``): with two ranks it is only known
-   that they differ, and a slot that is slow with a second node too is not slow because of its node.
+6. Two cases are reported without replacing a node (``lmres.rendezvous.agent.detectors.hang_monitor``): with two ranks
+   it is only known that they differ, and a slot that is slow with a second node too is not slow because of its node.
 
 Slow connections are not judged. In a ring or a tree all ranks wait equally long for the slowest link, and a longer wait
 of all ranks may be another phase of the training. ``RankPace`` counts from the start of the workers; if a counter goes
@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Literal
 
-from lmres.scout.sighting import RankPace
+from lmres.scout.hangs.report import RankPace
 
 WINDOW_STEPS = 10
 WINDOW_MS = 1_000

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from lmres.gemini.edge import client
+from lmres.gemini.client import worker as client
 
 
 @pytest.fixture(autouse=True)

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import xxhash
 
-from lmres.gemini.edge.durable import read_part, scan
-from lmres.gemini.edge.durable_write import write_image
-from lmres.gemini.inventory import Copy, StatePart
+from lmres.gemini.files.layout import read_part, scan
+from lmres.gemini.files.write import write_image
+from lmres.gemini.protocol.inventory import Copy, StatePart
 
 RUN = "run/1"
 TOPOLOGY = "2 ranks as 2 nodes of 1"

@@ -18,12 +18,12 @@ import pytest
 
 from lmres.drill.cluster import free_port, wait_until
 from lmres.errors import StoreError
-from lmres.rendezvous.edge.stores.etcd import EtcdStore
-from lmres.rendezvous.edge.stores.etcd_http import MemberConnection
-from lmres.rendezvous.edge.stores.sockets import Deadline
-from lmres.rendezvous.edge.stores.wire import Role
-from lmres.rendezvous.store_address import EtcdAccess, StoreAddress
-from lmres.secret import Secret
+from lmres.store.address import EtcdAccess, StoreAddress
+from lmres.store.etcd.client import EtcdStore
+from lmres.store.etcd.http import MemberConnection
+from lmres.store.tcp.wire import Role
+from lmres.system.auth import Secret
+from lmres.system.sockets import Deadline
 
 
 def etcd_binary() -> str:

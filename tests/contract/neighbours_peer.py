@@ -4,8 +4,8 @@ import json
 import sys
 import threading
 
-from lmres.rendezvous.edge.neighbours import Neighbours
-from lmres.rendezvous.records import Member
+from lmres.rendezvous.agent.peer_monitor import Neighbours
+from lmres.rendezvous.protocol.records import Member
 from tests.contract.test_neighbours import RUN, member
 
 

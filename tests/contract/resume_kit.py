@@ -274,9 +274,6 @@ def _import_all() -> None:
     import torch.optim.swa_utils
     import torch.utils.data  # noqa: F401
 
-    import lmres.adapters.capture.restore
-    import lmres.adapters.resume.attach  # noqa: F401
-
     for name in sys.argv[1:]:
         importlib.import_module(name)
     if sys.argv[1:]:
@@ -372,10 +369,10 @@ def _keep_groups(job: dict[str, Any]) -> None:
 
 def _attach(job: dict[str, Any], rank: int) -> Any:
 
-    from lmres.adapters.bootstrap import session as worker
-    from lmres.adapters.resume import frames
-    from lmres.adapters.resume.attach import build
+    from lmres.adapters.bootstrap.assemble import build
     from lmres.adapters.resume.settings import ResumeSettings
+    from lmres.adapters.resume.variables import frames
+    from lmres.adapters.runtime import agent_link as worker
 
     frames._users[__file__] = False
     notes = (Path(job["folder"]) / f"notes{rank}").open("a", buffering=1)
@@ -428,7 +425,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
 def _watch(note: Callable[..., None]) -> None:
     """Install the patches of ``adapters/watch``, before or after those of ``_attach``."""
-    from lmres.adapters.bootstrap.page import PAGE_BYTES
+    from lmres.adapters.runtime.page import PAGE_BYTES
     from lmres.adapters.watch.install import build
 
     session = SimpleNamespace(

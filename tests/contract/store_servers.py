@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
-from lmres.rendezvous.edge.stores.tcp import TcpStore
-from lmres.rendezvous.edge.stores.wire import Role
-from lmres.secret import Secret
+from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.wire import Role
+from lmres.system.auth import Secret
 
 LONG_MS = 20_000
 """A timeout that only a failed test reaches, on a busy machine too."""

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.bootstrap import ONPATH, bootstrap_env
-from lmres.rendezvous.edge.workers.process import WorkerProcess
+from lmres.rendezvous.workers.process import WorkerProcess
 from tests.contract.workers_kit import BOUND_S, Watched, read_when_there, until
 
 CRASH = "class Broken(Exception): pass\nraise Broken('the first cause')\n"

@@ -7,18 +7,18 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.gemini import session
-from lmres.gemini.edge.channel import VaultChannel, pack
-from lmres.gemini.edge.loop import Loop
-from lmres.gemini.session import Message
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.messages import Message
+from lmres.gemini.wire.channel import VaultChannel, pack
+from lmres.gemini.wire.loop import Loop
 
-SENT = [session.Withdraw(step) for step in range(3)]
+SENT = [messages.Withdraw(step) for step in range(3)]
 
 
 def send(channel: VaultChannel) -> None:
     """Send more messages to a process that has ended."""
     for _ in range(2):
-        channel.send(session.NotFound())
+        channel.send(messages.NotFound())
 
 
 @pytest.mark.parametrize("act", [send, lambda channel: channel.read_and_close("its process ended")])

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from lmres.policy import Policy
-from lmres.rendezvous.edge.context import AgentContext
-from lmres.rendezvous.edge.crew import MAX_ALIKE, Crew
-from lmres.rendezvous.edge.events import EventLog
-from lmres.rendezvous.edge.workers.guardian import Guardian
-from lmres.rendezvous.plan import Cause
-from lmres.rendezvous.records import LastOutput, Member
+from lmres.policy.schema import Policy
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.reporting.event_log import EventLog
+from lmres.rendezvous.agent.worker_group import MAX_ALIKE, Crew
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.records import LastOutput, Member
+from lmres.rendezvous.workers.guardian import Guardian
 from tests.messages import mentions
 
 SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(120)"]

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 import pytest
 
 from lmres.drill.cluster import free_port
-from lmres.rendezvous.edge.stores.tcp import TcpStore
-from lmres.rendezvous.etcd_seats import KnownMember
+from lmres.store.etcd.embedded.members import KnownMember
+from lmres.store.tcp.client import TcpStore
 from tests.contract.etcd_members import client_of
 
 TIMEOUT_MS = 300

@@ -22,9 +22,10 @@ import pytest
 import xxhash
 
 from lmres.errors import DurableError, VaultError
-from lmres.gemini.edge import durable, durable_write
-from lmres.gemini.edge.durable import prune, read_part, run_folder, scan
-from lmres.gemini.inventory import Key
+from lmres.gemini.files import layout
+from lmres.gemini.files import write as durable_write
+from lmres.gemini.files.layout import prune, read_part, run_folder, scan
+from lmres.gemini.protocol.inventory import Key
 from tests.contract.disk_kit import small_disk
 from tests.contract.durable_kit import RUN, Made, check_whole, make
 
@@ -509,7 +510,7 @@ def test_a_step_is_hidden_before_it_is_removed(tmp_path: Path, monkeypatch: pyte
         raise OSError(errno.EIO, "broken", str(path))
 
     with monkeypatch.context() as patch:
-        patch.setattr(durable.shutil, "rmtree", fail)
+        patch.setattr(layout.shutil, "rmtree", fail)
         assert "broken" in prune(tmp_path, RUN, {(20, 1)}).problems[0]
     assert keys(tmp_path) == [(20, 1, 0)] and len(left(tmp_path)) == 1
     assert prune(tmp_path, RUN, {(20, 1)}).problems == ()

@@ -16,7 +16,7 @@ import pytest
 
 from lmres.adapters.enabled.files import LOCK_NAME, RUN, complete
 from lmres.drill.cluster import free_port
-from lmres.gemini.edge.durable import run_folder, scan
+from lmres.gemini.files.layout import run_folder, scan
 from tests.contract.resume_kit import COMMON, Nursery, Trial
 from tests.contract.vault_kit import until
 from tests.messages import mentions

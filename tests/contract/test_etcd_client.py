@@ -16,18 +16,18 @@ import pytest
 
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreRefused, StoreUnavailable
-from lmres.ports import Compare, DeletePrefix, Get, Put, Range, Txn
-from lmres.rendezvous.edge.connect import connect
-from lmres.rendezvous.edge.stores.etcd import EtcdStore
-from lmres.rendezvous.edge.stores.etcd_http import MemberConnection
-from lmres.rendezvous.edge.stores.etcd_login import Login, ask_for_logins
-from lmres.rendezvous.edge.stores.signed import FOREIGN, SignedStore
-from lmres.rendezvous.edge.stores.sockets import Deadline
-from lmres.rendezvous.etcd_seats import NAME
+from lmres.rendezvous.agent.connect import connect
 from lmres.rendezvous.options import parse_options
-from lmres.rendezvous.records import Keys, RunConfig
-from lmres.rendezvous.store_address import EtcdAccess
-from lmres.secret import Secret
+from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.store.address import EtcdAccess
+from lmres.store.api import Compare, DeletePrefix, Get, Put, Range, Txn
+from lmres.store.etcd.client import EtcdStore
+from lmres.store.etcd.embedded.members import NAME
+from lmres.store.etcd.http import MemberConnection
+from lmres.store.etcd.login import Login, ask_for_logins
+from lmres.store.signed import FOREIGN, SignedStore
+from lmres.system.auth import Secret
+from lmres.system.sockets import Deadline
 from tests.contract.etcd_members import (
     EtcdMember,
     Guarded,

@@ -9,12 +9,12 @@ import psutil
 import pytest
 
 from lmres.drill.cluster import free_port, wait_until
-from lmres.ports import DeletePrefix, Get, Put, Txn
-from lmres.rendezvous.edge.stores.etcd import EtcdStore
-from lmres.rendezvous.edge.stores.etcd_keeper import member_environment
-from lmres.rendezvous.edge.stores.etcd_upkeep import MemberUpkeep, have_one_here
-from lmres.rendezvous.etcd_seats import KnownMember
 from lmres.rendezvous.options import parse_options
+from lmres.store.api import DeletePrefix, Get, Put, Txn
+from lmres.store.etcd.client import EtcdStore
+from lmres.store.etcd.embedded.members import KnownMember
+from lmres.store.etcd.embedded.sidecar import member_environment
+from lmres.store.etcd.embedded.supervisor import MemberUpkeep, have_one_here
 from tests.contract.etcd_members import EtcdMember, answers, client_of, etcd_binary
 from tests.contract.store_servers import LONG_MS
 

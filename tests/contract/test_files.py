@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.edge import durable
-from lmres.gemini.edge.client import WorkerVault
-from lmres.gemini.edge.durable_write import mark_set_aside
-from lmres.gemini.inventory import MAX_COPIES, Holdings, Key, to_report
-from lmres.gemini.restore import RestoreChoice, choose
-from lmres.gemini.session import SetAside
-from lmres.policy import parse_policy
-from lmres.rendezvous.edge.events import EventLog
-from lmres.rendezvous.vault_orders import VaultScene, setting_aside
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.files import layout
+from lmres.gemini.files.write import mark_set_aside
+from lmres.gemini.protocol.inventory import MAX_COPIES, Holdings, Key, to_report
+from lmres.gemini.protocol.messages import SetAside
+from lmres.gemini.protocol.restore import RestoreChoice, choose
+from lmres.policy.schema import parse_policy
+from lmres.rendezvous.agent.reporting.event_log import EventLog
+from lmres.rendezvous.protocol.vault_orders import VaultScene, setting_aside
 from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.contract.test_safekeeping import FIRST, SECOND, Agent
@@ -41,11 +41,11 @@ def write(files: Path, step: int, origin: int = 1, *, history: int = 0, ranks: t
     for rank in ranks:
         made = make(step=step, origin=origin, rank=rank, length=64)
         replace(made, image=replace(made.image, history=history)).write(files, run_id=RUN)
-    return durable.step_folder(durable.run_folder(files, RUN), Key(step, origin))
+    return layout.step_folder(layout.run_folder(files, RUN), Key(step, origin))
 
 
 def keys(files: Path) -> set[tuple[int, int]]:
-    folders = [folder.name.split("-") for folder in durable.run_folder(files, RUN).glob("step-*")]
+    folders = [folder.name.split("-") for folder in layout.run_folder(files, RUN).glob("step-*")]
     return {(int(step), int(origin[1:])) for _, step, origin in folders}
 
 
@@ -140,8 +140,8 @@ def test_an_error_is_not_taken_for_an_empty_directory(
 
     with monkeypatch.context() as patch:
         patch.setattr(Path, call, fail)
-        found = durable.scan(tmp_path, RUN)
-        assert durable.prune(tmp_path, RUN, {(20, 1)}).removed == ()
+        found = layout.scan(tmp_path, RUN)
+        assert layout.prune(tmp_path, RUN, {(20, 1)}).removed == ()
     assert str(tmp_path) in getattr(found, field)
     assert bool(found.unlisted) != bool(found.unreadable)
 
@@ -275,12 +275,12 @@ def test_only_steps_that_are_understood_are_removed(tmp_path: Path) -> None:
     rewrite(folders[0] / "rank-000001.json", version=9)
     (folders[1] / "rank-000001.json").write_text("{")
     (folders[2] / "notes.txt").write_text("mine")
-    (folders[3] / durable.SET_ASIDE).touch()
+    (folders[3] / layout.SET_ASIDE).touch()
     rewrite(folders[4] / "rank-000001.json", history=7)
     (folders[5] / "rank-000001.json").unlink()
-    assert durable.prune(tmp_path, RUN, {(8, 1)}, history=1, ranks=(1,)).removed == ()
-    assert durable.prune(tmp_path, RUN, {(8, 1)}, history=1, ranks=(0,)).removed == ((6, 1), (7, 1))
-    assert durable.discard_after(tmp_path, RUN, make(step=0).image).removed == ((8, 1),)
+    assert layout.prune(tmp_path, RUN, {(8, 1)}, history=1, ranks=(1,)).removed == ()
+    assert layout.prune(tmp_path, RUN, {(8, 1)}, history=1, ranks=(0,)).removed == ((6, 1), (7, 1))
+    assert layout.discard_after(tmp_path, RUN, make(step=0).image).removed == ((8, 1),)
 
 
 def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stack: ExitStack, tmp_path: Path) -> None:
@@ -288,10 +288,10 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
     folders = {step: write(files, step, history=1) for step in (672, 704, 705)}
     other = write(files, 900, 0)
     for folder in (folders[704], folders[705], other):
-        (folder / durable.SET_ASIDE).touch()
+        (folder / layout.SET_ASIDE).touch()
 
     def next_job() -> tuple[int, int]:
-        found = durable.scan(files, RUN)
+        found = layout.scan(files, RUN)
         assert not found.problems
         copies = to_report((), [image for image in found.images if image.origin])
         return chosen(Holdings(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=copies))
@@ -363,7 +363,7 @@ def test_a_state_that_is_given_up_is_written_and_a_new_job_continues_from_it(
     (event,) = until(lambda: events_in(tmp_path), "the event is written")
     assert (event["event"], event["step"], event["problem"]) == ("checkpoint_set_aside", 7, "")
     assert Path(event["folder"]).parents[1] == Path(event["directory"]) == directory
-    assert durable.prune(directory, RUN, {(9, 1)}).removed == ()
+    assert layout.prune(directory, RUN, {(9, 1)}).removed == ()
     node = node_of(stack, tmp_path / "next", directory)
     restore(node, 5, node.vault.freeze(0), (7, 1), (0,))
     worker = worker_of(stack, node, 5)
@@ -403,7 +403,7 @@ def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(st
     for step in (2, 3, 4):
         capture(worker, step)
     assert until(lambda: node.told("set_aside"), "it is set aside")[0]["problem"] == ""
-    assert [(copy.key, copy.rank) for copy in durable.scan(tmp_path / "files", RUN).images] == [
+    assert [(copy.key, copy.rank) for copy in layout.scan(tmp_path / "files", RUN).images] == [
         ((1, 1), 0),
         ((1, 1), 1),
     ]
@@ -442,5 +442,5 @@ def test_the_last_finite_state_is_written_and_stays(stack: ExitStack, tmp_path: 
     for node in group.nodes:
         until(lambda node=node: node.told("durable") and not node.status()["is_rescuing"], "step 7 is written")
     assert {(copy.step, copy.place) for copy in group.freeze(1)[0]} == {(7, "memory"), (7, "durable")}
-    assert durable.prune(files, RUN, {(100, 1)}).removed == ()
-    assert [(copy.step, copy.rank) for copy in durable.scan(files, RUN).images] == [(7, 0), (7, 1)]
+    assert layout.prune(files, RUN, {(100, 1)}).removed == ()
+    assert [(copy.step, copy.rank) for copy in layout.scan(files, RUN).images] == [(7, 0), (7, 1)]

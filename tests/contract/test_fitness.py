@@ -11,13 +11,14 @@ from typing import Any
 import psutil
 import pytest
 
-from lmres.policy import Detection, HealthPolicy, Policy
-from lmres.rendezvous.edge import fitness as watching
-from lmres.rendezvous.edge.fitness import Fitness
-from lmres.rendezvous.edge.workers.guardian import Guardian
-from lmres.scout.edge import health, readers
-from lmres.scout.edge.readers import CannotRead
-from lmres.scout.health import Judge, MemoryReading
+from lmres.policy.schema import Detection, HealthPolicy, Policy
+from lmres.rendezvous.agent.detectors import health_monitor as watching
+from lmres.rendezvous.agent.detectors.health_monitor import Fitness
+from lmres.rendezvous.workers.guardian import Guardian
+from lmres.scout.health.probes import readers
+from lmres.scout.health.probes import run as health
+from lmres.scout.health.probes.readers import CannotRead
+from lmres.scout.health.verdict import Judge, MemoryReading
 from tests.contract.test_crew import ME, context, eventually
 from tests.messages import mentions
 

@@ -11,13 +11,13 @@ from typing import Any
 import psutil
 import pytest
 
-from lmres.policy import HealthPolicy
-from lmres.scout.edge import readers
-from lmres.scout.edge.gpus import Gpus
-from lmres.scout.edge.health import CheckedHost, look_once
-from lmres.scout.edge.readers import CannotRead, KernelLog
-from lmres.scout.edge.site_command import SiteCommand
-from lmres.scout.health import Gpu
+from lmres.policy.schema import HealthPolicy
+from lmres.scout.health.probes import readers
+from lmres.scout.health.probes.gpus import Gpus
+from lmres.scout.health.probes.readers import CannotRead, KernelLog
+from lmres.scout.health.probes.run import CheckedHost, look_once
+from lmres.scout.health.probes.site_command import SiteCommand
+from lmres.scout.health.verdict import Gpu
 
 BOUND_S = 20.0
 

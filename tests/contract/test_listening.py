@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.listening import ANY, listen_on
-from lmres.rendezvous.edge.master_port import MasterPort
+from lmres.rendezvous.agent.master_port import MasterPort
+from lmres.system.listen import ANY, listen_on
 
 
 def test_a_port_is_used_again_at_once() -> None:

@@ -7,7 +7,7 @@ import sys
 
 LINES = 2000
 PROGRAM = f"""
-from lmres.rendezvous.edge.log_lines import log, setup_logging
+from lmres.rendezvous.agent.reporting.log_output import log, setup_logging
 setup_logging("info")
 for number in range({LINES}):
     log.info("line %d %s", number, "x" * 200)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from lmres.errors import StoreUnavailable
-from lmres.rendezvous.edge.stores.sockets import Deadline, lookup
+from lmres.system.sockets import Deadline, lookup
 
 
 def test_a_late_answer_is_for_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from lmres.drill.cluster import free_port, wait_until
-from lmres.listening import ANY, Ports
-from lmres.observer.edge.metrics import AgentMetrics, listen_for_prometheus
+from lmres.observer.exporter import AgentMetrics, listen_for_prometheus
+from lmres.system.listen import ANY, Ports
 
 ALERTS = Path(__file__).parents[2] / "examples" / "grafana" / "alerts.yaml"
 LINE = "metrics for Prometheus: "
@@ -80,7 +80,7 @@ def test_only_a_run_on_one_host_hides_its_metrics(address: str, place: str) -> N
 
 def test_a_silent_client_does_not_stay(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only one client is served at a time, so that many can not harm the agent."""
-    monkeypatch.setattr("lmres.observer.edge.metrics.CLIENT_S", 0.1)
+    monkeypatch.setattr("lmres.observer.exporter.CLIENT_S", 0.1)
     port = free_port()
     url = start(port)[1].removeprefix(LINE)
     with socket.create_connection(("127.0.0.1", port)):

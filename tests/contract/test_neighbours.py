@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from lmres.rendezvous.edge.neighbours import MAX_ACCEPTED, NeighbourHello, Neighbours, read_hello
-from lmres.rendezvous.records import Member
-from lmres.secret import Secret
+from lmres.rendezvous.agent.peer_monitor import MAX_ACCEPTED, NeighbourHello, Neighbours, read_hello
+from lmres.rendezvous.protocol.records import Member
+from lmres.system.auth import Secret
 
 RUN = "contract"
 ROOT = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.scout.edge.oom import GROUP, HOST, KERNEL, OomWatch
+from lmres.scout.health.probes.oom import GROUP, HOST, KERNEL, OomWatch
 from tests.contract.test_crew import Harness, eventually
 
 EATER = "import os\nopen({procs!r}, 'w').write(str(os.getpid()))\nx = bytearray(400 << 20)\nimport time; time.sleep(60)"

@@ -12,25 +12,25 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.bootstrap import page
-from lmres.rendezvous.edge.workers import progress
-from lmres.rendezvous.records import Paused
+from lmres.adapters.runtime import page
+from lmres.rendezvous.protocol.records import Paused
+from lmres.rendezvous.workers import progress
 from tests.contract.test_crew import Harness, eventually
 
 ROOT = str(Path(__file__).parents[2])
 PROGRAM = """
 import os, sys, time
 sys.path[:0] = [{root!r}]
-from lmres.adapters.bootstrap import session as sessions
+from lmres.adapters.runtime import agent_link
 from lmres.adapters.bootstrap.attach import attach
-from lmres.adapters.bootstrap.page import COUNTERS, COUNTERS_AT
+from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT
 from lmres.adapters.bootstrap.protect import Reporter
-from lmres.adapters.resume import standing as standings
-from lmres.adapters.resume.standing import CanNotSave, WorkerPause
+from lmres.adapters.resume import pause as pausing
+from lmres.adapters.resume.pause import CanNotSave, WorkerPause
 attach(os.environ["LMRES_WORKER_FDS"])
-session = sessions.current()
+session = agent_link.current()
 reporter = Reporter(session)
-standings.STAND_S = {stand_s}
+pausing.STAND_S = {stand_s}
 standing = WorkerPause(reporter)
 def save():
     if step < {not_before}:

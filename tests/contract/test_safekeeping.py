@@ -14,18 +14,19 @@ from typing import Any
 import pytest
 
 from lmres.errors import VaultAway, VaultError
-from lmres.gemini import retry
-from lmres.gemini.edge import durable, vault
-from lmres.gemini.edge.client import WorkerVault
-from lmres.gemini.edge.vault import SOCKET_NAME, Vault
-from lmres.gemini.inventory import Holdings
-from lmres.policy import Policy, parse_policy
-from lmres.rendezvous.edge import safekeeping
-from lmres.rendezvous.edge.safekeeping import Safekeeping
-from lmres.rendezvous.plan import ActiveNode, Plan
-from lmres.rendezvous.records import Member
-from lmres.rendezvous.rounds import Save
-from lmres.rendezvous.vault_orders import VaultScene
+from lmres.gemini.client import agent as vault
+from lmres.gemini.client.agent import SOCKET_NAME, Vault
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.policy.schema import Policy, parse_policy
+from lmres.rendezvous.agent import vault_controller
+from lmres.rendezvous.agent.vault_controller import Safekeeping
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.rounds import Save
+from lmres.rendezvous.protocol.vault_orders import VaultScene
+from lmres.system import backoff
 from tests.contract.test_crew import context
 from tests.contract.vault_kit import BOUND_S, RUN, Node, capture, check_whole, until
 from tests.messages import mentions
@@ -238,7 +239,7 @@ def test_what_must_outlast_the_host_lies_in_files_below_the_agents_folder(
         agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
         saved = until(lambda: agent.safe.saved, "it is said what became of it")
         assert (saved.step, saved.origin, saved.problem) == (1, 1, "")
-        assert [found.key.step for found in durable.scan(tmp_path / "kept", RUN).images] == [1]
+        assert [found.key.step for found in layout.scan(tmp_path / "kept", RUN).images] == [1]
         worker.close()
     finally:
         agent.safe.close()
@@ -300,7 +301,7 @@ def test_a_vault_is_replaced_while_the_workers_go_on(
 def test_where_no_vault_can_be_had_it_is_said_once_and_tried_again(
     agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retry, "DISTANCES_MS", (0,))
+    monkeypatch.setattr(backoff, "DISTANCES_MS", (0,))
     worker = agent.begin(scene(FIRST))
     starts: list[int] = []
 
@@ -310,7 +311,7 @@ def test_where_no_vault_can_be_had_it_is_said_once_and_tried_again(
 
     with monkeypatch.context() as broken:
         broken.setattr(Vault, "start", fail)
-        broken.setattr(safekeeping, "STATUS_EVERY_S", 0.05)
+        broken.setattr(vault_controller, "STATUS_EVERY_S", 0.05)
         kill(agent.pid())
         until(lambda: len(starts) > 3, "it is tried again")
         assert agent.told.count("gone") == 2, "it has died; no other can be had"

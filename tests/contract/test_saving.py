@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.edge import durable
-from lmres.gemini.edge.client import WorkerVault
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.files import layout
 from tests.contract.disk_kit import small_disk
 from tests.contract.test_vault_copies import SIZE, Group
 from tests.contract.vault_kit import BOUND_S, RUN, Node, capture, check_whole, restore, until
@@ -45,7 +45,7 @@ def saved(node: Node) -> str:
 
 def on_disk(place: Path) -> list[tuple[int, int]]:
     """Return step and rank of each complete snapshot."""
-    return sorted((found.key.step, found.rank) for found in durable.scan(place, RUN).images)
+    return sorted((found.key.step, found.rank) for found in layout.scan(place, RUN).images)
 
 
 def test_own_snapshots_and_copies_of_a_lost_host_are_written_to_files(stack: ExitStack, tmp_path: Path) -> None:

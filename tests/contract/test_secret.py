@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import ConfigError, NotTrusted, StoreProtocolError, StoreUnavailable
-from lmres.ports import Put, Range, Txn
-from lmres.rendezvous.edge.stores import wire
-from lmres.rendezvous.edge.stores.signed import FOREIGN, SignedStore
-from lmres.rendezvous.edge.stores.tcp import TcpStore
-from lmres.secret import (
+from lmres.store.api import Put, Range, Txn
+from lmres.store.signed import FOREIGN, SignedStore
+from lmres.store.tcp import wire
+from lmres.store.tcp.client import TcpStore
+from lmres.system.auth import (
     ANSWER_BYTES,
     CHALLENGE_BYTES,
     VAULT,

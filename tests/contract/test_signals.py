@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from torch.distributed.elastic.multiprocessing import SignalException, api
 
-from lmres.rendezvous.edge import torch_agent
-from lmres.rendezvous.edge.handler import LmresHandler
+from lmres.rendezvous import torch_agent
+from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import parse_options
 
 TOLD = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)

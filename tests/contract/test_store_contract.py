@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StoreUnavailable
-from lmres.ports import (
+from lmres.store.api import (
     MAX_KEY_BYTES,
     MAX_TXN_OPS,
     MAX_VALUE_BYTES,
@@ -25,7 +25,7 @@ from lmres.ports import (
     Txn,
     TxnResult,
 )
-from lmres.rendezvous.edge.stores.limits import MAX_TXN_BYTES, TxnRejected
+from lmres.store.limits import MAX_TXN_BYTES, TxnRejected
 from tests.contract.etcd_members import client_of, running_etcd
 from tests.contract.store_servers import LONG_MS, run_python, running_server
 from tests.memory_store import MemoryStore
@@ -394,8 +394,8 @@ def test_exactly_one_of_eight_threads_wins_each_round(store: Store) -> None:
 
 _COUNT = """
 import sys
-from lmres.ports import Compare, Get, Put, Txn
-from lmres.rendezvous.edge.stores.tcp import TcpStore
+from lmres.store.api import Compare, Get, Put, Txn
+from lmres.store.tcp.client import TcpStore
 store = TcpStore(("127.0.0.1", int(sys.argv[1])), client_id=sys.argv[3])
 count, done = int(sys.argv[2]), 0
 while done < count:

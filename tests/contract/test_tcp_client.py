@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import ConfigError, StoreProtocolError, StoreRefused, StoreUnavailable
-from lmres.ports import Range, Txn
-from lmres.rendezvous.edge.stores import wire
-from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
-from lmres.rendezvous.edge.stores.tcp import TcpStore
+from lmres.store.api import Range, Txn
+from lmres.store.tcp import wire
+from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.spawn import bind_endpoint, start_server
 from tests.contract.store_servers import LONG_MS, RunningServer, read_to_end, running_server
 
 READ_ALL = Txn(success=(Range(prefix=""),))

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
-from lmres.ports import Get, Put, Range, Txn
-from lmres.rendezvous.edge.stores import wire
-from lmres.rendezvous.edge.stores.limits import TxnRejected
-from lmres.rendezvous.edge.stores.tcp import TcpStore
+from lmres.store.api import Get, Put, Range, Txn
+from lmres.store.limits import TxnRejected
+from lmres.store.tcp import wire
+from lmres.store.tcp.client import TcpStore
 from tests.contract.store_servers import LONG_MS, RunningServer, eventually, read_to_end, running_server
 from tests.open_files import open_files
 
@@ -116,7 +116,7 @@ def test_the_server_ignores_signals_to_end(server: RunningServer) -> None:
 _PARENT = """
 import os, sys, time
 from pathlib import Path
-from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
+from lmres.store.tcp.spawn import bind_endpoint, start_server
 listener = bind_endpoint(["127.0.0.1"], 0)
 port = listener.getsockname()[1]
 process = start_server(listener, log_path=Path(sys.argv[1]))
@@ -158,7 +158,7 @@ def _gone(pid: int) -> bool:
 
 def test_a_killed_client_counts_as_one_that_left_without_a_bye(tmp_path: Path) -> None:
     code = (
-        "import sys, time; from lmres.rendezvous.edge.stores.tcp import TcpStore; "
+        "import sys, time; from lmres.store.tcp.client import TcpStore; "
         "TcpStore(('127.0.0.1', int(sys.argv[1])), client_id='c').connect_probe(timeout_ms=20000); "
         "s = TcpStore(('127.0.0.1', int(sys.argv[1])), client_id='c'); s.connect_probe(timeout_ms=20000); "
         "print('up', flush=True); time.sleep(60)"

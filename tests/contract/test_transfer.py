@@ -16,10 +16,10 @@ import pytest
 import xxhash
 
 from lmres.errors import DigestMismatch, PartMissing, TransferError, VaultError
-from lmres.gemini.edge.channel import pack
-from lmres.gemini.edge.transfer import CHUNK_BYTES, Puller, PullLimits
-from lmres.gemini.inventory import StatePart
-from lmres.gemini.session import Await, GetPart, PartFollows
+from lmres.gemini.protocol.inventory import StatePart
+from lmres.gemini.protocol.messages import Await, GetPart, PartFollows
+from lmres.gemini.vault.replication.transfer import CHUNK_BYTES, Puller, PullLimits
+from lmres.gemini.wire.channel import pack
 from tests.contract.transfer_kit import (
     BOUND_S,
     RUN,

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import VaultAway, VaultError
-from lmres.gemini.edge.client import WorkerVault
-from lmres.gemini.edge.vault import Vault
-from lmres.gemini.session import VaultOptions
+from lmres.gemini.client.agent import Vault
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.messages import VaultOptions
 from tests.contract.vault_kit import (
     BOUND_S,
     RUN,

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.edge.client import WorkerVault
-from lmres.gemini.inventory import Copy
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.inventory import Copy
 from tests.contract.test_vault_copies import Group
 from tests.contract.vault_kit import log_bytes, own_bytes, restore, shared_bytes, until, wait_grant
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from lmres.errors import StateError, VaultError
-from lmres.gemini.session import Prepare
+from lmres.gemini.protocol.messages import Prepare
 from tests.contract import vault_kit
 from tests.contract.vault_kit import (
     BOUND_S,

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import VaultAway
-from lmres.gemini.edge import unix
-from lmres.gemini.edge.channel import pack
-from lmres.gemini.edge.client import WorkerVault
-from lmres.gemini.edge.mapped import Restored
-from lmres.gemini.session import GrantSlot, Prepare, SlotMemory, WorkerWelcome
+from lmres.gemini.client.mapped import Restored
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.messages import GrantSlot, Prepare, SlotMemory, WorkerWelcome
+from lmres.gemini.wire import unix
+from lmres.gemini.wire.channel import pack
 from tests.contract.vault_kit import (
     BOUND_S,
     Group,

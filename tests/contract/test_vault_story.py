@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import VaultAway
-from lmres.gemini.edge.client import WorkerVault
-from lmres.gemini.inventory import Holdings, Key
-from lmres.gemini.restore import RestoreChoice, choose, copies_of
-from lmres.gemini.session import Assignment, Prepare
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.inventory import Holdings, Key
+from lmres.gemini.protocol.messages import Assignment, Prepare
+from lmres.gemini.protocol.restore import RestoreChoice, choose, copies_of
 from tests.contract.vault_kit import BOUND_S, Node, capture, check_whole, until, wait_grant
 
 SIZE = 1 << 18

@@ -19,14 +19,14 @@ import psutil
 import pytest
 
 from lmres.adapters.bootstrap import bootstrap_env
-from lmres.adapters.bootstrap.modules import unpack
-from lmres.adapters.bootstrap.session import WATCH_VARIABLE
-from lmres.rendezvous.edge.workers import fork_process
-from lmres.rendezvous.edge.workers.fork_process import ForkedChild, ForkProcess
-from lmres.rendezvous.edge.workers.fork_server import _MAX_EXCLUDED, FIRST_GUESS, ForkServer
-from lmres.rendezvous.edge.workers.process import WorkerProcess
-from lmres.rendezvous.edge.workers.stop import stop_workers
-from lmres.rendezvous.edge.workers.warm_fit import Launch
+from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
+from lmres.adapters.runtime.modules import unpack
+from lmres.rendezvous.workers import fork_process
+from lmres.rendezvous.workers.fork_process import ForkedChild, ForkProcess
+from lmres.rendezvous.workers.fork_server import _MAX_EXCLUDED, FIRST_GUESS, ForkServer
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.stop import stop_workers
+from lmres.rendezvous.workers.warm_fit import Launch
 from tests.contract.workers_kit import BOUND_S, Watched, gone, read_when_there, until, wait_gone
 
 SOME = ("json", "decimal", "multiprocessing", "logging", "concurrent.futures")
@@ -489,7 +489,7 @@ def _installed(pair: Pair, monkeypatch: pytest.MonkeyPatch, text: str) -> dict[s
     """Install a package in the user's site folder, which is moved into the test's folder."""
     if sys.prefix != sys.base_prefix:
         monkeypatch.setattr(sys, "executable", os.path.realpath(sys.executable))  # a venv has no user's site folder
-        monkeypatch.setattr("lmres.rendezvous.edge.workers.warm_fit.sys.executable", sys.executable)
+        monkeypatch.setattr("lmres.rendezvous.workers.warm_fit.sys.executable", sys.executable)
     base = pair.folder / "base"
     folder = base / "lib" / f"python{sys.version_info[0]}.{sys.version_info[1]}" / "site-packages"
     folder.mkdir(parents=True)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from lmres.rendezvous.edge.workers.stacks import read_stacks
-from lmres.scout.sighting import MAX_STACK_LINES, GroupSight
+from lmres.rendezvous.workers.stacks import read_stacks
+from lmres.scout.hangs.report import MAX_STACK_LINES, GroupSight
 from tests.contract.resume_kit import Nursery, Trial
 from tests.contract.watch_kit import Two, Worker
 from tests.contract.workers_kit import until

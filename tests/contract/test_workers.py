@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.rendezvous.edge.workers import patch, proctree
-from lmres.rendezvous.edge.workers.guardian import RESTARTS, Guardian
-from lmres.rendezvous.edge.workers.process import FDS_VARIABLE, STATUS_LOST
-from lmres.rendezvous.edge.workers.progress import LAYOUT, MAGIC, VERSION, ProgressPage
-from lmres.rendezvous.edge.workers.reports import LINE_BYTES, ReportReader
-from lmres.rendezvous.edge.workers.stop import stop_workers
+from lmres.rendezvous.workers import patch, proctree
+from lmres.rendezvous.workers.guardian import RESTARTS, Guardian
+from lmres.rendezvous.workers.process import FDS_VARIABLE, STATUS_LOST
+from lmres.rendezvous.workers.progress import LAYOUT, MAGIC, VERSION, ProgressPage
+from lmres.rendezvous.workers.reports import LINE_BYTES, ReportReader
+from lmres.rendezvous.workers.stop import stop_workers
 from tests.contract.workers_kit import (
     BOUND_S,
     PYTHON,
@@ -409,7 +409,7 @@ def test_another_process_with_a_workers_pid_is_not_killed() -> None:
 # An agent that starts a worker and a guardian, prints their pids, and sends pulses until it is asked to end.
 AGENT = """
 import os, sys, time
-from lmres.rendezvous.edge.workers.guardian import Guardian
+from lmres.rendezvous.workers.guardian import Guardian
 from tests.contract.workers_kit import PYTHON, Watched
 timeout_s, script, path = float(sys.argv[1]), sys.argv[2], sys.argv[3]
 watched = Watched()

@@ -14,10 +14,10 @@ from typing import Any
 
 import xxhash
 
-from lmres.gemini.edge.channel import MessageReader
-from lmres.gemini.edge.memory import PartIndex, Segment
-from lmres.gemini.edge.transfer import PartServer
-from lmres.gemini.inventory import StatePart
+from lmres.gemini.memory import PartIndex, Segment
+from lmres.gemini.protocol.inventory import StatePart
+from lmres.gemini.vault.replication.transfer import PartServer
+from lmres.gemini.wire.channel import MessageReader
 
 BOUND_S = 30.0
 RUN = "run/1"

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from lmres.gemini.edge.client import WorkerVault
-from lmres.gemini.edge.mapped import Grant, Restored
-from lmres.gemini.edge.vault import SOCKET_NAME, Vault
-from lmres.gemini.inventory import Copy
-from lmres.gemini.session import Assignment, Prepare, VaultOptions, VaultPeer
+from lmres.gemini.client.agent import SOCKET_NAME, Vault
+from lmres.gemini.client.mapped import Grant, Restored
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.inventory import Copy
+from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions, VaultPeer
 from tests.open_files import open_files
 
 BOUND_S = 30.0
@@ -195,7 +195,7 @@ WRITER = """
 import sys, time
 sys.path.insert(0, sys.argv[1])
 from tests.contract.vault_kit import capture, wait_grant
-from lmres.gemini.edge.client import WorkerVault
+from lmres.gemini.client.worker import WorkerVault
 path, rank, generation, first, size = sys.argv[2], *map(int, sys.argv[3:7])
 worker = WorkerVault.connect(path, rank=rank, generation=generation)
 worker.reserve(shared_bytes=size, own_bytes=4096)

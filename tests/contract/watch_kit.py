@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from lmres.adapters.bootstrap import bootstrap_env
-from lmres.adapters.bootstrap.session import WATCH_VARIABLE
+from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
 from lmres.drill.cluster import free_port
-from lmres.rendezvous.edge.workers.process import FDS_VARIABLE, WorkerPipe, start_tied
-from lmres.rendezvous.edge.workers.progress import PageView
-from lmres.rendezvous.edge.workers.reports import ReportReader
+from lmres.rendezvous.workers.process import FDS_VARIABLE, WorkerPipe, start_tied
+from lmres.rendezvous.workers.progress import PageView
+from lmres.rendezvous.workers.reports import ReportReader
 from tests.contract.workers_kit import BOUND_S, until
 
 PROGRAM = Path(__file__).parent / "programs" / "watched.py"

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from lmres.rendezvous.edge.workers.monitor import WorkerMonitor
-from lmres.rendezvous.edge.workers.process import WorkerProcess
+from lmres.rendezvous.workers.monitor import WorkerMonitor
+from lmres.rendezvous.workers.process import WorkerProcess
 
 BOUND_S = 30.0
 """The limit of a wait for something that must happen. It is generous, because tests run on busy machines."""

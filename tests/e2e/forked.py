@@ -32,14 +32,14 @@ from typing import Any
 
 from lmres.adapters.bootstrap import ONPATH
 from lmres.adapters.bootstrap.fork_server import MARK_VARIABLE
-from lmres.rendezvous.edge.workers.fork_process import adopting
-from lmres.rendezvous.edge.workers.warm_fit import LAUNCH_VARIABLES
+from lmres.rendezvous.workers.fork_process import adopting
+from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
 from tests.e2e.forked_workers import TOKEN_LENGTH, begin, end_with_parent, split_off
 
 PROGRAM = "exec(__import__('tests.e2e.forked', fromlist=['serve']).serve({}))"
 """That of the helper. Its module ``__main__`` has no other names, so it can become that of a worker."""
 IMPORTS = ("numpy", "torch", "torch.distributed.run", "torch.nn.parallel", "torch.optim",
-           "torch.profiler._cupti_monitor", "lmres.rendezvous.edge.handler",
+           "torch.profiler._cupti_monitor", "lmres.rendezvous.handler",
            "lmres.adapters.bootstrap.attach")  # fmt: skip
 COMPILER = "torch._dynamo"
 """Optimizers import it. Programs with other frameworks set variables before that, so they import it themselves."""

@@ -27,7 +27,7 @@ from typing import Any
 
 from lmres.adapters.bootstrap import ONPATH
 from lmres.adapters.bootstrap.fork_server import FD_VARIABLE, MARK_VARIABLE
-from lmres.oom_score import FORK_SERVER, set_score
+from lmres.system.oom_score import FORK_SERVER, set_score
 
 TOKEN_LENGTH = 32
 """That of the workers' token, which must fit into the environment of the process that all are forked from."""
@@ -49,7 +49,7 @@ def split_off(fits: Callable[[Mapping[str, str]], bool]) -> CodeType | str | Non
 
 def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) -> None:
     """Let this agent send a request for each fork server."""
-    from lmres.rendezvous.edge.workers import fork_process, fork_server
+    from lmres.rendezvous.workers import fork_process, fork_server
 
     start_server, adopting = fork_process.start_server, fork_process.adopting
     lock = threading.Lock()

@@ -1,8 +1,8 @@
 """Importing this shortens the limits for hangs, which are minutes. For ``Cluster.imported``, not for a test itself."""
 
-from lmres.scout import hangs, localize
+from lmres.scout.hangs import localize, timeout
 
-hangs.AUTO_LEAST_MS = hangs.WAY_BACK_LEAST_MS = 3_000
-hangs.SLOW_LEAST_MS = localize.SLOW_LEAST_MS = 20_000  # type: ignore[attr-defined]
+timeout.AUTO_LEAST_MS = timeout.WAY_BACK_LEAST_MS = 3_000
+timeout.SLOW_LEAST_MS = localize.SLOW_LEAST_MS = 20_000  # type: ignore[attr-defined]
 localize.AUTO_EXCUSE_MS = 0
 localize.MAX_EXCUSES = 1

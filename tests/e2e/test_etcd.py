@@ -11,8 +11,8 @@ from pathlib import Path
 
 import psutil
 
-from lmres.ports import Range, Txn
-from lmres.secret import make_secret
+from lmres.store.api import Range, Txn
+from lmres.system.auth import make_secret
 from tests.contract.etcd_members import client_of, etcd_binary, running_etcd
 from tests.e2e.cluster import PROGRAM, Cluster, cluster, wait_until
 from tests.e2e.hosts import hosts

@@ -3,9 +3,9 @@
 from dataclasses import replace
 from pathlib import Path
 
-from lmres.ports import Put, Range, Txn
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.records import Keys
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.records import Keys
+from lmres.store.api import Put, Range, Txn
 from tests.contract.etcd_members import client_of, running_etcd
 from tests.contract.quorum.test_agents import DEAD, listed
 from tests.contract.quorum.test_earlier_job import QUORUM

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from lmres.gemini.edge.durable import scan
-from lmres.gemini.inventory import whole_in_files
-from lmres.rendezvous.resume import TELL_MS
+from lmres.gemini.files.layout import scan
+from lmres.gemini.protocol.inventory import whole_in_files
+from lmres.rendezvous.protocol.planner.resume import TELL_MS
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import Run, running

@@ -16,9 +16,9 @@ import psutil
 import pytest
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from lmres.cli.checks_run import check_run
+from lmres.cli.doctor.run import check_run
 from lmres.cli.main import main
-from lmres.observer.edge.observer import RunAddress
+from lmres.observer.client import RunAddress
 from tests.e2e.cluster import free_port, wait_until, without_numpy
 from tests.e2e.hosts import hosts
 from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes, received_at_entry, training

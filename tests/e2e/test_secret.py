@@ -12,7 +12,7 @@ import psutil
 
 from lmres.cli.main import main
 from lmres.errors import ExitCode
-from lmres.observer.edge.observer import Observer, RunAddress
+from lmres.observer.client import Observer, RunAddress
 from tests.e2e.cluster import cluster, wait_until
 
 

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from lmres.adapters.enabled.files import complete
-from lmres.gemini.edge.durable import scan
+from lmres.gemini.files.layout import scan
 from tests.e2e.cluster import Node, cluster, wait_until, without_numpy
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.running import Run, ends, running

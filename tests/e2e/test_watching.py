@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from lmres.observer.edge.observer import Observer, RunAddress
-from lmres.observer.edge.requests import stop_run
+from lmres.observer.client import Observer, RunAddress
+from lmres.observer.requests import stop_run
 from tests.e2e.cluster import Cluster, cluster, wait_until
 
 FLAGS = (

@@ -154,10 +154,10 @@ def test_each_start_of_the_workers_keeps_its_log(tmp_path: Path) -> None:
 CAN_NOT_KILL = """
 import dataclasses, sys
 from torch.distributed.run import main
-from lmres.rendezvous.edge import crew
+from lmres.rendezvous.agent import worker_group as group
 
-nothing, crew.UNKILLABLE_S = crew.stop_workers([], 0), 1.0
-crew.stop_workers = lambda workers, *_, **__: dataclasses.replace(nothing, unkillable=tuple(w.pid for w in workers))
+nothing, group.UNKILLABLE_S = group.stop_workers([], 0), 1.0
+group.stop_workers = lambda workers, *_, **__: dataclasses.replace(nothing, unkillable=tuple(w.pid for w in workers))
 main(sys.argv[4:])
 """
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
-from lmres.gemini.inventory import Copy, Holdings, StatePart, topology_text
-from lmres.policy import Recovery
-from lmres.ports import StoreEntry
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.decide import Commit, Decision, Finish, Observed, Wait, decide
-from lmres.rendezvous.joining import end_of_run
-from lmres.rendezvous.leaving import unsaved
-from lmres.rendezvous.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.records import (
+from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.joining import end_of_run
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
+from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.preemption import unsaved
+from lmres.rendezvous.protocol.records import (
     Banned,
     Done,
     Evidence,
@@ -35,10 +35,10 @@ from lmres.rendezvous.records import (
     Saved,
     StopRequest,
 )
-from lmres.rendezvous.resume import Checkpointing
-from lmres.rendezvous.view import View
+from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import classify_exception, classify_exit
-from lmres.scout.sighting import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.store.api import StoreEntry
 
 
 class Story:

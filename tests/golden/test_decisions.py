@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
 from tests.golden.story import Story, started
 
 LOST = ("torch.distributed.DistBackendError", "Connection closed by peer [10.0.0.98]:41234")

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from lmres.rendezvous.ladder import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT
+from lmres.rendezvous.protocol.planner.fallback import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT
 from tests.golden.story import Story, started
 
 WAY_BACK = (NO_WAY_BACK, "step 7 was reached, but the program does not stand where it stood")

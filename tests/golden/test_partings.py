@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.ports import StoreEntry
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.leases import LeaseTable
-from lmres.rendezvous.parting import Partings
-from lmres.rendezvous.records import Gone, Keys, Lease, Member, Parted
-from lmres.rendezvous.view import View
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.leases import LeaseTable
+from lmres.rendezvous.protocol.peer_loss import Partings
+from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, Parted
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import StoreEntry
 
 INTERVAL, TIMEOUT = 500, 5000
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.scout.edge.gpus import Gpus
+from lmres.scout.health.probes.gpus import Gpus
 from tests.gpu.part import row, seconds
 
 

@@ -24,7 +24,7 @@ def main() -> None:
             missing.append(package)
     without_gpu = given.cpu and missing == ["nvidia-ml-py"]
     assert not missing or without_gpu, f"missing: {', '.join(missing)}. See tests/gpu.sh --pack"
-    from lmres.cli.checks_launch import check_plugin
+    from lmres.cli.doctor.launch import check_plugin
 
     found = check_plugin()
     assert found.status == "ok", f"{found.found} {found.advice}"

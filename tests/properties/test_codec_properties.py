@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lmres.errors import RecordError
-from lmres.rendezvous import records
-from lmres.rendezvous.codec import TYPE_KEY, decode, encode
-from lmres.rendezvous.plan import Cause, ExceptionInfo, Plan, Streak
-from lmres.rendezvous.records import PLACES, Lease
+from lmres.rendezvous.protocol import records
+from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, encode
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan, Streak
+from lmres.rendezvous.protocol.records import PLACES, Lease
 from tests.unit.rendezvous.test_codec import RECORDS
 
 KINDS: tuple[type, ...] = tuple(type(r) for r in RECORDS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.quorum.dealing import Pool, after_step, dealt
+from lmres.quorum.sampling.assignment import Pool, after_step, dealt
 
 SLOTS = range(4)
 

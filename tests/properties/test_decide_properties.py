@@ -7,13 +7,13 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lmres.gemini.inventory import Copy, Holdings, StatePart, topology_text
-from lmres.policy import Recovery
-from lmres.ports import StoreEntry
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.decide import Commit, Observed, decide
-from lmres.rendezvous.plan import ActiveNode, Cause, Plan, Quarantined, Streak, Strike
-from lmres.rendezvous.records import (
+from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Quarantined, Streak, Strike
+from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, valid_holdings
+from lmres.rendezvous.protocol.records import (
     Banned,
     Done,
     Evidence,
@@ -27,8 +27,8 @@ from lmres.rendezvous.records import (
     RunConfig,
     StopRequest,
 )
-from lmres.rendezvous.resume import Checkpointing, valid_holdings
-from lmres.rendezvous.view import View
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import StoreEntry
 
 KEYS = Keys(run="p")
 NODES = st.sampled_from("abcde")

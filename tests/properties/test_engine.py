@@ -6,9 +6,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from lmres.ports import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.edge.stores.limits import TxnRejected, check_txn
+from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.limits import TxnRejected, check_txn
+from lmres.store.tcp.engine import StoreEngine
 
 KEYS = ("a", "a/b", "a/b/c", "a/ü", "b", "b/\U0001f600")
 PREFIXES = ("", "a", "a/", "a/b", "b/", "c")
@@ -23,7 +23,7 @@ branches = st.lists(ops, max_size=5).map(tuple)
 
 
 class Model:
-    """The rules of ``lmres.ports.Store`` in their simplest form, with full copies and linear searches."""
+    """The rules of ``lmres.store.api.Store`` in their simplest form, with full copies and linear searches."""
 
     def __init__(self) -> None:
         self.entries: dict[str, StoreEntry] = {}

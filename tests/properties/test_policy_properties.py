@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lmres.errors import ConfigError
-from lmres.policy import (
+from lmres.policy.schema import (
     Policy,
     diff_policies,
     parse_policy,
@@ -20,8 +20,8 @@ from lmres.policy import (
     policy_to_dict,
     policy_to_yaml,
 )
+from lmres.policy.strict_yaml import Section
 from lmres.rendezvous.options import KEYS, encode_run_id, parse_endpoint, parse_options
-from lmres.strict_yaml import Section
 
 NAMES = [*(f.name for f in fields(Policy)), "interval_s", "timeout_s", "durable", "<<", "=", "~"]
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=20) | st.dates()

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.scout.localize import Localized, Suspect, localize
-from lmres.scout.sighting import PHASES, GroupSight, OpMark, RankPace, Sighting, WorkerSight
+from lmres.scout.hangs.localize import Localized, Suspect, localize
+from lmres.scout.hangs.report import PHASES, GroupSight, OpMark, RankPace, Sighting, WorkerSight
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
 
 TIMEOUT_MS = 3_000

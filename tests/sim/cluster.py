@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from lmres.ports import DeletePrefix, Put, Txn, TxnResult
+from lmres.store.api import DeletePrefix, Put, Txn, TxnResult
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

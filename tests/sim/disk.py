@@ -6,25 +6,25 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from lmres.gemini.edge import durable
-from lmres.gemini.inventory import Copy, Key
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import Copy, Key
 
 RUN = "sim"
 
 
 def removed_by(
-    remove: Callable[[str], durable.Pruned], files: Iterable[Copy], aside: Collection[Key]
+    remove: Callable[[str], layout.Pruned], files: Iterable[Copy], aside: Collection[Key]
 ) -> tuple[Key, ...]:
     """``remove`` gets a directory with these snapshots, of which the steps in ``aside`` are set aside."""
     with TemporaryDirectory() as directory:
         for copy in files:
-            folder = durable.step_folder(durable.run_folder(directory, RUN), copy.key)
+            folder = layout.step_folder(layout.run_folder(directory, RUN), copy.key)
             folder.mkdir(parents=True, exist_ok=True)
-            for name, parts in durable.data_files(copy).items():
+            for name, parts in layout.data_files(copy).items():
                 Path(folder, name).write_bytes(bytes(sum(copy.part(part).length for part in parts)))
-            Path(folder, durable.manifest_name(copy.rank)).write_bytes(durable.encode_manifest(RUN, copy))
+            Path(folder, layout.manifest_name(copy.rank)).write_bytes(layout.encode_manifest(RUN, copy))
             if copy.key in aside:
-                Path(folder, durable.SET_ASIDE).touch()
+                Path(folder, layout.SET_ASIDE).touch()
         pruned = remove(directory)
     assert not pruned.problems, pruned.problems
     return pruned.removed

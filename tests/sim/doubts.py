@@ -10,10 +10,10 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from lmres.gemini.inventory import Key
-from lmres.rendezvous.plan import Cause, Plan
-from lmres.rendezvous.records import Evidence, HostHealth
-from lmres.scout.localize import Suspect
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.records import Evidence, HostHealth
+from lmres.scout.hangs.localize import Suspect
 from tests.sim.invariants import truth
 
 if TYPE_CHECKING:

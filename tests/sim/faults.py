@@ -8,12 +8,22 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from lmres.gemini.inventory import Key
-from lmres.ports import Get, Put, Txn
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.parting import Break, PeerAnswer
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Done, Evidence, Formed, Hold, Member, Ready, Rehearsal, RunConfig, StopRequest
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import (
+    Done,
+    Evidence,
+    Formed,
+    Hold,
+    Member,
+    Ready,
+    Rehearsal,
+    RunConfig,
+    StopRequest,
+)
+from lmres.store.api import Get, Put, Txn
 from tests.sim.cluster import MEMBERS
 from tests.sim.looks import FOR_EVER_MS, Desync
 

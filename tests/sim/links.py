@@ -12,8 +12,8 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from lmres.rendezvous.parting import Break, PeerAnswer, neighbours, speaks_of_death
-from lmres.rendezvous.records import Parted
+from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
+from lmres.rendezvous.protocol.records import Parted
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

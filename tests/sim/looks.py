@@ -14,7 +14,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from lmres.scout.sighting import GroupSight, OpMark, Phase, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupSight, OpMark, Phase, Sighting, WorkerSight
 from tests import orders
 
 if TYPE_CHECKING:

@@ -11,28 +11,29 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from lmres.gemini.edge import durable
-from lmres.gemini.watermark import GroupVerdict
-from lmres.ports import Compare, Get, Put, Txn
-from lmres.rendezvous import blame, departure, ladder, leaving, looking, parting, pausing, planning, vacancies
-from lmres.rendezvous import decide as deciding
-from lmres.rendezvous import resume as resuming
-from lmres.rendezvous.agent import Agent
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.joining import Joining
-from lmres.rendezvous.leases import LeaseTable, SeenLease
-from lmres.rendezvous.ledger import Ledger
-from lmres.rendezvous.records import Done, Evidence, Finished, Formed, Ready
-from lmres.rendezvous.rounds import StopWorkers
-from lmres.rendezvous.view import View
-from lmres.scout.localize import Suspect, localize
-from lmres.scout.sighting import Sighting
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.watermark import GroupVerdict
+from lmres.rendezvous.protocol import hang_reports, pausing, peer_loss, preemption, preemption_state
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.joining import Joining
+from lmres.rendezvous.protocol.leases import LeaseTable, SeenLease
+from lmres.rendezvous.protocol.planner import blame, fallback, planning, vacancies
+from lmres.rendezvous.protocol.planner import decide as deciding
+from lmres.rendezvous.protocol.planner import resume as resuming
+from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready
+from lmres.rendezvous.protocol.rounds import StopWorkers
+from lmres.rendezvous.protocol.store_cache import Ledger
+from lmres.rendezvous.protocol.view import View
+from lmres.scout.hangs.localize import Suspect, localize
+from lmres.scout.hangs.report import Sighting
+from lmres.store.api import Compare, Get, Put, Txn
 
 Patch = Callable[[], Any]
 _observe, _seen, _choose = LeaseTable.observe, LeaseTable.seen, resuming.choose
 _localize, _witnesses = localize, blame.witnesses
 _run_on = deciding._run_on
-_farewell, _with_files = leaving.farewell, leaving.with_files
+_farewell, _with_files = preemption.farewell, preemption.with_files
 _create, _decide, _observed, _outcome = Ledger.create, deciding.decide, Agent._observed, Agent._outcome
 
 
@@ -217,10 +218,10 @@ def _own_buffer_only(self: GroupVerdict, held: Any) -> bool:
 # -- witnesses --------------------------------------------------------------------------------------------------------
 
 
-def _left_without_lease(self: parting.Partings, view: View, leases: LeaseTable, member: Any, now_ms: int) -> Any:
+def _left_without_lease(self: peer_loss.Partings, view: View, leases: LeaseTable, member: Any, now_ms: int) -> Any:
     """Two notes, and the lease is not looked at."""
-    notes = parting._standing(view, leases, member.node_id)
-    return 0 if len(notes) >= parting.needed_witnesses(view) else None
+    notes = peer_loss._standing(view, leases, member.node_id)
+    return 0 if len(notes) >= peer_loss.needed_witnesses(view) else None
 
 
 def _notes_outlive_heartbeats(view: View, leases: LeaseTable, node_id: str) -> dict[int, str]:
@@ -304,12 +305,12 @@ def _rehearse_anywhere(rules: Any, head: Any) -> Any:
 
 
 MUTANTS: dict[str, Patch] = {
-    "one_ends_the_job": _replaced(leaving, "farewell", _one_ends_the_job),
-    "writer_forgotten": _replaced(leaving, "with_files", _writer_forgotten),
-    "files_not_waited_for": _replaced(departure, "unsaved", lambda view, head: ()),
-    "withdrawn_alarm_counts": _replaced(looking, "alarmed", _alarmed_for_ever),
-    "who_waits_is_blamed": _replaced(looking, "localize", _who_waits_is_blamed),
-    "unclear_hang_is_blamed": _replaced(looking, "localize", _doubts_are_clear),
+    "one_ends_the_job": _replaced(preemption, "farewell", _one_ends_the_job),
+    "writer_forgotten": _replaced(preemption, "with_files", _writer_forgotten),
+    "files_not_waited_for": _replaced(preemption_state, "unsaved", lambda view, head: ()),
+    "withdrawn_alarm_counts": _replaced(hang_reports, "alarmed", _alarmed_for_ever),
+    "who_waits_is_blamed": _replaced(hang_reports, "localize", _who_waits_is_blamed),
+    "unclear_hang_is_blamed": _replaced(hang_reports, "localize", _doubts_are_clear),
     "reports_are_witnesses": _replaced(blame, "witnesses", _reports_are_witnesses),
     "unclear_finding_evicts": _replaced(vacancies, "to_be_replaced", _anybody_is_replaced),
     "slow_ones_have_failed": _replaced(blame, "witnesses", _slow_ones_have_failed),
@@ -317,10 +318,10 @@ MUTANTS: dict[str, Patch] = {
     "trust_is_not_asked": _replaced(deciding, "newest_trusted", lambda view, head: None),
     "doubts_are_forgotten": _replaced(resuming, "doubts_of", lambda head, trusted: ()),
     "nobody_stands_still": _replaced(pausing, "moving", lambda view, head: ()),
-    "one_witness_is_enough": _replaced(parting, "needed_witnesses", lambda view: 1),
-    "lease_is_not_asked": _replaced(parting.Partings, "_left_ms", _left_without_lease),
-    "witnesses_are_not_heard": _replaced(parting.Partings, "find", lambda *_: None),
-    "notes_outlive_heartbeats": _replaced(parting, "_standing", _notes_outlive_heartbeats),
+    "one_witness_is_enough": _replaced(peer_loss, "needed_witnesses", lambda view: 1),
+    "lease_is_not_asked": _replaced(peer_loss.Partings, "_left_ms", _left_without_lease),
+    "witnesses_are_not_heard": _replaced(peer_loss.Partings, "find", lambda *_: None),
+    "notes_outlive_heartbeats": _replaced(peer_loss, "_standing", _notes_outlive_heartbeats),
     "holdings_not_waited_for": _replaced(deciding, "untold", lambda view, head, but: ()),
     "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda member, revision, held, **_: True),
     "newest_state_passed_over": _replaced(resuming, "choose", _choose_the_last_but_one),
@@ -328,11 +329,11 @@ MUTANTS: dict[str, Patch] = {
     "state_of_some_ranks": _replaced(resuming, "choose", _choose_half),
     "copies_elsewhere_overlooked": _replaced(resuming, "choose", _give_up_at_once),
     "safe_image_overwritten": _replaced(GroupVerdict, "reusable", _own_buffer_only),
-    "way_back_taken_for_ever": _replaced(ladder, "way_back_failed", lambda *_, **__: False),
-    "state_given_up_at_once": _replaced(ladder, "MAX_FAILURES", 1),
+    "way_back_taken_for_ever": _replaced(fallback, "way_back_failed", lambda *_, **__: False),
+    "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
     "state_not_set_aside": _replaced(deciding, "resumed", _nothing_set_aside),
     "silence_means_no_state": _replaced(deciding, "unknown", lambda view, known: {}),
-    "any_history_pruned": _replaced(durable, "_may_remove", lambda *_: True),
+    "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
     "rehearsal_without_pause": _replaced(deciding, "_run_on", _rehearse_anywhere),
     "plan_without_compare": _replaced(Ledger, "create", _create_blindly),
     "plan_after_separate_look": _replaced(Ledger, "create", _create_after_look),
@@ -349,14 +350,16 @@ MUTANTS: dict[str, Patch] = {
     "lost_agent_keeps_workers": _replaced(Agent, "_outcome", _lost_keep_working),
     "acts_on_own_proposal": _replaced(Agent, "_settled", _act_on_proposal),
     "displaced_agent_writes": _replaced(Ledger, "_registration", _unfenced),
-    "same_incarnation_again": lambda: mock.patch("lmres.rendezvous.joining.replace", lambda me, incarnation: me),
+    "same_incarnation_again": lambda: mock.patch(
+        "lmres.rendezvous.protocol.joining.replace", lambda me, incarnation: me
+    ),
     "foreign_records_believed": _replaced(View, "_belongs", lambda self, record, key: True),
     "torn_lease_skipped": _replaced(LeaseTable, "observe", _torn_lease_skipped),
     "name_never_taken": _replaced(Joining, "_name_is_free", _name_always_free),
     "quarantine_forgotten": _replaced(planning, "_still_held", lambda view, item: False),
-    "success_of_one": lambda: mock.patch("lmres.rendezvous.agent.decide", _finish_early),
-    "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.agent.decide", _standby_counts),
-    "slots_by_name": lambda: mock.patch("lmres.rendezvous.agent.decide", _slots_by_name),
+    "success_of_one": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _finish_early),
+    "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _standby_counts),
+    "slots_by_name": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _slots_by_name),
     "broken_connection_blames": _replaced(blame, "charged_node", _blame_anybody),
 }
 """Name to patch. ``README.md`` says what each breaks."""

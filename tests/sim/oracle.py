@@ -7,20 +7,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from lmres.errors import RecordError
-from lmres.gemini.inventory import Key
-from lmres.ports import Put, Txn
-from lmres.rendezvous import records
-from lmres.rendezvous.codec import TYPE_KEY, decode
-from lmres.rendezvous.plan import ActiveNode, Plan
-from lmres.rendezvous.records import (
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol import records
+from lmres.rendezvous.protocol.codec import TYPE_KEY, decode
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.planner.resume import valid_holdings
+from lmres.rendezvous.protocol.records import (
     Gone,
     Keys,
     Member,
     Paused,
 )
-from lmres.rendezvous.resume import valid_holdings
-from lmres.rendezvous.rounds import End, Outcome
-from lmres.scout.sighting import Sighting
+from lmres.rendezvous.protocol.rounds import End, Outcome
+from lmres.scout.hangs.report import Sighting
+from lmres.store.api import Put, Txn
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers

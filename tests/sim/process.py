@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING
 
-from lmres.gemini.inventory import Holdings, Key
-from lmres.ports import Txn, TxnResult
-from lmres.rendezvous.agent import Agent
-from lmres.rendezvous.leaving import Notice, heard
-from lmres.rendezvous.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.records import Banned, Evidence, Lease, Member, Parted, Paused, RunConfig, Saved
-from lmres.rendezvous.rounds import AgentSettings, Inputs, Leave, Outcome, Save
+from lmres.gemini.protocol.inventory import Holdings, Key
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
+from lmres.rendezvous.protocol.preemption import Notice, heard
+from lmres.rendezvous.protocol.records import Banned, Evidence, Lease, Member, Parted, Paused, RunConfig, Saved
+from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Leave, Outcome, Save
 from lmres.scout.evidence import Weight, classify_exception, classify_exit
-from lmres.scout.sighting import Sighting
+from lmres.scout.hangs.report import Sighting
+from lmres.store.api import Txn, TxnResult
 from tests import orders
 
 if TYPE_CHECKING:

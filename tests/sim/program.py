@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, TypeAlias
 
-from lmres.rendezvous.ladder import MISMATCH, NO_WAY_BACK
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers

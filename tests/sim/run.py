@@ -22,7 +22,7 @@ def run_seed(seed: int, *, scenario: Scenario | None = None, trace: bool = False
     if everything:
         for part in (world.states, world.links, world.looks, world.doubts, world.cluster):
             part.on = True
-    with mock.patch("lmres.rendezvous.agent.KEPT_GENERATIONS", KEPT_GENERATIONS):
+    with mock.patch("lmres.rendezvous.protocol.agent.KEPT_GENERATIONS", KEPT_GENERATIONS):
         _run(world)
     return world
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from lmres.policy import Recovery
+from lmres.policy.schema import Recovery
 
 THEMES = ("workers", "pauses", "store", "comings", "ends", "success", "garbage")
 

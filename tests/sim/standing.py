@@ -11,8 +11,8 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Literal
 
-from lmres.rendezvous.pausing import NEXT_BOUNDARY
-from lmres.rendezvous.records import Paused
+from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY
+from lmres.rendezvous.protocol.records import Paused
 from tests import orders
 
 if TYPE_CHECKING:

@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from lmres.gemini.edge import durable
-from lmres.gemini.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
-from lmres.gemini.placement import PlacedHost, placement
-from lmres.gemini.watermark import GroupVerdict, Hub, VaultReport
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Saved
-from lmres.rendezvous.resume import Checkpointing
-from lmres.rendezvous.rounds import Save
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
+from lmres.gemini.protocol.placement import PlacedHost, placement
+from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Saved
+from lmres.rendezvous.protocol.rounds import Save
 from tests.sim.disk import RUN, removed_by
 
 if TYPE_CHECKING:
@@ -281,9 +281,9 @@ class States:
         return self.histories.get(key.origin, 0), key
 
     def prune(self, origin: int, keep: set[Key]) -> None:
-        self._remove(origin, lambda directory: durable.prune(directory, RUN, keep, history=self.histories[origin]))
+        self._remove(origin, lambda directory: layout.prune(directory, RUN, keep, history=self.histories[origin]))
 
-    def _remove(self, origin: int, remove: Callable[[str], durable.Pruned]) -> None:
+    def _remove(self, origin: int, remove: Callable[[str], layout.Pruned]) -> None:
         files = [self._copy(r, k, PART_NAMES, "durable") for k, ranks in self.files.items() for r in ranks]
         for key in removed_by(remove, files, self.aside):
             self.world.oracle.removes(key, origin)
@@ -315,7 +315,7 @@ class States:
             if self.durable_interval is not None:
                 image = self._copy(0, key, PART_NAMES, "durable")
                 if any(k > key for k in self.files):
-                    self._remove(key.origin, lambda directory: durable.discard_after(directory, RUN, image))
+                    self._remove(key.origin, lambda directory: layout.discard_after(directory, RUN, image))
                 if not problem:
                     self.files.setdefault(key, set()).update(order.ranks)
             self.world.log(f"{process.name} has saved {key} of ranks {order.ranks}: {problem or 'well'}")

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from lmres.rendezvous.records import Parted
+from lmres.rendezvous.protocol.records import Parted
 from tests.sim.run import run_seed
 from tests.sim.world import World
 

@@ -16,9 +16,9 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from lmres.ports import DeletePrefix, Put, Txn, TxnResult
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.records import Keys
+from lmres.rendezvous.protocol.records import Keys
+from lmres.store.api import DeletePrefix, Put, Txn, TxnResult
+from lmres.store.tcp.engine import StoreEngine
 from tests.sim.cluster import Cluster
 from tests.sim.doubts import Doubts
 from tests.sim.links import Links

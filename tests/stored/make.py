@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from lmres.drill.cluster import Cluster, ends_of_logs, wait_until
-from lmres.gemini.edge import durable
+from lmres.gemini.files import layout
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = HERE / "programs"
@@ -28,7 +28,7 @@ def write(source: Path, scratch: Path, files: Path) -> None:
     with Cluster(scratch / "run", program=[str(PROGRAMS / "train.py")], env=env, **settings(files)) as cluster:
         cluster.start("a")
         try:
-            wait_until("the files", lambda: len(durable.scan(files / "durable", RUN_ID).images) == RANKS, 60)
+            wait_until("the files", lambda: len(layout.scan(files / "durable", RUN_ID).images) == RANKS, 60)
         finally:
             print(ends_of_logs(cluster.folder))
     if (source / "lmres" / "adapters" / "enabled").exists():

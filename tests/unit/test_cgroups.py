@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lmres import cgroups
-from lmres.cgroups import MemoryGroup
+from lmres.system import cgroups
+from lmres.system.cgroups import MemoryGroup
 
 
 def write(root: Path, files: dict[str, str]) -> None:

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from lmres.cli import checks_host, checks_launch
-from lmres.cli.doctor import render, run_checks
-from lmres.cli.finding import CheckResult
+from lmres.cli.doctor import host, launch
+from lmres.cli.doctor.command import render, run_checks
+from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.main import main
-from lmres.policy import Policy, parse_policy, policy_schema, policy_to_dict
+from lmres.policy.schema import Policy, parse_policy, policy_schema, policy_to_dict
 from tests.messages import mentions
 
 Captured = pytest.CaptureFixture[str]
@@ -114,7 +114,7 @@ def test_a_check_that_breaks_does_not_end_the_others() -> None:
 
 @pytest.mark.parametrize(("value", "status"), [(None, "skip"), (0, "warn"), (3, "ok")])
 def test_advice_on_restarts(value: int | None, status: str) -> None:
-    assert checks_launch.check_max_restarts(value).status == status
+    assert launch.check_max_restarts(value).status == status
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_advice_on_restarts(value: int | None, status: str) -> None:
 def test_the_interpreter_of_a_script(head: str, want: str | None, tmp_path: Path) -> None:
     script = tmp_path / "torchrun"
     script.write_text(head)
-    assert checks_launch.script_interpreter(script) == (None if want is None else Path(want))
+    assert launch.script_interpreter(script) == (None if want is None else Path(want))
 
 
 @pytest.mark.parametrize(
@@ -146,13 +146,13 @@ def test_the_interpreter_of_a_script(head: str, want: str | None, tmp_path: Path
     ],
 )
 def test_the_host_name_as_peers_see_it(addresses: list[str], canonical: str, status: str) -> None:
-    finding = checks_host.check_host_name(hostname="host", canonical=canonical, lookup=lambda name: addresses)
+    finding = host.check_host_name(hostname="host", canonical=canonical, lookup=lambda name: addresses)
     assert finding.status == status
     assert (finding.status == "ok") or "--local-addr" in finding.advice
 
 
 def test_the_checks_of_this_host_find_something() -> None:
-    for check in (checks_host.check_memory, checks_host.check_open_files, checks_host.check_process_control):
+    for check in (host.check_memory, host.check_open_files, host.check_process_control):
         assert check().status in {"ok", "warn"}
-    assert checks_host.check_endpoint(None).status == "skip"
-    assert checks_host.check_endpoint("127.0.0.1:0").status == "fail"
+    assert host.check_endpoint(None).status == "skip"
+    assert host.check_endpoint("127.0.0.1:0").status == "fail"

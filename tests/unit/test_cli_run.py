@@ -21,20 +21,19 @@ from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.status import render_status
 from lmres.cli.text import clean, cut, table
 from lmres.errors import ConfigError, StoreUnavailable
-from lmres.observer.edge.event_files import read_events
-from lmres.observer.edge.observer import NoSuchRun, Observer, RunAddress, watch_heartbeats
-from lmres.observer.edge.requests import HoldResult, NotEnded, hold_node, stop_run, wait_for_end
+from lmres.observer.client import NoSuchRun, Observer, RunAddress, watch_heartbeats
+from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
 from lmres.observer.incidents import incidents_of_run
+from lmres.observer.requests import HoldResult, NotEnded, hold_node, stop_run, wait_for_end
 from lmres.observer.run import LeaseEntry, run_policy, run_state
 from lmres.observer.status import LeaseAge, RunStatus, status_of
-from lmres.policy import Policy, Recovery
-from lmres.ports import Put, Txn, TxnResult
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.decide import Commit, Observed, decide
-from lmres.rendezvous.notes import fault_note, plan_note
-from lmres.rendezvous.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Strike
-from lmres.rendezvous.records import (
+from lmres.policy.schema import Policy, Recovery
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.events import fault_note, plan_note
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Strike
+from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
+from lmres.rendezvous.protocol.records import (
     Done,
     Evidence,
     Finished,
@@ -52,6 +51,7 @@ from lmres.rendezvous.records import (
     RunConfig,
     StopRequest,
 )
+from lmres.store.api import Put, Txn, TxnResult
 from tests.memory_store import MemoryStore
 from tests.messages import mentions
 

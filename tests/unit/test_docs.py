@@ -12,9 +12,9 @@ from torch.distributed.run import get_args_parser, parse_min_max_nnodes
 
 from lmres.cli.main import COMMANDS, build_parser
 from lmres.drill.campaign import Campaign
-from lmres.policy import parse_policy
+from lmres.policy.schema import parse_policy
+from lmres.policy.strict_yaml import read_section
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.strict_yaml import read_section
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from lmres.cli.checks_run import check_bandwidth, check_clocks, differences
-from lmres.cli.checks_scheduler import check_pod, check_scheduler, check_slurm
-from lmres.policy import Policy, parse_policy
+from lmres.cli.doctor.run import check_bandwidth, check_clocks, differences
+from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm
+from lmres.policy.schema import Policy, parse_policy
 from tests.messages import mentions
 
 CONFIG = "KeepAliveTime           = SYSTEM_DEFAULT\nKillOnBadExit           = 0\nKillWait                = 30 sec\n"

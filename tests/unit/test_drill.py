@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.adapters.resume.frames import is_program
+from lmres.adapters.resume.variables.frames import is_program
 from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, free_port, wait_until
 
 

@@ -17,7 +17,7 @@ from lmres.drill.faults import KINDS
 from lmres.drill.schedule import LEAST_GAP_S, due_faults, random_faults, replayed
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError
-from lmres.policy import Policy, parse_policy
+from lmres.policy.schema import Policy, parse_policy
 from tests.messages import mentions
 
 HEAD = "schema_version: 1\n"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.rendezvous.edge.stores.etcd_lifetime import SETTLE_MS, MemberLifetime
+from lmres.store.etcd.embedded.lifetime import SETTLE_MS, MemberLifetime
 from tests.messages import mentions
 
 

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from lmres.observer.edge.event_files import read_events
-from lmres.rendezvous.edge import events
+from lmres.observer.event_files import read_events
+from lmres.rendezvous.agent.reporting import event_log
 
 
 def test_a_full_file_is_kept_beside_the_new_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "MAX_BYTES", 1000)
-    log = events.EventLog(tmp_path / "events.jsonl", run_id="run", node_id="a")
+    monkeypatch.setattr(event_log, "MAX_BYTES", 1000)
+    log = event_log.EventLog(tmp_path / "events.jsonl", run_id="run", node_id="a")
     for number in range(12):
         log.emit("run_finished", number, reason="x" * 100)
     log.close()

@@ -12,7 +12,7 @@ import jsonschema
 import pytest
 import yaml
 
-from lmres.rendezvous.edge.policy_file import load_policy
+from lmres.policy.load import load_policy
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCHEMAS = json.loads(Path(__file__).with_name("kubernetes_schemas.json").read_text())

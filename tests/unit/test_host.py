@@ -5,9 +5,9 @@ import socket
 import pytest
 
 from lmres.errors import ConfigError, StoreUnavailable
-from lmres.rendezvous.edge import host
-from lmres.rendezvous.edge.host import advertised_address, default_node_id, is_local_endpoint, resolve
 from lmres.rendezvous.options import is_node_id
+from lmres.system import addresses as host
+from lmres.system.addresses import advertised_address, default_node_id, is_local_endpoint, resolve
 
 LOCAL = frozenset({"127.0.0.1", "::1", "10.0.0.5", "192.168.1.5", "169.254.1.1", "fe80::1", "fd00::5"})
 

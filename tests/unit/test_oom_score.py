@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.oom_score import FORK_SERVER, VITAL, set_score, take_back
+from lmres.system.oom_score import FORK_SERVER, VITAL, set_score, take_back
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from lmres.errors import ConfigError, ExitCode
-from lmres.policy import (
+from lmres.policy.schema import (
     Checkpoint,
     Durable,
     HeartbeatPolicy,
@@ -19,7 +19,7 @@ from lmres.policy import (
     policy_to_dict,
     policy_to_yaml,
 )
-from lmres.strict_yaml import Section
+from lmres.policy.strict_yaml import Section
 from tests.messages import mentions
 
 CONTRACT = """

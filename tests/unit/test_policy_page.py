@@ -7,8 +7,8 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Literal, get_args, get_origin, get_type_hints
 
-from lmres.policy import Policy
-from lmres.strict_yaml import Section
+from lmres.policy.schema import Policy
+from lmres.policy.strict_yaml import Section
 
 PAGE = Path(__file__).parents[2] / "lmres" / "docs" / "policy.md"
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.rendezvous.edge import state_dir
-from lmres.rendezvous.edge.state_dir import default_state_dir, prepare_state_dir, write_private_json
+from lmres.rendezvous.agent import state_dir
+from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir, write_private_json
 
 
 def mode(path: Path) -> int:

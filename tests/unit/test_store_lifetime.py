@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.rendezvous.edge.stores.lifetime import Lifetime
+from lmres.store.tcp.lifetime import Lifetime
 
 
 def lifetime() -> Lifetime:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lmres.adapters.bootstrap import protect
-from lmres.adapters.bootstrap.session import WATCH_VARIABLE
-from lmres.rendezvous.edge.workers import warm_fit
-from lmres.rendezvous.edge.workers.warm_fit import LAUNCH_VARIABLES, Launch
+from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
+from lmres.rendezvous.workers import warm_fit
+from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES, Launch
 
 
 def difference(started: dict[str, str], wanted: dict[str, str]) -> str | None:

@@ -17,13 +17,13 @@ from lmres.cli.top import render
 from lmres.dashboard.page import build_page
 from lmres.dashboard.server import TOKEN_HEADER, Dashboard, is_address_or_localhost
 from lmres.dashboard.trace import trace_of
-from lmres.observer.edge.requests import hold_node
 from lmres.observer.incidents import Incident, incidents_of_run
 from lmres.observer.live import Heartbeats, LiveView, Speed, live_view, without_answer
+from lmres.observer.requests import hold_node
 from lmres.observer.run import LeaseEntry
 from lmres.observer.status import LeaseAge, status_of
-from lmres.ports import DeletePrefix, Txn
-from lmres.rendezvous.records import Lease, Recovered, RunConfig
+from lmres.rendezvous.protocol.records import Lease, Recovered, RunConfig
+from lmres.store.api import DeletePrefix, Txn
 from tests.messages import mentions
 from tests.unit.test_cli_run import EVIL, KEYS, Run
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 import os
 import sys
 
-from lmres.adapters.bootstrap import crash, protect, steps
-from lmres.adapters.bootstrap.import_watch import when_imported
-from lmres.adapters.bootstrap.saying import say
-from lmres.adapters.bootstrap.session import REPLICA_VARIABLE, WATCH_VARIABLE, WorkerSession, connect, report_unwatched
+from lmres.adapters.bootstrap import crash, protect
+from lmres.adapters.runtime import steps
+from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE, WATCH_VARIABLE, WorkerSession, connect, report_unwatched
+from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.runtime.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ def attach(numbers: str) -> None:
             if replica is not None:
                 from pkgutil import resolve_name  # the package with this function is built on this one
 
-                resolve_name("lmres.quorum.edge.worker:attach")(replica, state, session, counter)
+                resolve_name("lmres.quorum.transparent.worker:attach")(replica, state, session, counter)
             elif state is not None:
                 protect.attach(state, session, counter)
             if watch is not None:

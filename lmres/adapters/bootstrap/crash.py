@@ -18,8 +18,8 @@ import os
 import sys
 import time
 
-from lmres.adapters.bootstrap.saying import say
-from lmres.adapters.bootstrap.session import WorkerSession, hold_s
+from lmres.adapters.runtime.agent_link import WorkerSession, hold_s
+from lmres.adapters.runtime.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:

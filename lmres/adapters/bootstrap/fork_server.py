@@ -30,9 +30,9 @@ import struct
 import sys
 import time
 
-from lmres.adapters.bootstrap.modules import Places
 from lmres.adapters.bootstrap.preimport import CannotStartWarm, Warmed, refuse_customization
-from lmres.adapters.bootstrap.saying import say
+from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.modules import Places
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -206,8 +206,8 @@ def _become(
     try:
         block.mark(env[TOKEN_VARIABLE])
         output.connect(streams)
-        for name in ("fork_server", "preimport", "modules"):
-            sys.modules.pop(f"lmres.adapters.bootstrap.{name}", None)
+        for name in ("bootstrap.fork_server", "bootstrap.preimport", "runtime.modules"):
+            sys.modules.pop(f"lmres.adapters.{name}", None)
         worker = dict(env)
         for name, value in warmed.changed.items():
             worker.pop(name, None)

@@ -18,7 +18,7 @@ import sys
 import threading
 from importlib.machinery import PathFinder
 
-from lmres.adapters.bootstrap.modules import OWN, Places, imported, variables_set
+from lmres.adapters.runtime.modules import OWN, Places, imported, variables_set
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -35,11 +35,11 @@ installed.) The agent always compares variables with these prefixes."""
 
 OURS = (
     "xxhash",
-    "lmres.gemini.edge.client",
+    "lmres.gemini.client.worker",
     "lmres.adapters.capture.restore",
     "lmres.adapters.capture.copy",
     "lmres.adapters.capture.fingerprint",
-    "lmres.adapters.resume.attach",
+    "lmres.adapters.bootstrap.assemble",
     "lmres.adapters.watch.install",
 )
 """Modules that protection and progress recording import. They do not change torch before the worker attaches."""

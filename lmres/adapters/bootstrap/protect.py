@@ -11,9 +11,9 @@ import os
 import time
 
 from lmres.adapters.bootstrap import crash
-from lmres.adapters.bootstrap.saying import say
-from lmres.adapters.bootstrap.session import WorkerSession
-from lmres.adapters.bootstrap.steps import StepCounter
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.steps import StepCounter
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def _error_name(error: BaseException) -> str:
 
 
 def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter: Reporter) -> None:
-    from lmres.adapters.resume.attach import build
+    from lmres.adapters.bootstrap.assemble import build
 
     vault, restored = open_vault(settings, int(os.environ["RANK"]))
     attachment = build(settings, vault, restored, reporter, counter.reached)
@@ -62,7 +62,7 @@ def open_vault(settings: Any, rank: int) -> tuple[Any, Any]:
     """Return the connection to the vault, and the state that this worker start restores, None if there is none. Raises
     VaultError and StateError."""
     from lmres.errors import StateError
-    from lmres.gemini.edge.client import WorkerVault
+    from lmres.gemini.client.worker import WorkerVault
 
     vault = WorkerVault.connect(settings.vault, rank=rank, generation=settings.generation, run_id=settings.run_id)
     restored = vault.await_restore(RESTORE_S) if settings.resume_step else None

@@ -21,10 +21,10 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, without_code
+from lmres.adapters.capture.rng import get_rng, pack
 from lmres.adapters.capture.state import FORMAT, Item, ProgramSnapshot, State
 from lmres.adapters.capture.tensors import core, is_zero, local, quiet, spec_of
 from lmres.adapters.capture.values import Path, encode, spelled
-from lmres.adapters.rng import get_rng, pack
 from lmres.errors import CaptureError
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")

@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import torch
 
-from lmres.adapters.bootstrap import graphs
 from lmres.adapters.capture.image import Layout
 from lmres.adapters.capture.state import Item, ItemCopy, ProgramSnapshot
 from lmres.adapters.capture.tensors import bits, quiet, scalar
+from lmres.adapters.runtime import graphs
 from lmres.errors import CaptureError
 
 if TYPE_CHECKING:

@@ -22,12 +22,12 @@ from lmres.adapters.capture.collect import SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous
 from lmres.adapters.capture.image import Loaded, read
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk
+from lmres.adapters.capture.rng import set_rng, unpack
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, local, quiet, spec_of, without_replica
 from lmres.adapters.capture.values import decode
 from lmres.adapters.frameworks import framework_of
-from lmres.adapters.interrupts import pass_on
-from lmres.adapters.rng import set_rng, unpack
+from lmres.adapters.runtime.interrupts import pass_on
 from lmres.errors import CaptureError
 
 __all__ = ["Loaded", "Misfit", "apply", "read"]

@@ -4,7 +4,7 @@ Rules:
 
 1. All ranks restore the same step: the newest one that every rank has saved, and whose files every rank has read and
    checked. Rank 0 reads the directory for all, and the ranks agree through ``torch.distributed``.
-2. A state is written by a thread, from memory of its own. Files are complete or absent (``gemini.edge.durable_write``).
+2. A state is written by a thread, from memory of its own. Files are complete or absent (``gemini.files.write``).
 3. Rank 0 removes old steps of the history that it continues. Two complete ones stay, or one if the disk has no room for
    three.
 4. No rank waits for another one while it trains. So a rank decides alone how often it saves. Its interval is a power of
@@ -34,11 +34,11 @@ import torch.distributed as dist
 
 from lmres.adapters.capture.image import Loaded, read
 from lmres.errors import ConfigError, DurableError, LmresError
-from lmres.gemini.edge import durable
-from lmres.gemini.edge.durable_write import write_image
-from lmres.gemini.edge.loop import lower_priority
-from lmres.gemini.edge.memory import MemoryRefused, Segment, digest_of, host_room
-from lmres.gemini.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.files import layout
+from lmres.gemini.files.write import write_image
+from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.wire.loop import lower_priority
 
 T = TypeVar("T")
 RUN = "enable"
@@ -150,7 +150,7 @@ class StateFiles:
         self.ranks = ranks
         self._history = 1
         self._directory = directory
-        self._folder = durable.run_folder(directory, RUN)
+        self._folder = layout.run_folder(directory, RUN)
         self._memory: dict[str, Segment] = {}
         self._lengths: dict[str, int] = {}
         self._thread = ThreadPoolExecutor(1, "lmres-files", initializer=lower_priority)
@@ -241,7 +241,7 @@ class StateFiles:
             if loaded is not None and not found:
                 self._history = own[key].root
                 if ranks.rank == 0:
-                    durable.discard_after(self._directory, RUN, own[key])
+                    layout.discard_after(self._directory, RUN, own[key])
                 ranks.gather(None)  # no rank writes before that
                 return key.step, loaded
             problem = problem or found
@@ -251,14 +251,14 @@ class StateFiles:
             raise ConfigError(f"{problem}. No older step can be restored: give another directory to begin again")
         return None
 
-    def _list(self) -> durable.Scanned:
+    def _list(self) -> layout.Scanned:
         """Read the directory, again and again if that fails, for ``ANSWER_S`` at most."""
         end_s = time.monotonic() + ANSWER_S
-        found = durable.Scanned(unlisted=f"{self._directory} has not answered within {ANSWER_S:g} s")
+        found = layout.Scanned(unlisted=f"{self._directory} has not answered within {ANSWER_S:g} s")
 
         def read() -> None:
             nonlocal found
-            while (found := durable.scan(self._directory, RUN)).unlisted and time.monotonic() < end_s:
+            while (found := layout.scan(self._directory, RUN)).unlisted and time.monotonic() < end_s:
                 time.sleep(_AGAIN_S)
 
         with contextlib.suppress(TimeoutError):  # ``found`` says so
@@ -269,7 +269,7 @@ class StateFiles:
         lengths = {name: copy.part(name).length for name in ("shared", "own")}
         parts = self.memory(**lengths)
         for name, part in parts.items():
-            durable.read_part(self._directory, RUN, copy, name, part)
+            layout.read_part(self._directory, RUN, copy, name, part)
         return read(parts["own"][: lengths["own"]], parts["shared"][: lengths["shared"]])
 
     # -- writing
@@ -347,9 +347,9 @@ class StateFiles:
 
     def _prune(self, keep: Callable[[Sequence[Copy], int], list[Key]]) -> bool:
         """Remove the older steps of this history that ``keep`` does not choose. Return whether there were any."""
-        found = durable.scan(self._directory, RUN)
+        found = layout.scan(self._directory, RUN)
         copies = [copy for copy in found.images if copy.root == self._history and not found.unlisted]
-        return bool(durable.prune(self._directory, RUN, keep(copies, self.ranks.count), history=self._history).removed)
+        return bool(layout.prune(self._directory, RUN, keep(copies, self.ranks.count), history=self._history).removed)
 
 
 def _part(segment: Segment, length: int) -> StatePart:

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 import torch
 
-from lmres.adapters.bootstrap import session as attached
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier, Pending
@@ -23,9 +22,10 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import State
 from lmres.adapters.enabled.files import Ranks, StateFiles, interval, say
 from lmres.adapters.enabled.rounds import LoopRounds
-from lmres.adapters.interrupts import pass_on
+from lmres.adapters.runtime import agent_link as attached
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.session import Session, check_addable
-from lmres.adapters.untraced import untraced
 from lmres.errors import CaptureError
 
 T = TypeVar("T")

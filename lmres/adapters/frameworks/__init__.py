@@ -26,11 +26,11 @@ from lmres.adapters.frameworks.accelerate import Accelerate
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.fsdp2 import Fsdp2
-from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.megatron import Megatron
 from lmres.adapters.frameworks.torchtitan import TorchTitan
 from lmres.adapters.frameworks.transformers import Transformers
+from lmres.adapters.spi.framework import Framework
 
 FRAMEWORKS: tuple[Framework, ...] = (
     Lightning(),

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 
-from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.spi.framework import Framework
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine

@@ -15,7 +15,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.spi.framework import Framework
 
 SHARDED = "it is sharded"
 _MARK = "FSDPModule"

@@ -19,10 +19,10 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from lmres.adapters.any_source import any_source
 from lmres.adapters.frameworks.ddp import Ddp
-from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.frameworks.lightning_table import keep_table
+from lmres.adapters.runtime.any_source import any_source
+from lmres.adapters.spi.framework import Framework
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine
@@ -45,7 +45,7 @@ class Lightning(Framework):
         return root._forward_module.module
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
-        from lmres.adapters.resume.frames import leave_out  # it needs this package
+        from lmres.adapters.resume.variables.frames import leave_out  # it needs this package
 
         numbers = itertools.count(1)
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 
-from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.spi.framework import Framework
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine
@@ -39,7 +39,7 @@ class Megatron(Framework):
         return "bucket_groups" in vars(module)
 
     def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
-        from lmres.adapters.resume.frames import leave_out  # it needs this package
+        from lmres.adapters.resume.variables.frames import leave_out  # it needs this package
 
         self.after_import(engine, "megatron.core", leave_out)
         patches: dict[str, Callable[[ResumeEngine, Any], None]] = {

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from lmres.adapters import frameworks
-from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.spi.framework import Framework
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine

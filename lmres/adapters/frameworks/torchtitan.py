@@ -14,9 +14,9 @@ import functools
 import pickle
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from lmres.adapters.bootstrap.import_watch import when_imported
-from lmres.adapters.frameworks.interface import Framework
-from lmres.adapters.interrupts import pass_on
+from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.framework import Framework
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine

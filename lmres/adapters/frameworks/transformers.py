@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from lmres.adapters.frameworks import checkpoints
-from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.spi.framework import Framework
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from lmres.adapters.resume.frames import is_program
 from lmres.adapters.resume.jump import LoopJump, foreign_class, is_first_loop, loader_problem
+from lmres.adapters.resume.variables.frames import is_program
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine

@@ -17,7 +17,7 @@ from torch.utils import _pytree as pytree
 
 from lmres.adapters.frameworks import PLAIN, framework_of
 from lmres.adapters.frameworks.fsdp2 import SHARDED, is_flattened, is_sharded
-from lmres.adapters.frameworks.interface import Framework
+from lmres.adapters.spi.framework import Framework
 
 LARGEST_SHARE = 0.25
 _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "ParameterList", "ParameterDict"})

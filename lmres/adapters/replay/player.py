@@ -27,12 +27,12 @@ import torch
 import xxhash
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.interrupts import pass_on
 from lmres.adapters.replay import machine
-from lmres.adapters.replay.copies import ReplayGuard
 from lmres.adapters.replay.parts import Like, Parts, ReplayPart, device_of, embedding_size
-from lmres.adapters.rng import kept_rng
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.copies import ReplayGuard
 
 LARGEST_BATCH = 8
 MAX_REASONS = 3

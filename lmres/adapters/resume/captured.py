@@ -12,9 +12,9 @@ import torch
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import decode
-from lmres.adapters.resume.certificate import Values
 from lmres.adapters.resume.contents import FIRST_NOTES, FIRST_SAMPLES, KINDS, RNG_NOTES, SETUP_NOTES, from_json
 from lmres.adapters.resume.position import Counted
+from lmres.adapters.resume.variables.verify import Values
 
 
 class Captured:

@@ -23,16 +23,17 @@ from torch.nn.parameter import is_lazy
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.fingerprint import Late, Sample
+from lmres.adapters.capture.rng import state_of
 from lmres.adapters.capture.state import State
 from lmres.adapters.frameworks import framework_of
-from lmres.adapters.resume import frames, generators, tuning
-from lmres.adapters.resume.bundles import Bundles, bundle
-from lmres.adapters.resume.certificate import same
-from lmres.adapters.resume.constants import Constants
+from lmres.adapters.resume import generators, tuning
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.living import Living
 from lmres.adapters.resume.patches.loaders import Loaders
-from lmres.adapters.rng import state_of
+from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.variables import frames
+from lmres.adapters.resume.variables.bundles import Bundles, bundle
+from lmres.adapters.resume.variables.constants import Constants
+from lmres.adapters.resume.variables.verify import same
 from lmres.errors import CaptureError
 
 RNG_NOTES = "states of the generators"

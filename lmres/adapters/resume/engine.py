@@ -32,19 +32,19 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
 
-from lmres.adapters.bootstrap import graphs
-from lmres.adapters.bootstrap.saying import say
-from lmres.adapters.bootstrap.steps import Rounds
 from lmres.adapters.frameworks import managed
-from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, Boundaries
 from lmres.adapters.resume.journal import JournalError, Mark, Replay, ResumeJournal, Unread, has_room
-from lmres.adapters.resume.living import Living, Roots
 from lmres.adapters.resume.ours import Ours
+from lmres.adapters.resume.registry import Living, Roots
+from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.steps import Rounds
 from lmres.errors import ResumeError, StateMismatch
 
 if TYPE_CHECKING:
-    from lmres.adapters.resume.keeper import StateKeeper
+    from lmres.adapters.resume.checkpointer import StateKeeper
 
 BLIND_STEPS = 3
 MAX_REAL_STEPS = 16

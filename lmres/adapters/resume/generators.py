@@ -17,8 +17,8 @@ from typing import Any, TypeAlias
 import torch
 import xxhash
 
+from lmres.adapters.capture.rng import set_state_of, state_of
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.rng import set_state_of, state_of
 
 States: TypeAlias = dict[str, tuple[Any, Callable[[], object]]]
 """For each generator its state, and what sets it to this state again."""

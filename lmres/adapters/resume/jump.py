@@ -30,14 +30,15 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from lmres.adapters import rng
-from lmres.adapters.bootstrap.saying import say
+from lmres.adapters.capture import rng
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import with_code
-from lmres.adapters.interrupts import pass_on
-from lmres.adapters.resume import frames, generators
-from lmres.adapters.resume.constants import trace_of
+from lmres.adapters.resume import generators
 from lmres.adapters.resume.journal import Mark
+from lmres.adapters.resume.variables import frames
+from lmres.adapters.resume.variables.constants import trace_of
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.log_output import say
 
 if TYPE_CHECKING:
     from lmres.adapters.resume.engine import ResumeEngine

@@ -12,8 +12,8 @@ from typing import Any
 
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import with_code
-from lmres.adapters.resume.certificate import Difference, same
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.variables.verify import Difference, same
 
 _OF = " of "
 

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from lmres.adapters.bootstrap.saying import say
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import results_after
 from lmres.adapters.resume.settings import ResumeSettings
+from lmres.adapters.runtime.log_output import say
 from lmres.errors import NotExact
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import os
 
 import torch
 
-from lmres.adapters.bootstrap.session import WorkerSession, report_unwatched
+from lmres.adapters.runtime.agent_link import WorkerSession, report_unwatched
 from lmres.adapters.watch import phases
 from lmres.adapters.watch.collectives import Collectives
 from lmres.adapters.watch.marks import WorkerWatch

@@ -24,7 +24,8 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.bootstrap.page import (
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.page import (
     ARMED,
     ARMED_AT,
     COUNTERS,
@@ -52,8 +53,7 @@ from lmres.adapters.bootstrap.page import (
     TIMES,
     TIMES_AT,
 )
-from lmres.adapters.bootstrap.session import WorkerSession
-from lmres.scout.sighting import PHASES
+from lmres.scout.hangs.report import PHASES
 
 START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)
 assert PHASES == ("start", "user", "forward", "backward", "optimizer", "collective", "loader", "checkpoint_io", "end")

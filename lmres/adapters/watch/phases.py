@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.bootstrap.import_watch import when_imported
-from lmres.adapters.untraced import untraced
+from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.watch.marks import BACKWARD, CHECKPOINT_IO, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
 
 _SAVERS = ("save", "async_save", "save_state_dict")

@@ -1,6 +1,6 @@
 """Write the stacks of all threads when the agent asks, by a signal handler in C.
 
-This is the worker's side of ``lmres.rendezvous.edge.workers.stacks``. ``faulthandler`` takes no lock, so it also
+This is the worker's side of ``lmres.rendezvous.workers.stacks``. ``faulthandler`` takes no lock, so it also
 answers while C code holds the interpreter lock. It writes to a file in memory. The file's descriptor is high, so that
 programs that close "all" descriptors up to some number do not close it.
 """

@@ -270,9 +270,9 @@ def handler():
 
 
 def sabotage():
-    from lmres.adapters.bootstrap import session
+    from lmres.adapters.runtime import agent_link
 
-    session.current().watch._page = bytearray(8)
+    agent_link.current().watch._page = bytearray(8)
     return ddp()[1]
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from lmres.quorum.edge.gloo import GlooGroup, GroupBroken, reducing
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
 
 
 class CpuCommunicator:

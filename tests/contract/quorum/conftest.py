@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from lmres.quorum.edge.gloo import GlooGroup
-from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.pulse import Pulse
-from lmres.quorum.edge.replicas import Replicas
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.membership import Membership
 from tests import leaks
 
 END_S = 5.0

@@ -25,20 +25,21 @@ import torch._dynamo  # optimizers import it, and then each replica would need s
 from torch.distributed import distributed_c10d
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from lmres.adapters.resume import frames
-from lmres.adapters.resume.attach import build
+from lmres.adapters.bootstrap.assemble import build
+from lmres.adapters.resume.variables import frames
 from lmres.drill.cluster import free_port
-from lmres.quorum.edge import interpose, nccl, parcel
-from lmres.quorum.edge.endpoint import ENDPOINT, RankPlace, join_replicas, leave
-from lmres.quorum.edge.first_results import FirstResults
-from lmres.quorum.edge.follower import Begun, Follower, LogMemory
-from lmres.quorum.edge.giver import give
-from lmres.quorum.edge.loop_start import LoopStart
-from lmres.quorum.edge.program_group import ProgramGroup
-from lmres.quorum.edge.torch_store import RunStore
-from lmres.quorum.edge.worker import WITHOUT_VAULT, set_up_log
-from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
-from lmres.rendezvous.edge.stores.tcp import TcpStore
+from lmres.quorum.collectives import nccl, transport
+from lmres.quorum.collectives.endpoint import ENDPOINT, RankPlace, join_replicas, leave
+from lmres.quorum.collectives.first_results import FirstResults
+from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.healing.loop_start import LoopStart
+from lmres.quorum.healing.receiver import Begun, Follower, LogMemory
+from lmres.quorum.healing.sender import give
+from lmres.quorum.transparent import interpose
+from lmres.quorum.transparent.worker import WITHOUT_VAULT, set_up_log
+from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.spawn import bind_endpoint, start_server
 from tests.contract.quorum import managed, sampled, trouble
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.e2e.forked_workers import end_with_parent
@@ -73,7 +74,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         return state
 
     follower._allocate = allocate_and_note
-    parcel.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
+    transport.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
     if is_new:
         follower.follow()
     else:

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import torch
 
-from lmres.quorum.edge import connections, gloo
-from lmres.quorum.edge.endpoint import RankPlace, join_replicas, leave
-from lmres.quorum.edge.program_group import ProgramGroup
+from lmres.quorum.collectives import connections, gloo
+from lmres.quorum.collectives.endpoint import RankPlace, join_replicas, leave
+from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.epoch import Holds
-from lmres.rendezvous.edge.stores.spawn import bind_endpoint, start_server
-from lmres.rendezvous.edge.stores.tcp import TcpStore
+from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.spawn import bind_endpoint, start_server
 from tests.e2e.forked import enter_network
 
 STORE = 1

@@ -10,14 +10,14 @@ from typing import Any, TypeVar
 
 import torch
 
-from lmres.quorum.edge.gloo import GlooGroup
-from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.presence import Presence
-from lmres.quorum.edge.pulse import Pulse
-from lmres.quorum.edge.replicas import Replicas
-from lmres.quorum.edge.torch_store import RunStore
-from lmres.quorum.edge.units import Contributors, Units
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.presence import Presence
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.collectives.units import Contributors, Units
 from lmres.quorum.epoch import Replica
+from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.membership import Membership
 from tests.memory_store import MemoryStore
 
 T = TypeVar("T")

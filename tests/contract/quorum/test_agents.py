@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from lmres.errors import ConfigError, StoreError, StoreLost, StoreRefused, StoreUnavailable
-from lmres.policy import Policy, Quorum
-from lmres.ports import Put, Range, Txn, TxnResult
-from lmres.quorum.edge import agents
-from lmres.quorum.edge.agents import AgentList
+from lmres.policy.schema import Policy, Quorum
+from lmres.quorum.agent import agents
+from lmres.quorum.agent.agents import AgentList
 from lmres.quorum.epoch import Epoch, Replica, ReplicaLoss
-from lmres.rendezvous.codec import decode, encode
-from lmres.rendezvous.edge.registration import make_config
-from lmres.rendezvous.records import RunConfig
+from lmres.rendezvous.agent.registration import make_config
+from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.rendezvous.protocol.records import RunConfig
+from lmres.store.api import Put, Range, Txn, TxnResult
 from tests.memory_store import MemoryStore
 from tests.unit.quorum.test_options import options
 from tests.unit.rendezvous.kit import KEYS, running

@@ -8,12 +8,12 @@ import pytest
 
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError
-from lmres.ports import Range, Txn
-from lmres.quorum.edge.earlier_job import EarlierJob
+from lmres.quorum.agent.earlier_job import EarlierJob
 from lmres.quorum.epoch import Epoch
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.records import Keys, RunConfig
-from lmres.rendezvous.rounds import Leave
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.rendezvous.protocol.rounds import Leave
+from lmres.store.api import Range, Txn
 from tests.contract.quorum.test_agents import DEAD, config, listed
 from tests.memory_store import MemoryStore
 from tests.unit.rendezvous.kit import KEYS, Node, put

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from lmres.errors import ConfigError
-from lmres.quorum.edge.equality import Equality
-from lmres.quorum.edge.torch_store import RunStore
+from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import Holds
+from lmres.quorum.transparent.equality import Equality
 from tests.contract.quorum.members import Members
 
 

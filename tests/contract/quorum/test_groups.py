@@ -26,19 +26,19 @@ import torch.distributed as dist
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
-from lmres.ports import Put, Range, Txn
-from lmres.quorum.edge import connections, gloo, parcel
-from lmres.quorum.edge.entry import Entry
-from lmres.quorum.edge.first_results import FirstResults
-from lmres.quorum.edge.giver import give
-from lmres.quorum.edge.gloo import GlooGroup, GroupBroken
-from lmres.quorum.edge.membership import KEPT_EPOCHS, Membership
-from lmres.quorum.edge.pulse import Pulse
-from lmres.quorum.edge.replicas import Replicas
-from lmres.quorum.edge.torch_store import RunStore
+from lmres.quorum.collectives import connections, gloo, transport
+from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.first_results import FirstResults
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import Epoch, Holds, Replica
-from lmres.rendezvous.codec import encode
-from lmres.secret import Secret
+from lmres.quorum.healing.sender import give
+from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
+from lmres.rendezvous.protocol.codec import encode
+from lmres.store.api import Put, Range, Txn
+from lmres.system.auth import Secret
 from tests.memory_store import MemoryStore
 
 T = TypeVar("T")
@@ -135,7 +135,7 @@ def test_objects_with_tensors_are_sent() -> None:
     sent["sparse"] = [tied.to_sparse(), (-tied).to_sparse()]
 
     def work(group: GlooGroup) -> Any:
-        return parcel.send(group, 1, sent) if group.rank == 0 else parcel.receive(group, 0)
+        return transport.send(group, 1, sent) if group.rank == 0 else transport.receive(group, 0)
 
     received = on_all(2, work)[1]
     assert received["model"][0] is received["model"][1]
@@ -150,7 +150,7 @@ def test_a_part_of_a_state_does_not_hold_the_memory_of_the_whole() -> None:
     sent = {"weights": torch.zeros(1 << 20), "step": torch.tensor(7.0)}
 
     def work(group: GlooGroup) -> Any:
-        return parcel.send(group, 1, sent) if group.rank == 0 else parcel.receive(group, 0)
+        return transport.send(group, 1, sent) if group.rank == 0 else transport.receive(group, 0)
 
     step = on_all(2, work)[1]["step"]
     assert (step.item(), step.untyped_storage().nbytes()) == (7.0, 4)
@@ -163,9 +163,9 @@ def test_a_newcomer_may_wait_longer_for_the_state_than_for_a_connection() -> Non
     def work(rank: int) -> Any:
         group = GlooGroup(RunStore(store.clone(), "/groups/"), rank, 2, connect_s=2.0)
         if rank == 1:
-            return parcel.receive(group, 0)
+            return transport.receive(group, 0)
         time.sleep(2.5)
-        return parcel.send(group, 1, "state")
+        return transport.send(group, 1, "state")
 
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(work, range(2))) == [None, "state"]
@@ -175,10 +175,10 @@ def test_an_object_from_a_stranger_is_not_unpickled() -> None:
     def work(group: GlooGroup) -> None:
         if group.rank == 0:
             with pytest.raises(GroupBroken):
-                parcel.send(group, 1, "code", Secret(b"another secret"))
+                transport.send(group, 1, "code", Secret(b"another secret"))
         else:
             with pytest.raises(NotTrusted):
-                parcel.receive(group, 0, Secret(b"the secret"))
+                transport.receive(group, 0, Secret(b"the secret"))
             group.cut()  # as the end of its process does
 
     on_all(2, work)

@@ -19,16 +19,16 @@ import torch.distributed as dist
 
 from lmres.adapters.resume.journal import Mark, ResumeJournal
 from lmres.drill.cluster import wait_until
-from lmres.quorum.edge import connections, parcel
-from lmres.quorum.edge.entry import Entry
-from lmres.quorum.edge.follower import Follower, LogMemory
-from lmres.quorum.edge.giver import ForNewcomer
-from lmres.quorum.edge.gloo import GlooGroup, stop_connecting
-from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.program_group import ProgramGroup
-from lmres.quorum.edge.replicas import Replicas
-from lmres.quorum.edge.torch_store import RunStore
+from lmres.quorum.collectives import connections, transport
+from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
+from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import Epoch, Holds, Standing
+from lmres.quorum.healing.receiver import Follower, LogMemory
+from lmres.quorum.healing.sender import ForNewcomer
+from lmres.quorum.membership.membership import Membership
 from tests.contract.quorum.members import Members
 
 
@@ -83,8 +83,8 @@ def test_a_newcomer_that_does_not_get_the_state_is_removed(
         has_ended.wait()
         sys.exit()
 
-    monkeypatch.setattr(parcel, "receive", receive)
-    monkeypatch.setattr(parcel, "PART_S", 0.5)
+    monkeypatch.setattr(transport, "receive", receive)
+    monkeypatch.setattr(transport, "PART_S", 0.5)
     check_newcomer_is_removed(has_ended)
 
 

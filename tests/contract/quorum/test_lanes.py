@@ -15,19 +15,20 @@ import torch
 import torch.distributed as dist
 
 from lmres.drill.cluster import wait_until
-from lmres.quorum.edge import connections, manager
-from lmres.quorum.edge.connections import NOT_FIT
-from lmres.quorum.edge.endpoint import leave
-from lmres.quorum.edge.gloo import GlooGroup, GroupBroken
-from lmres.quorum.edge.manager import Manager
-from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.program_group import ProgramGroup
-from lmres.quorum.edge.pulse import Pulse
-from lmres.quorum.edge.reductions import LaterWork, Reduction, Reductions
-from lmres.quorum.edge.replicas import Replicas
-from lmres.quorum.edge.torch_store import RunStore
-from lmres.quorum.edge.units import Units
+from lmres.quorum import manager
+from lmres.quorum.collectives import connections
+from lmres.quorum.collectives.connections import NOT_FIT
+from lmres.quorum.collectives.endpoint import leave
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import Epoch, Holds, Replica
+from lmres.quorum.manager import Manager
+from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.membership import Membership
 from tests.contract.quorum.members import Lane, Members, replicas_in
 from tests.contract.quorum.test_groups import on_all
 from tests.memory_store import MemoryStore

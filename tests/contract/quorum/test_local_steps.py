@@ -10,10 +10,10 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.living import Living
-from lmres.quorum.edge.giver import give
-from lmres.quorum.edge.gloo import GlooGroup
-from lmres.quorum.edge.local_steps import LocalSteps
+from lmres.adapters.resume.registry import Living
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.healing.sender import give
+from lmres.quorum.transparent.local_steps import LocalSteps
 from tests.contract.quorum.members import Lane, replicas_in
 from tests.contract.quorum.test_groups import on_all
 

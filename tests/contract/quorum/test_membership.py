@@ -15,11 +15,11 @@ import pytest
 
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
-from lmres.ports import Put, Txn, TxnResult
-from lmres.quorum.edge.membership import Membership
-from lmres.quorum.edge.pulse import Pulse, PulseWatch
 from lmres.quorum.epoch import Epoch, Replica, joined
-from lmres.rendezvous.codec import encode
+from lmres.quorum.membership.heartbeat import Pulse, PulseWatch
+from lmres.quorum.membership.membership import Membership
+from lmres.rendezvous.protocol.codec import encode
+from lmres.store.api import Put, Txn, TxnResult
 from tests.memory_store import MemoryStore
 from tests.messages import mentions
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import torch
 
-from lmres.quorum.edge import nccl
-from lmres.quorum.edge.gloo import GlooGroup
-from lmres.quorum.edge.program_group import ProgramGroup
+from lmres.quorum.collectives import nccl
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.epoch import Holds
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.contract.quorum.members import Members

@@ -14,10 +14,11 @@ import torch
 from torch import nn
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.resume.living import Living
-from lmres.quorum.edge import digests, parcel, precopy, updates
-from lmres.quorum.edge.gloo import GlooGroup
-from lmres.quorum.edge.updates import UpdateSource, UpdateTarget, is_repeatable, largest_update
+from lmres.adapters.resume.registry import Living
+from lmres.quorum.collectives import transport
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.healing import digests, precopy, updates
+from lmres.quorum.healing.updates import UpdateSource, UpdateTarget, is_repeatable, largest_update
 from tests.contract.quorum.members import Members
 from tests.contract.quorum.test_groups import on_all
 from tests.contract.quorum.test_replicas import different, train
@@ -61,7 +62,7 @@ def test_replicas_that_are_too_few_send_their_state_at_once(tmp_path: Path, monk
         (2, "1 updates:UpdateTarget.apply 2 fails"),
         (2, "0 updates:UpdateSource.update 2 fails"),
         (3, "0 updates:UpdateSource.update 2 dies"),
-        (3, "0 giver:Giver.digests 1 dies"),
+        (3, "0 sender:Giver.digests 1 dies"),
     ],
 )
 def test_a_failure_within_a_precopy_harms_no_other_replica(
@@ -161,7 +162,7 @@ def test_updates_make_the_steps_of_torchs_optimizers(
     for step in range(16):
         backward(model, optimizer, step)
         update = source.update(number, optimizer)
-        assert parcel.pack(update).size <= largest_update([optimizer])
+        assert transport.pack(update).size <= largest_update([optimizer])
         target.apply(pytree.tree_map_only(torch.Tensor, lambda each: each.contiguous().clone(), update), lambda _: None)
         optimizer.step()
         completes.append(source.is_complete)
@@ -179,19 +180,19 @@ def test_optimizers_that_may_join_parameters_are_not_repeated() -> None:
 
 
 def test_the_first_tensors_of_a_parcel_can_be_used_while_the_others_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parcel, "SMALL_BYTES", 64)
-    monkeypatch.setattr(parcel, "LARGE_BYTES", 1000)
+    monkeypatch.setattr(transport, "SMALL_BYTES", 64)
+    monkeypatch.setattr(transport, "LARGE_BYTES", 1000)
     sent = [torch.randn(size) for size in (700, 0, 3, 5000, 250, 9000)]
 
     def work(group: GlooGroup) -> list[bool]:
         if group.rank == 0:
-            packed = parcel.pack([each.clone() for each in sent])
+            packed = transport.pack([each.clone() for each in sent])
             copy = packed.copied(torch.empty(packed.size, dtype=torch.uint8))
             for piece in packed.pieces:
                 piece.zero_()
-            parcel.send(group, 1, copy)
+            transport.send(group, 1, copy)
             return []
-        incoming = parcel.IncomingParcel(group, 0, memory=torch.zeros(1 << 17, dtype=torch.uint8))
+        incoming = transport.IncomingParcel(group, 0, memory=torch.zeros(1 << 17, dtype=torch.uint8))
         tensors, are_equal = incoming.content(), []
         for tensor, wanted in zip(tensors[:-1], sent, strict=False):
             incoming.wait([tensor])
@@ -204,14 +205,14 @@ def test_the_first_tensors_of_a_parcel_can_be_used_while_the_others_arrive(monke
 
 
 def test_a_receiver_does_not_wait_for_ever_for_the_rest_of_a_parcel(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parcel, "PART_S", 0.1)
+    monkeypatch.setattr(transport, "PART_S", 0.1)
 
     def work(group: GlooGroup) -> None:
         if group.rank == 0:
             group.wait([group.start("send", [torch.tensor([100])], 1, 0)])
         else:
-            with pytest.raises(parcel.TooSlow):
-                parcel.receive(group, 0)
+            with pytest.raises(transport.TooSlow):
+                transport.receive(group, 0)
 
     on_all(2, work)
 
@@ -219,8 +220,8 @@ def test_a_receiver_does_not_wait_for_ever_for_the_rest_of_a_parcel(monkeypatch:
 def test_a_giver_does_not_wait_for_ever_for_the_digests_of_a_newcomer() -> None:
     def work(group: GlooGroup) -> None:
         if group.rank == 0:
-            with pytest.raises(parcel.TooSlow):
-                parcel.receive(group, 1, within_s=0.1)
+            with pytest.raises(transport.TooSlow):
+                transport.receive(group, 1, within_s=0.1)
 
     on_all(2, work)
 

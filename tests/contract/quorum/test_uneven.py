@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lmres.quorum.edge.uneven import JoinBlock
+from lmres.quorum.transparent.ddp_join import JoinBlock
 
 
 def at_step_20(batches: int, start: int = 0) -> JoinBlock:

@@ -28,7 +28,7 @@ def install(out: Path, slot: int) -> None:
         return
     name, call, action = rest.split()
     owner, _, method = name.rpartition(".")
-    kind = pkgutil.resolve_name(f"lmres.quorum.edge.{owner}")
+    kind = pkgutil.resolve_name(f"lmres.quorum.healing.{owner}")
     original, calls = getattr(kind, method), itertools.count(1)
     done = os.open(out / "trouble", os.O_CREAT | os.O_WRONLY)  # no file can be written while the loop is repeated
 
@@ -40,7 +40,7 @@ def install(out: Path, slot: int) -> None:
             if action == "kills":
                 os.kill(json.loads((out / "2.jsonl").read_text().splitlines()[0])["pid"], signal.SIGKILL)
             if action == "stops":
-                sys.modules["lmres.quorum.edge.precopy"].is_repeatable = lambda optimizer: False  # type: ignore[attr-defined]
+                sys.modules["lmres.quorum.healing.precopy"].is_repeatable = lambda optimizer: False  # type: ignore[attr-defined]
             if action == "fails":
                 raise MemoryError("planted")
             if action == "sleeps":

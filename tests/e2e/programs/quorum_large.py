@@ -49,7 +49,7 @@ out, pause, kind = Path(sys.argv[1]), float(sys.argv[2]), os.environ.get("KIND",
 device = os.environ.get("DEVICE", "cpu")
 dist.init_process_group("gloo")
 rank, world = dist.get_rank(), dist.get_world_size()
-precopy = sys.modules["lmres.quorum.edge.precopy"]  # tests must not depend on speed, and need no 32 MB
+precopy = sys.modules["lmres.quorum.healing.precopy"]  # tests must not depend on speed, and need no 32 MB
 precopy.PATIENCE_S, precopy.LEAST_STATE_BYTES = float(os.environ.get("PATIENCE_S", "60")), 1 << 20
 torch.manual_seed(0)
 layers = nn.Sequential(*(part for size in (1024, 256) * 2 for part in (nn.Linear(size, 1280 - size), nn.Tanh())))

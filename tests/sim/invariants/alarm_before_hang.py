@@ -2,7 +2,7 @@
 withdrawn, nor for one of another generation. A desync needs an alarm too, or a worker that failed as if a peer had
 gone."""
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.oracle import Invariant
 
 

@@ -1,9 +1,9 @@
 """No plan that starts workers is made before every live member has said what state it holds; left out is only who is
 silent and has no slot, or has had long enough."""
 
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Evidence, Gone, Member
-from lmres.rendezvous.resume import TELL_MS
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.resume import TELL_MS
+from lmres.rendezvous.protocol.records import Evidence, Gone, Member
 from tests.sim.oracle import Invariant, Write
 
 

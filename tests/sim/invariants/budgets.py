@@ -1,7 +1,7 @@
 """Only charged nodes spend restarts, only for a worker of theirs that really failed, and never more than they have."""
 
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Evidence
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Evidence
 from tests.sim.invariants.truth import seen_at_fault
 from tests.sim.oracle import Invariant
 from tests.sim.process import Process

@@ -1,7 +1,7 @@
 """Nobody acts on a plan that is not committed: workers start only in the slot that a committed, formed plan names for
 this very incarnation, and are stopped for a plan only if it is committed. An agent never goes back."""
 
-from lmres.rendezvous.rounds import Outcome
+from lmres.rendezvous.protocol.rounds import Outcome
 from tests.sim.oracle import Invariant, Oracle
 from tests.sim.process import Process
 

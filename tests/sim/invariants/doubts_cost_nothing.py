@@ -2,8 +2,8 @@
 a standby is there, and is neither charged nor struck; nor is anybody for evidence that does not know who it is. And
 none of it ever ends a run."""
 
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Evidence, StopRequest
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Evidence, StopRequest
 from tests.sim.invariants.truth import LOCALIZED
 from tests.sim.oracle import Invariant
 

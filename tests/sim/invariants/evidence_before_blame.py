@@ -1,8 +1,8 @@
 """Evidence that only names a broken connection never moves, charges or quarantines anybody; and where nobody saw more
 than an exit that may be a consequence, blame waits until all other active nodes have been heard from."""
 
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Evidence, Hold
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Evidence, Hold
 from tests.sim.invariants.truth import one_of_two, seen_at_fault
 from tests.sim.oracle import Invariant
 

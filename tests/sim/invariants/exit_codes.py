@@ -1,7 +1,7 @@
 """Every agent ends with a documented code, for the right kind of reason; those that saw the end of a run agree."""
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.rounds import End
+from lmres.rendezvous.protocol.rounds import End
 from tests.sim.oracle import Invariant, Oracle
 from tests.sim.process import Process
 

@@ -1,9 +1,9 @@
 """Success is reported only when the workers of all slots of one generation have ended well; and the end of a run is
 one: there is never both a success and a stop."""
 
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Done, Finished
-from lmres.rendezvous.rounds import End
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Done, Finished
+from lmres.rendezvous.protocol.rounds import End
 from tests.sim.oracle import Invariant, Write
 from tests.sim.process import Process
 

@@ -6,11 +6,11 @@ last one. What the agents say at the end is true."""
 
 import re
 
-from lmres.gemini.inventory import Key
-from lmres.rendezvous.pausing import PAUSE_MS
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import StopRequest
-from lmres.rendezvous.rounds import End
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.pausing import PAUSE_MS
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import StopRequest
+from lmres.rendezvous.protocol.rounds import End
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
 from tests.sim.process import Process

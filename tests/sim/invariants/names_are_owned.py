@@ -1,6 +1,6 @@
 """A node id is taken over only when the agent that held it is gone: left, found lost, or its process ended."""
 
-from lmres.rendezvous.records import Member
+from lmres.rendezvous.protocol.records import Member
 from tests.sim.oracle import Invariant, Write
 
 

@@ -6,7 +6,7 @@ counts up to two intervals. Where no request gets lost, an outage of the store a
 is at least five intervals.
 """
 
-from lmres.rendezvous.records import Gone
+from lmres.rendezvous.protocol.records import Gone
 from tests.sim.oracle import Invariant, Write
 
 DRIFT = 0.93

@@ -2,9 +2,9 @@
 at one step whose state is saved, and resumes there: no completed step is lost. Unless the time for that is over, or it
 is said that somebody can not stand still; or that state was lost or corrupted since. A rehearsal has no such excuse."""
 
-from lmres.gemini.inventory import Key
-from lmres.rendezvous.pausing import PAUSE_MS
-from lmres.rendezvous.plan import Plan
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.pausing import PAUSE_MS
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
 

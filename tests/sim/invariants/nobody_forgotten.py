@@ -1,6 +1,6 @@
 """The records are wiped only when nobody registered is left; and when everybody has said goodbye, nothing is left."""
 
-from lmres.rendezvous.records import Member
+from lmres.rendezvous.protocol.records import Member
 from tests.sim.oracle import Invariant
 from tests.sim.process import Process
 

@@ -1,9 +1,9 @@
 """No plan begins below a restorable state, unless the ladder is exhausted or the group shrinks. Then the newest state
 is set aside, and the plan says so. No plan begins below it either because a live node has not reported."""
 
-from lmres.gemini.inventory import Key
-from lmres.rendezvous.ladder import MISMATCH
-from lmres.rendezvous.plan import Plan
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.fallback import MISMATCH
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
 

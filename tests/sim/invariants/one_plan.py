@@ -1,6 +1,6 @@
 """A generation has exactly one plan, which never changes, and generations rise by one."""
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.oracle import Invariant, Write
 
 

@@ -3,7 +3,7 @@
 The first plan may use unfit nodes, if no fit one is left over.
 """
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.oracle import Invariant
 
 

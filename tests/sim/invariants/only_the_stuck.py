@@ -1,7 +1,7 @@
 """Whoever is named, charged, struck or put aside because workers stand still is truly at fault: it has stood still
 itself at a time of the alarm, or has entered another operation than the others. Where it is not known, nobody is."""
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants.truth import LOCALIZED, seen_at_fault
 from tests.sim.oracle import Invariant
 

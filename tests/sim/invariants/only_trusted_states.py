@@ -2,8 +2,8 @@
 that plan or by a later one, unless no other state is left and the plan says that it is unverified. So each plan
 hands the doubts on to the next."""
 
-from lmres.gemini.inventory import Key
-from lmres.rendezvous.plan import Plan
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.oracle import Invariant
 
 

@@ -1,6 +1,6 @@
 """No complete step in files is removed by another history than its own, and none that is set aside."""
 
-from lmres.gemini.inventory import Key
+from lmres.gemini.protocol.inventory import Key
 from tests.sim.oracle import Invariant
 
 

@@ -1,6 +1,6 @@
 """A quarantined node is not active again until an operator has readmitted it, and stays on the list until then."""
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.oracle import Invariant
 
 

@@ -2,8 +2,8 @@
 a stop, a request to rehearse. A standby's presence is none, nor is what is only reported, nor a doubt about nobody that
 does not ask for recovery."""
 
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Declined, Evidence, Hold, Rehearsal, StopRequest
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Declined, Evidence, Hold, Rehearsal, StopRequest
 from tests.sim.oracle import Invariant
 
 

@@ -1,7 +1,7 @@
 """A group trains only when all its ranks have restored one state, the one that its plan names."""
 
-from lmres.gemini.inventory import Key
-from lmres.rendezvous.plan import Plan
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.oracle import Invariant
 from tests.sim.process import Process, Workers
 

@@ -2,7 +2,7 @@
 quarantined, dismissed, told to end, or one of two of which one is wrong), the others keep theirs, and no node holds
 two. A plan that shrinks the group drops such slots, and the others keep their order."""
 
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants.truth import one_of_two
 from tests.sim.oracle import Invariant
 

@@ -2,8 +2,8 @@
 
 A vault that has died since it told what it holds is no fault of the plan's. Nor is a state named that is banned."""
 
-from lmres.gemini.inventory import Holdings, Key
-from lmres.rendezvous.plan import Plan
+from lmres.gemini.protocol.inventory import Holdings, Key
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant, Write
 

@@ -4,8 +4,8 @@ that were heard, and never older than the newest safe one while each rank's imag
 The program starts by itself for want of a state only if there is none. States that are not to be trusted count for
 nothing."""
 
-from lmres.gemini.inventory import Key
-from lmres.rendezvous.plan import Plan
+from lmres.gemini.protocol.inventory import Key
+from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
 

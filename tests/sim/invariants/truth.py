@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Evidence
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Evidence
 
 if TYPE_CHECKING:
     from tests.sim.states import Vault

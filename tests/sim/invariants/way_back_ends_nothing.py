@@ -1,8 +1,8 @@
 """A way back that fails never ends a run that has trained, spends no restart, and is not taken for ever."""
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.ladder import MISMATCH, NO_WAY_BACK
-from lmres.rendezvous.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK
 from tests.sim.oracle import Invariant
 
 

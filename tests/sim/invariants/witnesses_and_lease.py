@@ -7,7 +7,7 @@ was not stopped. And it works: a dead agent of which two have noted the loss is 
 An observer counts from the moment it asked, so what it read may be younger by one request's time.
 """
 
-from lmres.rendezvous.records import Gone, Parted
+from lmres.rendezvous.protocol.records import Gone, Parted
 from tests.sim.oracle import Invariant, Write
 from tests.sim.process import Process
 

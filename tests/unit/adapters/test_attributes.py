@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from lmres.adapters.resume.attributes import Variables, put_back
+from lmres.adapters.resume.variables.attributes import Variables, put_back
 
 
 def module(**attributes: Any) -> Any:

@@ -2,7 +2,7 @@
 
 import sys
 
-from lmres.adapters.resume.bytecode import loop_variables, site_of
+from lmres.adapters.resume.variables.bytecode import loop_variables, site_of
 
 
 def sites(source):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.resume.certificate import Origins, Values, differences, one_of_each, same, unequal, variable
+from lmres.adapters.resume.variables.verify import Origins, Values, differences, one_of_each, same, unequal, variable
 
 
 def found(then: Values, now: Values, origins: Origins = Origins(), **given: Any) -> list[Any]:  # noqa: B008

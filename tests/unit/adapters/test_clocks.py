@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.adapters.resume.clocks import LISTING_CALLS, VOLATILE_CALLS, names_from, names_from_calls
+from lmres.adapters.resume.variables.clocks import LISTING_CALLS, VOLATILE_CALLS, names_from, names_from_calls
 
 
 def volatile_names(source: str) -> frozenset[str]:

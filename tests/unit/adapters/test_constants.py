@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from lmres.adapters.resume.constants import Constants
+from lmres.adapters.resume.variables.constants import Constants
 
 
 def test_only_unchanged_tensors_are_constant() -> None:

@@ -14,7 +14,7 @@ HEAD = """
 import builtins, gc, io, json, logging, os, pathlib, pickle, shutil, sys, tempfile, threading, time
 import numpy as np, torch
 from types import SimpleNamespace
-from lmres.adapters.resume.patches.effects import Effects
+from lmres.adapters.resume.writes.suppress import Effects
 engine = SimpleNamespace(on_return=[], on_arrival=[])
 effects = Effects(engine)
 sys.excepthook = lambda *error: (effects.let_go(), sys.__excepthook__(*error))

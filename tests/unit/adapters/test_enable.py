@@ -22,8 +22,8 @@ from lmres.adapters.enabled.files import RUN, complete, interval, kept
 from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.session import Session
 from lmres.errors import ConfigError
-from lmres.gemini.edge import durable_write
-from lmres.gemini.edge.durable import run_folder, scan
+from lmres.gemini.files import write
+from lmres.gemini.files.layout import run_folder, scan
 from tests.contract.durable_kit import make
 from tests.messages import mentions
 
@@ -199,7 +199,7 @@ def test_a_disk_with_room_for_two_states(
         return sum(file.stat().st_size for file in tmp_path.rglob("*.safetensors"))
 
     room = 5 * used() // 2
-    monkeypatch.setattr(durable_write, "_free_bytes", lambda _: room - used())
+    monkeypatch.setattr(write, "_free_bytes", lambda _: room - used())
     program.train(5)
     program.session._files.wait()  # type: ignore[attr-defined]
     assert saved(tmp_path) == [5, 4]

@@ -11,7 +11,7 @@ import pytest
 
 from lmres.adapters.enabled import files
 from lmres.errors import CaptureError, ConfigError
-from lmres.gemini.edge import durable
+from lmres.gemini.files import layout
 from tests.contract.files_kit import clone, rewrite, tree
 from tests.unit.adapters.test_enable import Program, again, fixture_new_process, saved  # noqa: F401
 
@@ -58,7 +58,7 @@ def test_damaged_manifests_are_refused(tmp_path: Path) -> None:
 def test_a_directory_that_never_answers_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
     monkeypatch.setattr(files, "ANSWER_S", 1.0)
-    monkeypatch.setattr(durable, "scan", lambda *_: over.wait(60) and durable.Scanned())
+    monkeypatch.setattr(layout, "scan", lambda *_: over.wait(60) and layout.Scanned())
     refused(tmp_path, "has not answered")
     over.set()
 

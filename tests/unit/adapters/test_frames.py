@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch import nn
 
-from lmres.adapters.resume import frames, package_tensors
+from lmres.adapters.resume.variables import frames, package_tensors
 
 NOTHING: set[int] = set()
 

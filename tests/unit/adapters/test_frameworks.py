@@ -13,11 +13,11 @@ import pytest
 
 from lmres.adapters.frameworks import FRAMEWORKS, checkpoints, remarks, version_problem
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
-from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.frames import is_program
+from lmres.adapters.resume.variables.frames import is_program
+from lmres.adapters.spi.framework import Framework
 from tests.messages import mentions
 
 ROOT = Path(__file__).parents[3]

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.bootstrap import graphs
-from lmres.adapters.bootstrap.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
-from lmres.adapters.bootstrap.steps import StepCounter
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
+from lmres.adapters.runtime.steps import StepCounter
 
 
 class Graph:

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.bootstrap.import_watch import ImportWatch, when_imported
+from lmres.adapters.runtime.import_watch import ImportWatch, when_imported
 
 NAME = "watched_module"
 

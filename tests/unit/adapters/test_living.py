@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.adapters.resume.living import Living
+from lmres.adapters.resume.registry import Living
 
 
 class Thing:

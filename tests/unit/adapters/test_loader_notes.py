@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import torch
 
+from lmres.adapters.capture.rng import get_rng, kept_rng, pack, set_rng, unpack
 from lmres.adapters.resume.patches.loaders import REAL_DELIVERIES, Loaders
-from lmres.adapters.rng import get_rng, kept_rng, pack, set_rng, unpack
 
 
 def draws() -> tuple[Any, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.adapters.resume.passed_over import changed_names
+from lmres.adapters.resume.variables.skipped_names import changed_names
 
 PROGRAM = """
 def main():

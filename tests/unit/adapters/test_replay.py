@@ -23,9 +23,9 @@ import torch.nn.functional as F
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from lmres.adapters.replay import copies, outside
 from lmres.adapters.replay.parts import Parts
 from lmres.adapters.replay.player import Player
+from lmres.adapters.spi import copies, outside
 
 TRACE: list[Any] = []
 

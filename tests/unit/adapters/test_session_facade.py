@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import lmres
-from lmres.adapters.bootstrap import session as attached
+from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.session import Session
 
 

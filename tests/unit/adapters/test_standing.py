@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from lmres.adapters.resume.standing import NEXT, STAND_S, CanNotSave, WorkerPause
+from lmres.adapters.resume.pause import NEXT, STAND_S, CanNotSave, WorkerPause
 from lmres.errors import VaultAway
 
 

@@ -9,8 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from lmres.adapters import rng
-from lmres.adapters.capture import upgrade
+from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.fingerprint import Sample
 from lmres.adapters.capture.image import read
 from lmres.adapters.capture.state import FORMAT

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.bootstrap import page, session
+from lmres.adapters.runtime import agent_link, page
 from lmres.adapters.watch import marks
 from lmres.adapters.watch.marks import (
     BACKWARD,
@@ -25,9 +25,9 @@ from lmres.adapters.watch.marks import (
     ranks_text,
     short_name,
 )
-from lmres.rendezvous.edge.workers import progress
-from lmres.rendezvous.edge.workers.progress import PageView, ProgressPage, parse_ranks
-from lmres.scout.sighting import MAX_RECENT, GroupSight, OpMark
+from lmres.rendezvous.workers import progress
+from lmres.rendezvous.workers.progress import PageView, ProgressPage, parse_ranks
+from lmres.scout.hangs.report import MAX_RECENT, GroupSight, OpMark
 from tests.messages import mentions
 
 PID = 4321
@@ -79,7 +79,7 @@ def test_writer_and_reader_have_the_same_layout() -> None:
         progress.VERSION,
         progress.PAGE_BYTES,
     )
-    assert (session.PAGE_MAGIC, session.COUNTERS_AT) == (page.PAGE_MAGIC, page.COUNTERS_AT)
+    assert (agent_link.PAGE_MAGIC, agent_link.COUNTERS_AT) == (page.PAGE_MAGIC, page.COUNTERS_AT)
     data = bytearray(progress.PAGE_BYTES)
     page.HEAD.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 3)
     page.COUNTERS.pack_into(data, page.COUNTERS_AT, 4, 5)

@@ -13,8 +13,8 @@ from lmres.fleet.faults import DAY_S, RATES, Fault, drawn, replayed
 from lmres.fleet.losses import Times, in_quorum, restarting
 from lmres.fleet.reactions import reaction
 from lmres.fleet.slots import Interruption, interruptions
-from lmres.policy import Recovery
-from lmres.rendezvous.decide import Commit
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.planner.decide import Commit
 from tests.golden.story import started
 
 DEFAULT = Recovery()

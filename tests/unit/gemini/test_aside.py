@@ -7,12 +7,13 @@ from types import SimpleNamespace
 
 import xxhash
 
-from lmres.gemini.edge import aside, durable
-from lmres.gemini.edge.durable_write import write_image
-from lmres.gemini.edge.memory import Segment
-from lmres.gemini.edge.persisting import Persister
-from lmres.gemini.inventory import PART_NAMES, Copy, Key, StatePart
-from lmres.gemini.session import SetAside
+from lmres.gemini.files import layout
+from lmres.gemini.files.write import write_image
+from lmres.gemini.memory import Segment
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.messages import SetAside
+from lmres.gemini.vault import set_aside
+from lmres.gemini.vault.persisting import Persister
 
 BOUND_S = 30
 PART = StatePart(digest=xxhash.xxh3_128_hexdigest(bytes(64)), length=64)
@@ -32,7 +33,7 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
         assert directory != hung or answers.wait(BOUND_S)
         return write_image(directory, **more)
 
-    monkeypatch.setattr(aside, "write_image", write)
+    monkeypatch.setattr(set_aside, "write_image", write)
     order = SetAside(
         key=Key(7, 1), ranks=(2, 3), sharing=(1, 2, 3), directories=(hung, spare), for_good=True, within_s=60
     )
@@ -43,18 +44,18 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
             contents=SimpleNamespace(reading=lambda _: nullcontext(SimpleNamespace(segment=segment))),
             emit=lambda _, fields: events.append(fields),
         )
-        aside.Aside(services, order, [copy(2), copy(3)], on_disk=(), on_end=lambda: None)
+        set_aside.Aside(services, order, [copy(2), copy(3)], on_disk=(), on_end=lambda: None)
         timers[0]()
         calls.get(timeout=BOUND_S)()
         answers.set()
         calls.get(timeout=BOUND_S)()
         timers[1]()
     assert [(event["directory"], event["problem"]) for event in events] == [(spare, "")]
-    assert [(image.rank, "shared" in image.has) for image in durable.scan(spare, "run").images] == [
+    assert [(image.rank, "shared" in image.has) for image in layout.scan(spare, "run").images] == [
         (2, True),
         (3, False),
     ]
-    assert durable.scan(hung, "run").images == ()
+    assert layout.scan(hung, "run").images == ()
 
 
 def test_a_listing_that_ends_late_does_not_undo_what_was_written_meanwhile(tmp_path):

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.certify import NOT_FINITE, Certifier, Covered, Print, Replayed, ReplicaMismatch
-from lmres.gemini.inventory import Key
-from lmres.gemini.watermark import Hub, VaultReport
+from lmres.gemini.protocol.certify import NOT_FINITE, Certifier, Covered, Print, Replayed, ReplicaMismatch
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.watermark import Hub, VaultReport
 
 PARTS = 3
 

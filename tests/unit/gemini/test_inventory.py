@@ -1,9 +1,18 @@
 import pytest
 
 from lmres.errors import RecordError
-from lmres.gemini.inventory import MAX_COPIES, PART_NAMES, Copy, Holdings, Key, StatePart, in_past, topology_text
-from lmres.ports import MAX_VALUE_BYTES
-from lmres.rendezvous.codec import decode, encode
+from lmres.gemini.protocol.inventory import (
+    MAX_COPIES,
+    PART_NAMES,
+    Copy,
+    Holdings,
+    Key,
+    StatePart,
+    in_past,
+    topology_text,
+)
+from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.store.api import MAX_VALUE_BYTES
 
 PART = StatePart(digest="0123456789abcdef" * 2, length=10**12)
 

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from lmres.gemini.limits import MemoryRoom
+from lmres.gemini.protocol.limits import MemoryRoom
 
 GIB = 1 << 30
 

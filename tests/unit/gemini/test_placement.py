@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.gemini.placement import PlacedHost, groups, placement
+from lmres.gemini.protocol.placement import PlacedHost, groups, placement
 
 
 def hosts(*domains: str, prefix: str = "n") -> list[PlacedHost]:

@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.gemini.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
-from lmres.gemini.restore import NothingToRestore, RestoreChoice, choose, copies_of
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
+from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, choose, copies_of
 from tests.messages import mentions
 
 TOPOLOGY = topology_text(nodes=2, local_world_size=1)

@@ -1,6 +1,6 @@
 from itertools import pairwise
 
-from lmres.gemini.retry import CALM_MS, DISTANCES_MS, HOPELESS, Retry
+from lmres.system.backoff import CALM_MS, DISTANCES_MS, HOPELESS, Retry
 
 
 def starts_until(retry: Retry, end_ms: int, *, life_ms: int, now_ms: int = 0) -> list[int]:

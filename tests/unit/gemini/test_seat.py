@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lmres.gemini.edge.seat import whole_keys
-from lmres.gemini.inventory import Key
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.vault.replication.coordinator_link import whole_keys
 
 
 def key(step: int) -> Key:

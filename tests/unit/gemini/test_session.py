@@ -11,12 +11,12 @@ import msgspec
 import pytest
 
 from lmres.errors import RecordError
-from lmres.gemini import session
-from lmres.gemini.certify import Print, Replayed
-from lmres.gemini.edge.channel import MessageReader, pack
-from lmres.gemini.inventory import Copy, Key, StatePart
-from lmres.gemini.session import Assignment, Prepare, VaultPeer
-from lmres.gemini.watermark import GroupVerdict, VaultReport
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.certify import Print, Replayed
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart
+from lmres.gemini.protocol.messages import Assignment, Prepare, VaultPeer
+from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
+from lmres.gemini.wire.channel import MessageReader, pack
 
 PART = StatePart(digest="0" * 32, length=7)
 COPY = Copy(
@@ -42,45 +42,45 @@ REPORT = VaultReport(
     safe=KEY,
 )
 MESSAGES = [
-    session.Request(1, session.Assign(Assignment(generation=3, ranks=(0, 1), world_size=4, topology="t", safe=KEY))),
-    session.Request(2, session.Load(Prepare(generation=3, step=5, origin=2, ranks=(1,), manifests=(COPY,)))),
-    session.Answer(2, session.Frozen(copies=(COPY,), ever=True, problem="")),
-    session.Report(3, REPORT),
-    session.Verdict(3, GroupVerdict(number=4, safe=KEY, kept=(KEY,), anchor=KEY)),
-    session.Await(),
+    messages.Request(1, messages.Assign(Assignment(generation=3, ranks=(0, 1), world_size=4, topology="t", safe=KEY))),
+    messages.Request(2, messages.Load(Prepare(generation=3, step=5, origin=2, ranks=(1,), manifests=(COPY,)))),
+    messages.Answer(2, messages.Frozen(copies=(COPY,), ever=True, problem="")),
+    messages.Report(3, REPORT),
+    messages.Verdict(3, GroupVerdict(number=4, safe=KEY, kept=(KEY,), anchor=KEY)),
+    messages.Await(),
 ]
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_messages_come_back_as_they_were(message: session.Message) -> None:
-    assert session.decode(session.encode(message)) == message
+def test_messages_come_back_as_they_were(message: messages.Message) -> None:
+    assert messages.decode(messages.encode(message)) == message
 
 
 @pytest.mark.parametrize("value", [True, -1, 1.5, "1", None, [1]])
 def test_a_count_is_a_whole_number(value: object) -> None:
     body = msgspec.msgpack.encode({"type": "Withdraw", "step": value})
     with pytest.raises(RecordError, match="step"):
-        session.decode(body)
+        messages.decode(body)
 
 
 @pytest.mark.parametrize("field", ["rank", "shared", "has", "place", "finite"])
 @pytest.mark.parametrize("value", [None, -1, "x", [1], {"digest": "zz"}])
 def test_a_copy_that_is_wrong_in_any_field_is_refused(field: str, value: object) -> None:
-    manifest = session.Manifest(generation=1, copy=COPY, parts_address="a", parts_port=1)
+    manifest = messages.Manifest(generation=1, copy=COPY, parts_address="a", parts_port=1)
     body = msgspec.to_builtins(manifest)
     body["copy"][field] = value
     with pytest.raises(RecordError):
-        session.decode(msgspec.msgpack.encode(body))
+        messages.decode(msgspec.msgpack.encode(body))
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"\x93", b"{}", b"\x80", b"\x91" * 100_000, b"\x81\xa4type\xa1x"])
 def test_other_bytes_are_refused(body: bytes) -> None:
     with pytest.raises(RecordError):
-        session.decode(body)
+        messages.decode(body)
 
 
 def test_unknown_fields_are_ignored() -> None:
-    assert session.decode(msgspec.msgpack.encode({"type": "Await", "more": 1})) == session.Await()
+    assert messages.decode(msgspec.msgpack.encode({"type": "Await", "more": 1})) == messages.Await()
 
 
 @pytest.fixture
@@ -104,13 +104,13 @@ def test_messages_are_complete_however_the_bytes_arrive(ends: tuple[socket.socke
 
 def test_descriptors_arrive_with_their_message(ends: tuple[socket.socket, socket.socket]) -> None:
     here, there = ends
-    here.sendall(pack(session.Await()))
-    socket.send_fds(here, [pack(session.Withdraw(1), 2)], [here.fileno(), there.fileno()])
+    here.sendall(pack(messages.Await()))
+    socket.send_fds(here, [pack(messages.Withdraw(1), 2)], [here.fileno(), there.fileno()])
     reader = MessageReader(there)
-    assert reader.read() == (session.Await(), [])
+    assert reader.read() == (messages.Await(), [])
     received = reader.read()
     assert received is not None
-    assert received[0] == session.Withdraw(1)
+    assert received[0] == messages.Withdraw(1)
     assert len(received[1]) == 2
     for fd in received[1]:
         os.close(fd)
@@ -120,9 +120,9 @@ def test_a_message_with_missing_descriptors_or_over_the_limit_is_refused(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     here, there = ends
-    here.sendall(pack(session.Await(), 1))
+    here.sendall(pack(messages.Await(), 1))
     with pytest.raises(RecordError, match="1 descriptors"):
         MessageReader(there).read()
-    here.sendall(struct.pack("!IB", session.MAX_MESSAGE_BYTES + 1, 0))
+    here.sendall(struct.pack("!IB", messages.MAX_MESSAGE_BYTES + 1, 0))
     with pytest.raises(RecordError, match="at most"):
         MessageReader(there).read()

@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
-from lmres.gemini.inventory import Key
-from lmres.gemini.slot import TRANSITIONS, SlotState, SlotTable
-from lmres.gemini.watermark import GroupVerdict
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.slot import TRANSITIONS, SlotState, SlotTable
+from lmres.gemini.protocol.watermark import GroupVerdict
 
 FIRST, SECOND, THIRD = Key(1, 1), Key(2, 1), Key(3, 1)
 

@@ -5,8 +5,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from lmres.gemini.inventory import Key
-from lmres.gemini.watermark import GroupVerdict, Hub, VaultReport
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
 from tests.unit.gemini.vaults import Group
 
 

@@ -1,4 +1,4 @@
-"""Model vaults that follow the rules of ``lmres.gemini.watermark``, and a network whose delivery the test controls.
+"""Model vaults that follow the rules of ``lmres.gemini.protocol.watermark``, and a network that the test controls.
 
 Each vault has local ranks, and holds copies for another vault. Each rank has two buffers in both places, or four if
 keys are kept for replay.
@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from lmres.gemini.certify import Certifier, Print, Replayed
-from lmres.gemini.inventory import Key
-from lmres.gemini.watermark import GroupVerdict, Hub, VaultReport
+from lmres.gemini.protocol.certify import Certifier, Print, Replayed
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
 
 GENERATION = 2
 PARTS = 3

@@ -10,10 +10,10 @@ from lmres.observer.events import incidents_of_events, parse_event
 from lmres.observer.metrics import Figures
 from lmres.observer.status import status_of_replicas
 from lmres.observer.way_back import WayBack
-from lmres.rendezvous.notes import plan_note
 from lmres.rendezvous.phases import PHASES
-from lmres.rendezvous.records import Lease, Ready, Recovered, Unprotected
-from lmres.rendezvous.rounds import Inputs, Outcome
+from lmres.rendezvous.protocol.events import plan_note
+from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected
+from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests.unit.test_cli_run import CRASH, EVIL, KEYS, Run
 
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from lmres.observer.metrics import CLASSES, METRICS, Figures, Metric
-from lmres.rendezvous.plan import ActiveNode, Cause, Plan
-from lmres.rendezvous.records import Keeping, Lease
-from lmres.rendezvous.rounds import Inputs, Outcome
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.rendezvous.protocol.records import Keeping, Lease
+from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "lmres" / "docs" / "metrics.md"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 from lmres.observer.events import choose_run, incidents_of_events, parse_event
-from lmres.rendezvous.notes import fault_note, plan_note
-from lmres.rendezvous.plan import Cause
-from lmres.rendezvous.rounds import Note
+from lmres.rendezvous.protocol.events import fault_note, plan_note
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.rounds import Note
 from tests.golden.story import Story
 
 

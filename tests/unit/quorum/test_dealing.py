@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from lmres.quorum.dealing import Pool, after_step, dealt
+from lmres.quorum.sampling.assignment import Pool, after_step, dealt
 
 
 def test_members_take_turns() -> None:

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from lmres.cli.replicas import _drained
-from lmres.policy import Policy, Quorum
+from lmres.observer.replicas import _drained
+from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.epoch import Epoch, Replica, relieved
-from lmres.rendezvous.vacancies import sickness
+from lmres.rendezvous.protocol.planner.vacancies import sickness
 from tests.golden.story import Story
 from tests.messages import mentions
 

@@ -31,7 +31,7 @@ from lmres.quorum.epoch import (
     watched_by,
     without,
 )
-from lmres.rendezvous.codec import decode, encode
+from lmres.rendezvous.protocol.codec import decode, encode
 
 
 def replica(slot: int, life: str = "") -> Replica:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.policy import Quorum, parse_policy
-from lmres.quorum.edge.handler import check_nodes
-from lmres.rendezvous.edge import handler
+from lmres.policy.schema import Quorum, parse_policy
+from lmres.quorum.agent.handler import check_nodes
+from lmres.rendezvous import handler
 from lmres.rendezvous.options import AgentOptions, parse_options
 
 

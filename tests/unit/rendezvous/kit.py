@@ -6,14 +6,14 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from lmres.policy import Recovery
-from lmres.ports import Put, Txn, TxnResult
-from lmres.rendezvous.agent import Agent
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.records import Keys, Lease, Member, RunConfig
-from lmres.rendezvous.resume import Checkpointing
-from lmres.rendezvous.rounds import AgentSettings, Inputs, Outcome
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Keys, Lease, Member, RunConfig
+from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Outcome
+from lmres.store.api import Put, Txn, TxnResult
+from lmres.store.tcp.engine import StoreEngine
 
 INTERVAL, TIMEOUT = 500, 3000
 KEYS = Keys(run="unit")

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.inventory import Holdings
-from lmres.ports import Put, Range, Txn
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.plan import Cause
-from lmres.rendezvous.records import Banned, Evidence, Formed, Hold, Ready, StopRequest
-from lmres.rendezvous.resume import TELL_MS, Checkpointing, valid_holdings
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.planner.resume import TELL_MS, Checkpointing, valid_holdings
+from lmres.rendezvous.protocol.records import Banned, Evidence, Formed, Hold, Ready, StopRequest
+from lmres.store.api import Put, Range, Txn
+from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.inventory import Copy, Holdings, StatePart, topology_text
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.leaving import GATHER_MS, UNHURRIED_MS, Notice
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Paused, Saved, StopRequest
-from lmres.rendezvous.resume import Checkpointing
-from lmres.rendezvous.rounds import Leave, Outcome, Save
+from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.preemption import GATHER_MS, UNHURRIED_MS, Notice
+from lmres.rendezvous.protocol.records import Paused, Saved, StopRequest
+from lmres.rendezvous.protocol.rounds import Leave, Outcome, Save
+from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import KEYS, Node, let, put

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.looking import LOOK_MS
-from lmres.rendezvous.plan import Cause
-from lmres.rendezvous.records import Evidence, HostHealth
-from lmres.scout.sighting import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.rendezvous.protocol.hang_reports import LOOK_MS
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.records import Evidence, HostHealth
+from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import Node, let, running

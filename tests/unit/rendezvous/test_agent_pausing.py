@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.pausing import NEXT_BOUNDARY, PAUSE_MS
-from lmres.rendezvous.records import Hold, HostHealth, Paused
-from lmres.rendezvous.timing import ABANDONED_MS
+from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS
+from lmres.rendezvous.protocol.records import Hold, HostHealth, Paused
+from lmres.rendezvous.protocol.timing import ABANDONED_MS
+from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import KEYS, Node, let, put

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from lmres.observer.edge.rehearsing import result_of
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.ladder import NO_WAY_BACK
-from lmres.rendezvous.pausing import NEXT_BOUNDARY, PAUSE_MS
-from lmres.rendezvous.records import Declined, Recovered, Rehearsal
+from lmres.observer.rehearsal import result_of
+from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS
+from lmres.rendezvous.protocol.planner.fallback import NO_WAY_BACK
+from lmres.rendezvous.protocol.records import Declined, Recovered, Rehearsal
+from lmres.store.tcp.engine import StoreEngine
 from tests.golden.story import started
 from tests.unit.rendezvous.kit import KEYS, let, put
 from tests.unit.rendezvous.test_agent_pausing import asked, group, stands

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from lmres.policy import Recovery
-from lmres.ports import DeletePrefix, Range, Txn
-from lmres.rendezvous.edge.stores import wire
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.records import Evidence, Gone, Hold, Member, Ready, RunConfig, StopRequest
-from lmres.rendezvous.rounds import Leave, StopWorkers
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
+from lmres.rendezvous.protocol.records import Evidence, Gone, Hold, Member, Ready, RunConfig, StopRequest
+from lmres.rendezvous.protocol.rounds import Leave, StopWorkers
+from lmres.store.api import DeletePrefix, Range, Txn
+from lmres.store.tcp import wire
+from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put, running

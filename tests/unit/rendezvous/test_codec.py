@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from lmres.errors import RecordError
-from lmres.gemini.inventory import Copy, Holdings, StatePart
-from lmres.rendezvous import records
-from lmres.rendezvous.codec import decode, encode, to_plain
-from lmres.rendezvous.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Streak, Strike
-from lmres.scout.sighting import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart
+from lmres.rendezvous.protocol import records
+from lmres.rendezvous.protocol.codec import decode, encode, to_plain
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Streak, Strike
+from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
 
 CAUSE = Cause(
     failure_class="user_exception",

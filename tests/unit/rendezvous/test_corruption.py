@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmres.ports import StoreEntry
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.corruption import Charge, charges
-from lmres.rendezvous.plan import ActiveNode, Plan
-from lmres.rendezvous.records import Member
-from lmres.rendezvous.view import View
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.planner.corruption import Charge, charges
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import StoreEntry
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import KEYS
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from lmres.rendezvous.decide import Commit, Finish, Observed, Wait, decide
-from lmres.rendezvous.plan import Cause
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.planner.decide import Commit, Finish, Observed, Wait, decide
 from tests.golden.story import Story, started
 from tests.messages import mentions
 

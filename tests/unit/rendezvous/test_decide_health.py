@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.rendezvous.decide import Wait
+from lmres.rendezvous.protocol.planner.decide import Wait
 from tests.golden.story import Story, started
 from tests.messages import mentions
 

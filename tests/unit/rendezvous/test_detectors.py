@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from lmres.rendezvous import corruption
-from lmres.rendezvous.edge.detectors import Detectors
-from lmres.rendezvous.plan import Cause
+from lmres.rendezvous.agent.detectors.detectors import Detectors
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.planner import corruption
 from tests.contract.test_crew import context
 
 OUTCOME: Any = SimpleNamespace(plan=None, look=None, slot=0)

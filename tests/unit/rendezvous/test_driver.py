@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
-from lmres.ports import Txn, TxnResult
-from lmres.rendezvous.edge import driver
-from lmres.rendezvous.edge.driver import LEAVE_S, REFUSED_S, SHORT_TRIES, Driver
-from lmres.rendezvous.leaving import Notice
-from lmres.rendezvous.rounds import Inputs, Leave
+from lmres.rendezvous.agent import driver
+from lmres.rendezvous.agent.driver import LEAVE_S, REFUSED_S, SHORT_TRIES, Driver
+from lmres.rendezvous.protocol.preemption import Notice
+from lmres.rendezvous.protocol.rounds import Inputs, Leave
+from lmres.store.api import Txn, TxnResult
 
 LIMIT_S = 60.0
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.rendezvous.exposure import PATIENCE_MS, Change, Exposure
-from lmres.rendezvous.records import Keeping
+from lmres.rendezvous.protocol.exposure import PATIENCE_MS, Change, Exposure
+from lmres.rendezvous.protocol.records import Keeping
 
 
 def keeping(safe=None, interval=0, memory=0):

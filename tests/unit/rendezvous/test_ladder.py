@@ -5,8 +5,16 @@ from dataclasses import replace
 import pytest
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.ladder import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT, ending_code, has_no_progress, next_rung
-from lmres.rendezvous.plan import Cause, ExceptionInfo, Fallback, Streak
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Fallback, Streak
+from lmres.rendezvous.protocol.planner.fallback import (
+    DAMAGED,
+    MISMATCH,
+    NO_WAY_BACK,
+    NOT_EXACT,
+    ending_code,
+    has_no_progress,
+    next_rung,
+)
 from tests.golden.story import started
 
 HEAD = replace(started().exits("a", -9, step=30).commits(), recovery_step=30, recovery_origin=1)

@@ -1,9 +1,9 @@
 """The table of leases. The time is only an argument."""
 
-from lmres.ports import StoreEntry
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.leases import LeaseTable
-from lmres.rendezvous.records import Lease
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.leases import LeaseTable
+from lmres.rendezvous.protocol.records import Lease
+from lmres.store.api import StoreEntry
 
 INTERVAL, TIMEOUT = 500, 3000
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from lmres.rendezvous.edge.workers.output import MAX_LINES, last_lines, last_progress
+from lmres.rendezvous.workers.output import MAX_LINES, last_lines, last_progress
 
 
 def test_rank_0_shows_its_progress_and_not_its_traceback(tmp_path: Path) -> None:

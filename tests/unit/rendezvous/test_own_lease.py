@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.rendezvous.edge import own_lease
-from lmres.rendezvous.edge.own_lease import OwnLease
+from lmres.rendezvous.agent import fencing
+from lmres.rendezvous.agent.fencing import OwnLease
 
 
 class Clock:
@@ -13,7 +13,7 @@ class Clock:
         self.now_s = 100.0
         self.probes_ms: list[int] = []
         self.ends_s: list[float] = []
-        monkeypatch.setattr(own_lease.time, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(fencing.time, "monotonic", lambda: self.now_s)
 
         def probe(timeout_ms: int) -> bool:
             self.probes_ms.append(timeout_ms)

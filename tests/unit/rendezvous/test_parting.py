@@ -4,11 +4,11 @@ import itertools
 
 import pytest
 
-from lmres.ports import Range, Txn
-from lmres.rendezvous.codec import decode
-from lmres.rendezvous.edge.stores.engine import StoreEngine
-from lmres.rendezvous.parting import Break, PeerAnswer, neighbours, speaks_of_death
-from lmres.rendezvous.records import Gone, Member, Parted
+from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
+from lmres.rendezvous.protocol.records import Gone, Member, Parted
+from lmres.store.api import Range, Txn
+from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put, running

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.rendezvous.decide import Commit, Wait
-from lmres.rendezvous.pausing import MAX_PAUSE_MS, NEXT_BOUNDARY, PAUSE_MS, allowed_ms, is_possible, moving, target
+from lmres.rendezvous.protocol.pausing import (
+    MAX_PAUSE_MS,
+    NEXT_BOUNDARY,
+    PAUSE_MS,
+    allowed_ms,
+    is_possible,
+    moving,
+    target,
+)
+from lmres.rendezvous.protocol.planner.decide import Commit, Wait
 from tests.golden.story import Story, started
 
 

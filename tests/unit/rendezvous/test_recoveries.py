@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.rendezvous.edge import recoveries
-from lmres.rendezvous.edge.crew import now_ms
-from lmres.rendezvous.plan import Fallback, Plan
+from lmres.rendezvous.agent.reporting import recoveries
+from lmres.rendezvous.agent.worker_group import now_ms
+from lmres.rendezvous.protocol.plan import Fallback, Plan
 from tests.golden.story import started
 
 BY_ITSELF = Fallback(reason="the way back failed", begins_again=True, failures=1)

@@ -11,20 +11,19 @@ from typing import Any, cast
 
 import pytest
 
-from lmres.policy import Detection, Policy, Straggler
-from lmres.rendezvous.codec import decode
-from lmres.rendezvous.edge import scouting as edge
-from lmres.rendezvous.edge import watched_worker
-from lmres.rendezvous.edge.crew import Crew
-from lmres.rendezvous.edge.scouting import MAX_SIGHTING_BYTES, Scouting
-from lmres.rendezvous.edge.stores import wire
-from lmres.rendezvous.edge.workers.process import WorkerPlace, WorkerProcess
-from lmres.rendezvous.edge.workers.progress import PageView
-from lmres.rendezvous.edge.workers.reports import Reported
-from lmres.rendezvous.plan import ActiveNode, Plan
-from lmres.rendezvous.records import Member
-from lmres.scout.hangs import History
-from lmres.scout.sighting import GroupSight, OpMark, Phase, RankPace, Sighting, WorkerSight
+from lmres.policy.schema import Detection, Policy, Straggler
+from lmres.rendezvous.agent.detectors import hang_monitor, watched_worker
+from lmres.rendezvous.agent.detectors.hang_monitor import MAX_SIGHTING_BYTES, Scouting
+from lmres.rendezvous.agent.worker_group import Crew
+from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.workers.process import WorkerPlace, WorkerProcess
+from lmres.rendezvous.workers.progress import PageView
+from lmres.rendezvous.workers.reports import Reported
+from lmres.scout.hangs.report import GroupSight, OpMark, Phase, RankPace, Sighting, WorkerSight
+from lmres.scout.hangs.timeout import History
+from lmres.store.tcp import wire
 from tests.contract.test_crew import context
 
 T0 = 1_000_000
@@ -253,7 +252,7 @@ def test_a_program_without_torch_is_reported_once() -> None:
         worker.reported.unwatched = None
     for w in scene.workers:
         w.progress.view = view(0, 0, armed=False, started=False)
-    scene.go(edge.UNARMED_MS)
+    scene.go(hang_monitor.UNARMED_MS)
     assert scene.off() == []
     scene.go(10_000)
     assert [o["rank"] for o in scene.off()] == [0, 1]
@@ -446,10 +445,12 @@ def test_the_plans_show_which_slots_were_taken_from_slow_nodes() -> None:
     moved = plan(2, "adc", "straggler", "replace")
     crash = plan(3, "adc", "process_crash", "restart")
     lost = plan(4, "ade", "node_lost", "replace")
-    assert edge.in_place_of_slow(()) == edge.in_place_of_slow((first,)) == frozenset()
-    assert edge.in_place_of_slow((first, moved)) == frozenset("d")
-    assert edge.in_place_of_slow((first, moved, crash, lost)) == frozenset("d")
-    assert edge.in_place_of_slow((first, moved, crash, plan(4, "aec", "node_lost", "replace"))) == frozenset("e")
+    assert hang_monitor.in_place_of_slow(()) == hang_monitor.in_place_of_slow((first,)) == frozenset()
+    assert hang_monitor.in_place_of_slow((first, moved)) == frozenset("d")
+    assert hang_monitor.in_place_of_slow((first, moved, crash, lost)) == frozenset("d")
+    assert hang_monitor.in_place_of_slow((first, moved, crash, plan(4, "aec", "node_lost", "replace"))) == frozenset(
+        "e"
+    )
 
 
 def test_a_report_on_thousands_of_ranks_fits_and_keeps_the_most_useful_ones() -> None:
@@ -457,12 +458,12 @@ def test_a_report_on_thousands_of_ranks_fits_and_keeps_the_most_useful_ones() ->
     marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1]", step=n) for n in range(1, 17))
     groups = tuple(GroupSight(name=str(n), ranks=ranks, entered=16, left=16, recent=marks) for n in range(4))
     made = of_many(8, groups, ("train.py:1 main",))
-    cut = edge._fitting(made)
-    assert len(edge.encode(cut)) <= MAX_SIGHTING_BYTES
+    cut = hang_monitor._fitting(made)
+    assert len(hang_monitor.encode(cut)) <= MAX_SIGHTING_BYTES
     assert all(g.ranks == () and g.recent[-1].number == 16 and g.entered == 16 for w in cut.workers for g in w.groups)
     assert all(w.stack for w in cut.workers)
     small = of_many(2, tuple(replace(g, ranks=(0, 1)) for g in groups), ("train.py:1 main",))
-    assert edge._fitting(small) == small
+    assert hang_monitor._fitting(small) == small
 
 
 def test_all_agents_can_read_the_reports_of_all_nodes_of_a_large_run() -> None:
@@ -476,18 +477,18 @@ def test_all_agents_can_read_the_reports_of_all_nodes_of_a_large_run() -> None:
         worker.progress.view = replace(worker.progress.view, groups=groups)
     scene.go(5_000)
     assert scene.sighting.alarm and all(len(w.groups) == len(groups) for w in scene.sighting.workers)
-    record = wire.encode_frame(edge.encode(scene.sighting))
+    record = wire.encode_frame(hang_monitor.encode(scene.sighting))
     assert len(record) * nodes <= wire.MAX_FRAME_BYTES
 
 
 def test_every_report_fits_into_a_record() -> None:
     mark = OpMark(number=1, op="\u0101" * 32, shape="\u0101" * 40, step=1)
     groups = tuple(GroupSight(name="\u0101" * 64, ranks=(), entered=1, left=0, recent=(mark,)) for _ in range(16))
-    without_groups = edge._fitting(of_many(64, groups, ("x" * 300,)))
-    assert len(edge.encode(without_groups)) <= MAX_SIGHTING_BYTES
+    without_groups = hang_monitor._fitting(of_many(64, groups, ("x" * 300,)))
+    assert len(hang_monitor.encode(without_groups)) <= MAX_SIGHTING_BYTES
     assert all(w.stack and not w.groups for w in without_groups.workers)
-    bare = edge._fitting(of_many(256, groups, ("\u0101" * 300,) * 3))
-    assert len(edge.encode(bare)) <= MAX_SIGHTING_BYTES
+    bare = hang_monitor._fitting(of_many(256, groups, ("\u0101" * 300,) * 3))
+    assert len(hang_monitor.encode(bare)) <= MAX_SIGHTING_BYTES
     assert len(bare.workers) == 256 and not any(w.stack or w.groups for w in bare.workers)
 
 
@@ -502,7 +503,7 @@ def of_many(count: int, groups: tuple[GroupSight, ...], stack: tuple[str, ...]) 
 def test_an_unknown_phase_does_not_make_the_record_unreadable() -> None:
     made = of_many(1, (), ())
     newer = replace(made, workers=(replace(made.workers[0], phase="dreaming"),))
-    assert decode(Sighting, edge.encode(newer)) == newer
+    assert decode(Sighting, hang_monitor.encode(newer)) == newer
 
 
 def test_a_large_sighting_is_cut() -> None:
@@ -521,8 +522,8 @@ def test_a_large_sighting_is_cut() -> None:
     )
     many = tuple(replace(worker, rank=r) for r in range(16))
     made = Sighting(generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=1, workers=many)
-    cut = edge._fitting(made)
-    assert len(edge.encode(cut)) <= MAX_SIGHTING_BYTES
+    cut = hang_monitor._fitting(made)
+    assert len(hang_monitor.encode(cut)) <= MAX_SIGHTING_BYTES
     assert all(g.recent[-1].number == 16 for w in cut.workers for g in w.groups)
 
 

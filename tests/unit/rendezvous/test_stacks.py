@@ -6,8 +6,8 @@ import faulthandler
 import os
 import tempfile
 
-from lmres.rendezvous.edge.workers.stacks import parse, read_stacks
-from lmres.scout.sighting import MAX_STACK_LINES
+from lmres.rendezvous.workers.stacks import parse, read_stacks
+from lmres.scout.hangs.report import MAX_STACK_LINES
 
 TEXT = """Thread 0x00007f0000000001 (most recent call first):
   File "/usr/lib/python3/threading.py", line 320 in wait

@@ -1,10 +1,10 @@
 """How the view treats records that are intact, damaged, misplaced or deleted."""
 
-from lmres.ports import StoreEntry
-from lmres.rendezvous.codec import encode
-from lmres.rendezvous.plan import Plan
-from lmres.rendezvous.records import Door, Hold, Keys, Member, Ready
-from lmres.rendezvous.view import View
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Door, Hold, Keys, Member, Ready
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import StoreEntry
 from tests.golden.story import Story, started
 
 KEYS = Keys(run="r")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from lmres.scout.sighting import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
 
 TIMEOUT_MS = 3_000
 QUIET_MS = 3_100

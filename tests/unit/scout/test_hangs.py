@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.scout.hangs import History, Quiet, teaches, timeout_ms
-from lmres.scout.sighting import PHASES, Phase
+from lmres.scout.hangs.report import PHASES, Phase
+from lmres.scout.hangs.timeout import History, Quiet, teaches, timeout_ms
 
 
 def after(pause_ms: int) -> History:

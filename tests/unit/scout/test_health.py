@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.scout import health
-from lmres.scout.health import (
+from lmres.scout.health import verdict as health
+from lmres.scout.health.verdict import (
     Clock,
     Cpu,
     Disk,

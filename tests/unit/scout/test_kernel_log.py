@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.scout.health import EVENT_STANDS_MS
-from lmres.scout.kernel_log import judge_lines
+from lmres.scout.health.kernel_log import judge_lines
+from lmres.scout.health.verdict import EVENT_STANDS_MS
 
 ALL = ("memory", "disk", "cpu", "gpu", "network")
 LOST = "NVRM: Xid (PCI:0000:65:00): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus."

@@ -8,8 +8,8 @@ from types import FrameType
 
 import pytest
 
-from lmres.scout.localize import Localized, localize
-from lmres.scout.sighting import OpMark, Phase, Sighting, WorkerSight
+from lmres.scout.hangs.localize import Localized, localize
+from lmres.scout.hangs.report import OpMark, Phase, Sighting, WorkerSight
 from tests.unit.scout.sights import TIMEOUT_MS, group, marks, sights, worker
 
 ALL = (0, 1, 2, 3)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from lmres.scout.sighting import RankPace
+from lmres.scout.hangs.report import RankPace
 from lmres.scout.straggler import AGAIN_MS, FoundStraggler, StragglerJudge
 from tests.messages import mentions
 

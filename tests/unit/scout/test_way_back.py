@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from lmres.scout.hangs import History, timeout_ms, way_back_ms
-from lmres.scout.localize import localize
-from lmres.scout.sighting import Phase, Sighting, WorkerSight
+from lmres.scout.hangs.localize import localize
+from lmres.scout.hangs.report import Phase, Sighting, WorkerSight
+from lmres.scout.hangs.timeout import History, timeout_ms, way_back_ms
 
 QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.frames import is_program
+from lmres.adapters.resume.variables.frames import is_program
 
 
 def install(engine: ResumeEngine) -> None:

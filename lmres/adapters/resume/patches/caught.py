@@ -11,7 +11,7 @@ import pickle
 
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import JournalError
-from lmres.adapters.untraced import untraced
+from lmres.adapters.runtime.untraced import untraced
 
 MAX_BYTES = 1 << 16
 

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.frames import is_program
+from lmres.adapters.resume.variables.frames import is_program
 
 _WRITERS = (
     "torch._inductor",

@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.bootstrap.import_watch import when_imported
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches import uses
 from lmres.adapters.resume.patches.caught import CaughtErrors
 from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
 from lmres.adapters.resume.patches.wrap import layer, shield, stand_in
+from lmres.adapters.runtime.import_watch import when_imported
 
 
 def install(engine: ResumeEngine) -> Forwards:

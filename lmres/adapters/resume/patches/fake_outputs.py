@@ -22,13 +22,13 @@ from typing import Any
 import torch
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.frameworks import managed
-from lmres.adapters.frameworks.interface import Framework
-from lmres.adapters.interrupts import pass_on
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.collectives import alone, fill
 from lmres.adapters.resume.sizes import Sizes, guess, predict
-from lmres.adapters.rng import kept_rng
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.framework import Framework
 
 SMALL_BYTES = 1 << 16
 NEAR_STEPS = 3

@@ -30,10 +30,10 @@ import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters import frameworks
+from lmres.adapters.capture.rng import Noted, is_generator, kept_rng, set_rng, unpack
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.living import Living
-from lmres.adapters.rng import Noted, is_generator, kept_rng, set_rng, unpack
+from lmres.adapters.resume.registry import Living
 
 REAL_DELIVERIES = 4
 KEPT_ITERATORS = 64

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
+from lmres.adapters.capture.rng import Noted, set_rng, unpack
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.wrap import layer
-from lmres.adapters.rng import Noted, set_rng, unpack
 
 STATES_BYTES = 12 << 10
 """A little more than the packed states."""

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.bytecode import site_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.wrap import layer, reads, shield
+from lmres.adapters.resume.variables.bytecode import site_of
 
 VALUES = ("item", "__float__", "__int__", "__index__")
 """These return the only element of a tensor."""

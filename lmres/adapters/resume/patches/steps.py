@@ -17,10 +17,10 @@ import torch
 from torch.compiler import is_compiling
 
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.frames import is_program
-from lmres.adapters.resume.living import Living
 from lmres.adapters.resume.patches.wrap import is_layer, layer, stand_in
+from lmres.adapters.resume.registry import Living
 from lmres.adapters.resume.tuning import settings_of
+from lmres.adapters.resume.variables.frames import is_program
 
 
 def install(engine: ResumeEngine) -> None:

@@ -10,9 +10,9 @@ from typing import Any
 
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.bytecode import site_of
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.untraced import untraced
+from lmres.adapters.resume.variables.bytecode import site_of
+from lmres.adapters.runtime.untraced import untraced
 
 
 def layer(original: Any, call: Any) -> Any:

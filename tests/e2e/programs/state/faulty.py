@@ -18,12 +18,12 @@ from torch.nn.parallel import DistributedDataParallel
 PARTS = {
     "patches": ("lmres.adapters.resume.patches.compute", "FakeOutputs.of"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
-    "vault": ("lmres.gemini.edge.client", "WorkerVault.poll_grant"),
-    "restore": ("lmres.adapters.resume.arrival", "Arrival.put"),
+    "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
+    "restore": ("lmres.adapters.resume.restore", "Arrival.put"),
     "log": ("lmres.adapters.resume.journal", "Replay.pass_mark"),
-    "tensors": ("lmres.adapters.resume.arrival", "Arrival._places"),
-    "variables": ("lmres.adapters.resume.variables", "Comparison.write_back"),
-    "settings": ("lmres.adapters.resume.arrival", "Arrival._weigh"),
+    "tensors": ("lmres.adapters.resume.restore", "Arrival._places"),
+    "variables": ("lmres.adapters.resume.variables.compare", "Comparison.write_back"),
+    "settings": ("lmres.adapters.resume.restore", "Arrival._weigh"),
     "verdict": ("lmres.adapters.resume.verdict", "Verdict.compare"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
 }
@@ -46,7 +46,7 @@ def plant(part: str, kind: str, generation: str = "") -> None:
     owner, name = path.split(".")
     setattr(getattr(sys.modules[module], owner), name, broken)
     # A part of ours may take 30 s; nobody wants to wait for that here.
-    sys.modules["lmres.adapters.bootstrap.session"].current().attachment.engine.limit._seconds = 2.0
+    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine.limit._seconds = 2.0
 
 
 def main() -> None:

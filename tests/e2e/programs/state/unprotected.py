@@ -15,7 +15,7 @@ def exists(name):
 
 
 if os.environ.get("STUCK") == os.environ["RANK"]:
-    from lmres.gemini.edge.client import WorkerVault
+    from lmres.gemini.client.worker import WorkerVault
 
     seal = WorkerVault.seal
     WorkerVault.seal = lambda self, grant, **about: (

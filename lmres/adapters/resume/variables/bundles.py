@@ -1,0 +1,99 @@
+"""Capture the tensors in containers that are too long to be walked item by item.
+
+Examples are a replay memory, features by sample, the losses of all steps, and a list of names and averaged weights. The
+tensors of one shape and type become one tensor, a *bundle*. After a restart each gets its part of the bundle.
+
+A container counts as constant while a sample of its items is the same as when the program's loop began: a data set must
+not be copied at each capture. If the tensors need more than ``MAX_BYTES``, only the newest ones are compared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import torch
+import xxhash
+
+from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.resume.variables.constants import trace_of, version_of
+
+MAX_BYTES = 64 << 20
+MAX_TENSORS = 1 << 16
+SAMPLED = 8
+"""The first and last items of a sample."""
+
+
+class Bundles:
+    """Bundles the tensors of one program. ``long``: containers by path."""
+
+    def __init__(self) -> None:
+        self._first: dict[str, Any] | None = None
+
+    def begin(self, long: Mapping[str, Any]) -> None:
+        """Remember the containers when the loop begins."""
+        self._first = {path: _signature(container) for path, container in long.items()}
+
+    def collect(self, long: Mapping[str, Any], known: Collection[int]) -> tuple[dict[str, list[Any]], dict[str, str]]:
+        """Return the tensors to bundle, and hashes of those that are too large, by path. ``known``: ids of tensors that
+        are captured elsewhere."""
+        groups: dict[str, list[Any]] = {}
+        samples: dict[str, str] = {}
+        first = self._first
+        if first is None:
+            return groups, samples
+        for path, container in long.items():
+            if first.get(path) == _signature(container):
+                continue
+            tensors = list(islice((t for t in _tensors(_items(container)) if id(t) not in known), MAX_TENSORS + 1))
+            if len(tensors) > MAX_TENSORS or sum(t.numel() * t.element_size() for t in tensors) > MAX_BYTES:
+                samples[f"{path}.sample"] = _hash(_tensors(_sample(container)))
+                continue
+            for tensor in tensors:
+                kind = f"{path}[{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}]"
+                groups.setdefault(kind, []).append(tensor)
+        return groups, samples
+
+
+def bundle(tensors: list[Any]) -> Any:
+    with quiet():
+        return torch.stack(tensors)
+
+
+def unbundle(bundle: Any, tensors: list[Any]) -> None:
+    """Give each tensor its part."""
+    with quiet():
+        torch._foreach_copy_(tensors, list(bundle.unbind()))
+
+
+def _items(container: Any) -> Iterable[Any]:
+    return dict.values(container) if isinstance(container, dict) else container
+
+
+def _sample(container: Any) -> list[Any]:
+    items = _items(container)
+    return [*islice(items, SAMPLED), *islice(reversed(items), SAMPLED)]  # type: ignore[call-overload]
+
+
+def _tensors(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
+    """Yield the plain tensors in these items, and in tuples, lists, dictionaries and attributes below them."""
+    for item in items:
+        if isinstance(item, torch.Tensor):
+            if type(item) is torch.Tensor and item.layout is torch.strided:
+                yield item
+        elif depth and isinstance(item, (tuple, list, dict)):
+            yield from _tensors(_items(item), depth - 1)
+
+
+def _signature(container: Any) -> Any:
+    sample = _sample(container)
+    versions = [(id(t), version_of(t)) for t in _tensors(sample)]
+    return len(container), list(map(id, sample)), versions
+
+
+def _hash(tensors: Iterable[Any]) -> str:
+    digest = xxhash.xxh3_64()
+    for tensor in tensors:
+        digest.update(trace_of(tensor) or b"")
+    return digest.hexdigest()

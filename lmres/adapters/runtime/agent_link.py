@@ -1,0 +1,195 @@
+"""The connection of one worker process to its agent: the report channel and the progress page.
+
+Rules:
+
+1. Nothing here raises into the user's code or imports torch. It blocks only a process that has already failed.
+2. The session belongs to one process. A forked child detaches at once: it neither reports nor counts.
+3. Programs may close "all" descriptors. So each use first checks that the channel is still the same socket. The page is
+   mapped and needs no descriptor.
+"""
+
+from __future__ import annotations
+
+import _socket
+import itertools
+import mmap
+import os
+import select
+import time
+
+from lmres.adapters.runtime.page import (
+    COUNTERS,
+    COUNTERS_AT,
+    EVENT,
+    EVENT_AT,
+    HEAD,
+    PAGE_BYTES,
+    PAGE_MAGIC,
+    PAGE_VERSION,
+    PAUSE,
+    PAUSE_AT,
+)
+
+TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
+if TYPE_CHECKING:
+    from typing import Any
+
+HOLD_VARIABLE = "LMRES_HOLD_S"
+REPLICA_VARIABLE = "LMRES_REPLICA"
+WATCH_VARIABLE = "LMRES_WATCH"
+"""Set by the agent if the worker's progress is to be recorded."""
+DEFAULT_HOLD_S = 60.0
+
+_SEND_MS = 200
+
+
+class WorkerSession:
+    """An attached worker. ``page`` is the mapped progress page; in a forked child it is private memory."""
+
+    def __init__(self, channel: int, page: mmap.mmap) -> None:
+        self.page: mmap.mmap | bytearray = page
+        self.crashing = False
+        self.attachment: Any = None
+        self.watch: Any = None
+        self.environment = dict(os.environ)
+        """The environment with which the program began."""
+        self.events = itertools.count(1)
+        """Numbers of the events on the page, other than steps."""
+        self._channel = channel
+        self._identity = _identity(channel)
+
+    @property
+    def step(self) -> int:
+        """Completed optimizer steps."""
+        return int(COUNTERS.unpack_from(self.page, COUNTERS_AT)[0])
+
+    @property
+    def pause_at(self) -> int:
+        """The step after which the agent asks the worker to pause; 0 for none."""
+        return int(PAUSE.unpack_from(self.page, PAUSE_AT)[0])
+
+    @property
+    def attached(self) -> bool:
+        return self._channel >= 0
+
+    def send(self, line: bytes) -> bool:
+        """Send one report; drop it if the agent is not ready within ``_SEND_MS``. Return whether it was sent."""
+        if not self._usable():
+            return False
+        sock = None
+        try:
+            # The object only borrows the descriptor, so Python neither closes it nor warns about it at exit.
+            sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, self._channel)
+            rest = memoryview(line + b"\n")
+            while rest:
+                try:
+                    rest = rest[sock.send(rest, _socket.MSG_NOSIGNAL | _socket.MSG_DONTWAIT) :]
+                except BlockingIOError:
+                    if not _poll(self._channel, select.POLLOUT, _SEND_MS):
+                        return False
+        except OSError:
+            return False
+        finally:
+            if sock is not None:
+                sock.detach()
+        return True
+
+    def hold(self, bound_s: float) -> None:
+        """Block until the agent releases this process, the agent closes its end, or ``bound_s`` have passed."""
+        end = time.monotonic() + bound_s
+        received = b""
+        while self._usable() and (left_s := end - time.monotonic()) > 0:
+            if not _poll(self._channel, select.POLLIN, int(left_s * 1000) + 1):
+                return
+            try:
+                data = os.read(self._channel, 4096)
+            except BlockingIOError:
+                continue
+            except OSError:
+                return
+            received = received[-4096:] + data
+            if not data or b'"release": true' in received:
+                return
+
+    def mark_progress(self) -> None:
+        """Record progress without an optimizer step."""
+        moment = time.monotonic_ns()
+        COUNTERS.pack_into(self.page, COUNTERS_AT, self.step, moment)
+        EVENT.pack_into(self.page, EVENT_AT, next(self.events), moment)
+
+    def detach(self) -> None:
+        """Detach a forked child: it is not the worker."""
+        if self._usable():
+            os.close(self._channel)
+        self._channel = -1
+        self.page = bytearray(PAGE_BYTES)
+        if self.watch is not None:
+            self.watch.detach()
+
+    def _usable(self) -> bool:
+        try:
+            return self._channel >= 0 and _identity(self._channel) == self._identity
+        except OSError:
+            return False
+
+
+_session: WorkerSession | None = None
+
+
+def current() -> WorkerSession | None:
+    """Return the session of this process, or None if it is not an attached worker."""
+    return _session if _session is not None and _session.attached else None
+
+
+def connect(numbers: str) -> WorkerSession | None:
+    """Connect to the agent through the descriptors in ``numbers``, written as ``REPORT,PAGE``.
+
+    Raises ``ValueError`` or ``OSError`` if they are not from an agent. Returns None if this process is not the worker:
+    the page already has a writer, or the descriptors are closed.
+    """
+    global _session
+    channel, page_fd = (int(number) for number in numbers.split(","))
+    try:
+        identity = _identity(channel)
+        page = mmap.mmap(page_fd, PAGE_BYTES)
+    except OSError:
+        return None  # a process in between closed the descriptors, so this is not the worker
+    magic, version, writer = HEAD.unpack_from(page)
+    if magic != PAGE_MAGIC or version != PAGE_VERSION:
+        raise ValueError(f"progress page {magic!r} version {version}, expected {PAGE_MAGIC!r} version {PAGE_VERSION}")
+    if writer != 0 or identity[0] != 0o140000:
+        return None
+    HEAD.pack_into(page, 0, magic, version, os.getpid())
+    os.close(page_fd)  # the mapping stays
+    os.set_inheritable(channel, False)
+    os.set_blocking(channel, False)
+    _session = session = WorkerSession(channel, page)
+    os.register_at_fork(after_in_child=session.detach)
+    return session
+
+
+def report_unwatched(session: WorkerSession, reason: str) -> None:
+    """Report that the worker's progress is not recorded, or no longer."""
+    import json
+
+    session.send(json.dumps({"kind": "watch", "armed": False, "reason": reason[:2000]}).encode())
+
+
+def hold_s() -> float:
+    """Return how long a failed worker waits for the plan, in seconds."""
+    try:
+        return max(0.0, float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S)))
+    except ValueError:
+        return DEFAULT_HOLD_S
+
+
+def _identity(descriptor: int) -> tuple[int, int, int]:
+    """Return the descriptor's file type, device and inode."""
+    status = os.fstat(descriptor)
+    return status.st_mode & 0o170000, status.st_dev, status.st_ino
+
+
+def _poll(descriptor: int, event: int, timeout_ms: int) -> bool:
+    poller = select.poll()
+    poller.register(descriptor, event)
+    return bool(poller.poll(timeout_ms))

@@ -1,0 +1,62 @@
+"""The layout of a worker's progress page in shared memory, for the worker that writes it.
+
+The agent reads it in ``lmres.rendezvous.workers.progress``; a test checks that both agree. Only this process
+writes, except for one word. All values are native whole words, and times are ns of CLOCK_MONOTONIC.
+
+========= ==========================================================================================================
+at        content
+========= ==========================================================================================================
+0         magic, version, pid of the writer
+24        completed steps, time of the last one; then the time of the first one
+48        number of recorded events, time of the last one
+64        the main thread's phase (its index in ``lmres.scout.hangs.report.PHASES``) and when it began
+80        time spent waiting for other ranks, for input, for files
+104       1 while phases and collectives are recorded
+112       number of process groups in the table below
+120       written by the agent: the step after which the worker must pause, 0 for none
+128       1 from the first forward on: the program's set-up is over
+136       1 while the main thread waits for one of the first batches of a data loader's iterator
+144       calls that are saving a checkpoint, in any thread; then the time when the last one ended
+256       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32
+========= ==========================================================================================================
+
+An operation in a ring has its index in the ring at its beginning and, written last, at its end. If the two differ, the
+reader ignores it. The worker imports this before anything of the user, so it must not import slow modules.
+"""
+
+from __future__ import annotations
+
+import struct
+
+PAGE_MAGIC = b"lmresPG\x02"
+PAGE_VERSION = 2
+PAGE_BYTES = 65536
+
+HEAD = struct.Struct("8sQQ")  # magic, version, pid of the writer
+COUNTERS = struct.Struct("@QQ")  # step, monotonic ns of the last one
+COUNTERS_AT = 24
+FIRST = struct.Struct("@Q")
+FIRST_AT = 40
+EVENT = struct.Struct("@QQ")  # count, ns
+EVENT_AT = 48
+EVENT_PHASE = struct.Struct("@QQQQ")  # the same, then the phase's code and since when
+TIMES = struct.Struct("@QQQ")  # collective, loader, io
+TIMES_AT = 80
+ARMED = struct.Struct("@Q")
+ARMED_AT = 104
+GROUPS = struct.Struct("@Q")
+GROUPS_AT = 112
+PAUSE = struct.Struct("@Q")
+PAUSE_AT = 120
+NOTE = struct.Struct("@Q")
+IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT = 128, 136, 144, 152
+
+MAX_GROUPS = 16
+GROUP_AT = 256
+GROUP_BYTES = 4080
+GROUP = struct.Struct("@QQQ")  # written to the ring, entered, left
+GROUP_TEXTS = struct.Struct("@64s512s")  # name, ranks
+GROUP_TEXTS_AT = 24
+RING_AT = 608
+RING = 32
+OP = struct.Struct("@QQQ32s40sQ")  # place in the ring from 1, number in the group (0: none), step, op, shape, place

@@ -1,0 +1,118 @@
+"""Count completed optimizer steps, without changes to the program.
+
+A global post-step hook is registered in ``torch.optim``. A program may have several optimizers (GANs, one per
+parameter, a second phase). **A new step begins when an optimizer steps that has already stepped in the current one**
+(``Rounds``). The time of the last step is that of the last optimizer. A step that a gradient scaler skips is not
+counted. A compiled ``step`` is counted, because the hook runs outside the graph.
+"""
+
+from __future__ import annotations
+
+import time
+
+from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.open_files import LastingFiles
+from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, FIRST, FIRST_AT
+
+TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+
+def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounter:
+    """Start counting, once torch is imported. ``each_step`` is called after every new step; it must be cheap and must
+    not raise."""
+    import torch.cuda.graphs
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    counter = StepCounter(session, each_step)
+    register_optimizer_step_post_hook(counter.hook())
+    graphs.install(torch.cuda.graphs)
+    return counter
+
+
+class Rounds:
+    """Count training steps, however many optimizers the program has."""
+
+    __slots__ = ("_stepped", "count")
+
+    def __init__(self, count: int = 0) -> None:
+        self.count = count
+        self._stepped: set[int] = set()
+
+    def add(self, optimizer: int) -> bool:
+        """Record that an optimizer has stepped. Return whether this began a new step."""
+        if self._stepped and optimizer not in self._stepped:
+            self._stepped.add(optimizer)
+            return False
+        self._stepped = {optimizer}
+        self.count += 1
+        return True
+
+
+class StepCounter:
+    """Write the step count to the progress page, and report the first step of this process to the agent.
+
+    Normally it counts the steps that optimizers complete. Code that restores a step knows the count better: it calls
+    ``follow`` to take over, and then ``reached`` after each step.
+    """
+
+    def __init__(self, session: WorkerSession, each_step: Callable[[], None]) -> None:
+        self._session = session
+        self._each_step = each_step
+        self._step = 0
+        self._made = 0
+        self._rounds = Rounds()
+        self._is_led = False
+        self._lasting = LastingFiles(session)
+
+    def follow(self, step: int) -> None:
+        """From now on only ``reached`` sets the count. ``step`` steps are complete already."""
+        self._is_led = True
+        self._step = step
+        COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, 0)
+
+    def count(self) -> None:
+        """Count the steps that optimizers complete again, continuing from the current count."""
+        self._is_led = False
+        self._rounds = Rounds(self._step)
+
+    def reached(self, step: int) -> None:
+        """Record that ``step`` steps are complete, one more than before."""
+        moment = time.monotonic_ns()
+        self._rise(step, moment)
+        COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, moment)
+
+    def hook(self) -> Callable[[Any, Any, Any], None]:
+        pack, at, now_ns = COUNTERS.pack_into, COUNTERS_AT, time.monotonic_ns
+        session = self._session
+
+        def count_step(optimizer: Any, args: Any, kwargs: Any) -> None:
+            if graphs.with_replays(lambda: count_step(optimizer, args, kwargs)) or self._is_led:
+                return
+            moment = now_ns()
+            if self._rounds.add(id(optimizer)):
+                self._rise(self._rounds.count, moment)
+            pack(session.page, at, self._step, moment)
+
+        # This is what ``torch.compiler.disable`` sets, without its import. A compiled step must not trace the hook.
+        count_step._torchdynamo_disable = True  # type: ignore[attr-defined]
+        return count_step
+
+    def _rise(self, step: int, moment: int) -> None:
+        self._step = step
+        self._made += 1
+        self._each_step()
+        session = self._session
+        if session.attached:
+            self._lasting.at_step()
+        if self._made == 1 and session.attached:
+            FIRST.pack_into(session.page, FIRST_AT, moment)
+            session.send(b'{"kind": "first_step", "step": %d, "monotonic_ms": %d}' % (step, moment // 1_000_000))
+        if self._made == 2 and session.attached:
+            # The first step has imported the lazy modules, so the list of what the program needs is complete now.
+            from lmres.adapters.runtime import modules
+
+            modules.report(session)

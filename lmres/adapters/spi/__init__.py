@@ -1,0 +1,1 @@
+"""The interface that a training framework implements, and the registry of frameworks."""

@@ -1,0 +1,190 @@
+"""The interface to a framework: everything that the rest of lmres must know about it.
+
+The defaults describe plain PyTorch, so a framework's file contains only what differs. There are four groups:
+
+1. *Detection*: which modules the framework manages.
+2. *Steps*: where a step begins, and what happens in a forward that fast-forward skips.
+3. *State*: where the parameters are, and which orders of data cannot be restored. Names of tensors, optimizers and so
+   on come from torch's own objects.
+4. *Replay*: how a part of the model can be computed a second time to compare replicas.
+
+The methods are called in the training process between two steps. They must not draw random numbers, and must not start
+a collective.
+
+**An adapter of your own.** Write a subclass, and name it in the policy: ``adapter: package.module:Class``. It is
+imported from where your program imports, and asked before the built-in ones. ``examples/own_adapter`` has one for a
+small trainer. Most adapters only patch some functions, with these means:
+
+================================================ =====================================================================
+``self.after_import(engine, "module", patch)``   call ``patch(module)`` before the program can use the module. Import
+                                                 the framework only in this way: the program may not have done so yet,
+                                                 or may be about to
+``self.keep(engine, "name", object)``            capture and restore what lmres does not find itself, such as memory
+                                                 of a library in C. ``object`` has ``state_dict`` and
+                                                 ``load_state_dict``. Call it before the first training forward, with
+                                                 the same names in every run
+``engine.skipping``                              true during fast-forward, when steps are repeated without computing
+``engine.outside()``                             whether the program makes this call, and not lmres or torch
+``with engine.ours:``                            run code of the framework whose reads of tensors need not be logged
+``engine.learned["key"]``                        a plain value from outside, such as a free name for a folder. It is
+                                                 there again after a restart, before the program begins
+``engine.is_lost(path)``                         whether a file was written in steps that are repeated now
+``with any_source():``                           mark broadcasts of tensors that are the same on every rank, so that
+                                                 quorum mode continues without the source
+``engine.refuse("reason")``                      end protection, because something cannot be restored
+``checkpoints.saved(engine, path)``              note a checkpoint of the framework, at which it could begin after a
+                                                 failure
+``checkpoints.to_begin_with(engine)``            the newest of these from before the step to restore, or None
+================================================ =====================================================================
+
+If an adapter fails, no state is captured or restored, and the program trains on.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Mapping
+from importlib import metadata
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.spi import copies
+
+if TYPE_CHECKING:
+    from lmres.adapters.resume.engine import ResumeEngine
+    from lmres.adapters.resume.patches.compute import Forwards
+
+
+class Framework:
+    """Plain PyTorch, and the base class of all frameworks."""
+
+    name = "pytorch"
+    """The name in the event ``protection_armed``."""
+    packages: ClassVar[Mapping[str, str]] = {}
+    """The framework's modules, each with the package that installs it."""
+    versions = ("", "")
+    """The oldest and the newest version (``"2.4"``) for which the adapter was written."""
+
+    counters: ClassVar[frozenset[str]] = frozenset()
+    """Variables that count what a process has done, such as its checkpoints. They get their captured values back."""
+
+    def version_remark(self, versions: tuple[str, str] | None = None) -> str:
+        """Return a sentence if the program has imported another version of the framework; otherwise an empty text.
+        ``versions``: a narrower range, for a part of the adapter."""
+        oldest, newest = versions or self.versions
+        for module, package in self.packages.items() if oldest else ():
+            if module in sys.modules:
+                try:
+                    version = metadata.version(package)
+                except metadata.PackageNotFoundError:  # it was not installed, but lies beside the program
+                    version = str(getattr(sys.modules[module], "__version__", oldest))
+                if not _release(oldest) <= _release(version) <= _release(newest):
+                    return f"lmres is tested with {package} {oldest} to {newest}, not with {version}"
+        return ""
+
+    # -- detection -----------------------------------------------------------------------------------------------------
+
+    def is_used(self, roots: Iterable[Any]) -> bool:
+        """Return whether the program trains with the framework. Libraries also import frameworks that they do not use.
+        Called at the start of a training forward."""
+        running = (f"{frame.f_globals.get('__name__')}." for frame, _ in traceback.walk_stack(sys._getframe()))
+        own = tuple(f"{module}." for module in self.packages)
+        return any(name.startswith(own) for name in running) or any(map(self.manages, roots))
+
+    def manages(self, module: Any) -> bool:
+        """Return whether this framework wraps the module, or shards its parameters."""
+        return False
+
+    # -- steps ---------------------------------------------------------------------------------------------------------
+
+    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
+        """Patch functions of the framework, before any code of the program runs. It may not be imported yet."""
+
+    def after_import(self, engine: ResumeEngine, module: str, patch: Callable[[Any], None]) -> None:
+        """Call ``patch`` with this module as soon as it is imported. If that fails, protection ends."""
+
+        def run(imported: ModuleType) -> None:
+            try:
+                patch(imported)
+            except Exception as error:
+                remark = self.version_remark()
+                engine.refuse(
+                    f"the adapter for {self.name} does not fit: {error!r}" + (f"; {remark}" if remark else "")
+                )
+
+        when_imported(module, run, f"{self.name} is not known to lmres")
+
+    def keep(self, engine: ResumeEngine, name: str, state: Any) -> None:
+        """Capture and restore ``state``, which has ``state_dict`` and ``load_state_dict``."""
+        if engine.keeper is not None:
+            engine.keeper.states[name] = state
+
+    def needs_real_step(self, module: Any) -> bool:
+        """Return whether the next step must not be skipped, because the framework still prepares something in it that
+        affects the last bits of later results."""
+        return False
+
+    def needs_backward(self, module: Any) -> bool:
+        """Return whether each forward with gradients must be followed by its backward before the next one."""
+        return False
+
+    def forward_skipped(self, module: Any, *, with_gradients: bool) -> None:
+        """Leave the module as its forward would."""
+
+    # -- state ---------------------------------------------------------------------------------------------------------
+
+    def shards(self, module: Any) -> Iterable[tuple[Any, Any]]:
+        """Yield the parameters that are gathered for computing at the moment, each with the shard to capture."""
+        return ()
+
+    def release(self, module: Any) -> None:
+        """Drop gathered parameters, because their shards have changed or the forward needs no backward."""
+
+    def scratch(self, module: Any) -> Iterable[Any]:
+        """Yield tensors whose memory is not captured: it holds the parameters too, or nothing between two steps."""
+        return ()
+
+    def steps_made(self, module: Any) -> int | None:
+        """Return the steps that the framework has counted, also before it loaded a checkpoint, and with those that an
+        overflow has skipped. None if it does not count them."""
+        return None
+
+    def order_problem(self, loader: Any) -> str:
+        """Return why this data loader, after the program has loaded its own checkpoint, cannot begin again in the order
+        that it had before the restart; empty if it can."""
+        return ""
+
+    # -- replay --------------------------------------------------------------------------------------------------------
+
+    def inner(self, root: Any) -> Any:
+        """Return the program's model inside a root module, which may be a wrapper."""
+        return root
+
+    def replay_layers(self, root: Any) -> Iterable[Any]:
+        """Yield layers that ``replay_copy`` can compute, although the modules around them are not plain PyTorch."""
+        return ()
+
+    def class_of(self, module: Any) -> type:
+        """Return the module's class as the program has written it."""
+        return type(module)
+
+    def replay_problem(self, module: Any) -> str:
+        """Return why this module cannot be computed separately; empty if it can."""
+        return copies.problem_of(module)
+
+    def is_gathered(self, module: Any) -> bool:
+        """Return whether the module cannot be computed now, because its parameters are gathered for the program."""
+        return False
+
+    def replay_copy(self, module: Any, *, dtype: Any, device: Any) -> Any:
+        """Return a module that computes the same as this one with the parameters that this rank holds, and may be
+        changed. None if this rank has nothing to compute. ``dtype`` and ``device`` are those of the inputs."""
+        return copies.copy_of(module)
+
+
+def _release(version: str) -> tuple[int, ...]:
+    """Return the first two numbers of a version."""
+    return tuple(map(int, re.findall(r"\d+", version)[:2]))

@@ -1,0 +1,1 @@
+"""``lmres doctor`` and its checks."""

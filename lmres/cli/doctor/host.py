@@ -1,0 +1,189 @@
+"""Check this host: can other hosts reach it, and does the system allow what the agent needs?"""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+import psutil
+
+from lmres.cli.doctor.finding import CheckResult
+from lmres.errors import ConfigError, StoreUnavailable
+from lmres.rendezvous.options import parse_endpoint
+from lmres.system import cgroups
+from lmres.system.addresses import (
+    Lookup,
+    is_local_endpoint,
+    is_reverse_name,
+    parse_address,
+    resolve,
+    route_address,
+    system_lookup,
+)
+
+NETWORK_TIMEOUT_S = 3.0
+MIN_OPEN_FILES = 4096
+MIN_FREE_BYTES = 2 << 30
+MIN_SHARED_BYTES = 1 << 30
+_PTRACE_SCOPE = Path("/proc/sys/kernel/yama/ptrace_scope")
+
+
+def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lambda: False) -> CheckResult:
+    """Check the store's port: on the store's host that it is free, on other hosts that the store's host answers.
+
+    Of several endpoints, the first one with a problem is reported. ``store_answers`` is asked if the port is in use.
+    """
+    if not endpoint:
+        return CheckResult("skip", "no endpoint given; give --rdzv-endpoint HOST:PORT to check it")
+    if ";" in endpoint:
+        results = [check_endpoint(part.strip(), store_answers) for part in endpoint.split(";") if part.strip()]
+        return max(results, key=lambda result: ("ok", "skip", "warn", "fail").index(result.status))
+    try:
+        host, port = parse_endpoint(endpoint)
+        addresses = resolve(host, timeout_s=NETWORK_TIMEOUT_S)
+    except (ConfigError, StoreUnavailable) as error:
+        return CheckResult("fail", str(error), "correct --rdzv-endpoint or DNS")
+    where = f"{endpoint} ({', '.join(addresses)} port {port})"
+    if is_local_endpoint(addresses, override=None):
+        return _local_port(addresses[0], port, where, store_answers)
+    return _remote_port(addresses[0], port, where)
+
+
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def _local_port(address: str, port: int, where: str, store_answers: Callable[[], bool]) -> CheckResult:
+    with socket.socket(_family(address), socket.SOCK_STREAM) as probe:
+        # As servers do: a port with connections in TIME_WAIT only is free.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((address, port))
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE and store_answers():
+                return CheckResult("ok", f"{where} is this host, and the store of a run uses the port")
+            if error.errno == errno.EADDRINUSE:
+                return CheckResult(
+                    "warn",
+                    f"{where} is this host, and the port is in use",
+                    "no store of lmres answers there: choose another port, or end the process that uses it",
+                )
+            return CheckResult(
+                "fail",
+                f"{where} is this host, and the port can not be used: {error.strerror}",
+                "choose a port from 1024 to 65535",
+            )
+    return CheckResult("ok", f"{where} is this host, and the port is free")
+
+
+def _remote_port(address: str, port: int, where: str) -> CheckResult:
+    try:
+        socket.create_connection((address, port), timeout=NETWORK_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return CheckResult(
+            "warn",
+            f"{where} is another host; it answers, but no process listens on the port",
+            "fine if the run has not started on that host yet",
+        )
+    except OSError as error:
+        return CheckResult(
+            "fail",
+            f"{where} is another host and can not be reached: {error}",
+            "check the address, the route and the firewall between the hosts",
+        )
+    return CheckResult("ok", f"{where} is another host, and a process listens there")
+
+
+def check_host_name(
+    *, hostname: str | None = None, canonical: str | None = None, lookup: Lookup = system_lookup
+) -> CheckResult:
+    """Check that other hosts can use this host's name and address."""
+    name = socket.gethostname() if hostname is None else hostname
+    routed = route_address(socket.AF_INET) or route_address(socket.AF_INET6)
+    advice = f"give --local-addr, here {routed}" if routed else "give --local-addr with an address of this host"
+    try:
+        addresses = tuple(lookup(name))
+    except (OSError, UnicodeError) as error:
+        return CheckResult(
+            "warn", f"the name of this host, {name}, does not resolve ({error})", f"do not use it as endpoint; {advice}"
+        )
+    found = (
+        f"{name} resolves to {', '.join(addresses) or 'no address'}; the default route uses {routed or 'no address'}"
+    )
+    full = socket.getfqdn(name) if canonical is None else canonical
+    if is_reverse_name(full):
+        return CheckResult("warn", f"{found}; its full name is {full}", advice)
+    if not addresses or any((parsed := parse_address(each)) and parsed.is_loopback for each in addresses):
+        return CheckResult(
+            "warn",
+            f"{found}; on this host the name means loopback",
+            f"do not use the name as endpoint unless other hosts resolve it to a real address; {advice}",
+        )
+    return CheckResult("ok", found)
+
+
+def check_memory() -> CheckResult:
+    """Check the free memory, of the host or of its control group, because copies of the training state need it."""
+    memory = psutil.virtual_memory()
+    group = min(cgroups.memory_groups(), key=lambda g: g.free, default=None)
+    free = memory.available if group is None else min(memory.available, group.free)
+    found = f"{_gib(free)} free of {_gib(memory.total)}"
+    if group is not None and group.limit < memory.total:
+        found = f"{found}, limited to {_gib(group.limit)} by the control group"
+    if free < MIN_FREE_BYTES:
+        return CheckResult("warn", found, "raise the limit, or lower checkpoint.memory_limit_fraction in the policy")
+    return CheckResult("ok", found)
+
+
+def _gib(count: int) -> str:
+    return f"{max(count, 0) / 2**30:.1f} GiB"
+
+
+def check_shared_memory(folder: Path = Path("/dev/shm")) -> CheckResult:
+    """Check the size of ``/dev/shm``, through which data loaders and NCCL pass data. Containers often have 64 MiB."""
+    try:
+        space = os.statvfs(folder)
+    except OSError as error:
+        return CheckResult("warn", f"no {folder}: {error.strerror}", "mount a tmpfs there; data loaders need it")
+    size = space.f_frsize * space.f_blocks
+    found = f"{_gib(size)} in {folder}"
+    if size < MIN_SHARED_BYTES:
+        advice = "docker run --shm-size=16g; in Kubernetes an emptyDir with medium: Memory at /dev/shm"
+        return CheckResult("warn", f"only {found}; a data loader that needs more dies with a bus error", advice)
+    return CheckResult("ok", found)
+
+
+def check_open_files() -> CheckResult:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = "no limit" if soft == resource.RLIM_INFINITY else str(soft)
+    if soft != resource.RLIM_INFINITY and soft < MIN_OPEN_FILES:
+        return CheckResult(
+            "warn",
+            f"at most {limit} open files in a process",
+            f"run: ulimit -n {MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, 65536)}",
+        )
+    return CheckResult("ok", f"open files in a process: {limit}")
+
+
+def check_process_control(ptrace_scope: Path = _PTRACE_SCOPE) -> CheckResult:
+    """Check that the agent can wait for processes by descriptor, and read the stacks of workers."""
+    try:
+        os.close(os.pidfd_open(os.getpid()))
+    except (AttributeError, OSError) as error:
+        return CheckResult(
+            "warn",
+            f"process descriptors (pidfd) do not work: {error}",
+            "use Linux 5.3 or newer, and allow pidfd_open in the container's seccomp profile",
+        )
+    scope = cgroups.number(ptrace_scope) or 0
+    if scope >= 2 and os.geteuid() != 0:
+        return CheckResult(
+            "warn",
+            f"pidfd works; only administrators may use ptrace (ptrace_scope {scope})",
+            "set kernel.yama.ptrace_scope to 1, or reports of hangs have no stacks from outside",
+        )
+    return CheckResult("ok", f"pidfd works; ptrace_scope is {scope}")

@@ -1,0 +1,136 @@
+"""Check the launch: will torchrun use this plugin, and do the options allow a recovery?
+
+torch registers plugins when its rendezvous package is imported, and only logs a warning if that fails. So the check
+asks torch's own registry, in this Python. If the plugin is missing there, it looks for the reason.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+from importlib.metadata import entry_points
+from pathlib import Path
+
+from lmres.cli.doctor.finding import CheckResult
+from lmres.errors import ConfigError
+from lmres.policy.load import load_policy, unavailable
+from lmres.policy.schema import policy_digest
+from lmres.rendezvous.plugin import BACKEND
+
+MIN_TORCH = (2, 10)
+_GROUP = "torchrun.handlers"
+_INSTALL = f"install lmres into this Python; in its clone: {sys.executable} -m pip install -e ."
+
+
+def check_torch() -> CheckResult:
+    wanted = ".".join(map(str, MIN_TORCH))
+    upgrade = f"install torch {wanted} or newer into {sys.executable}"
+    try:
+        import torch
+    except Exception as error:  # a broken torch may raise any error
+        return CheckResult("fail", f"torch can not be imported: {error}", upgrade)
+    version = str(torch.__version__)
+    numbers = re.match(r"(\d+)\.(\d+)", version)
+    if numbers is None or (int(numbers[1]), int(numbers[2])) < MIN_TORCH:
+        return CheckResult("fail", f"torch {version}, not {wanted} or newer", upgrade)
+    return CheckResult("ok", f"torch {version} in {sys.executable}")
+
+
+def check_plugin() -> CheckResult:
+    """Check that torch's registry uses this package for the backend."""
+    try:
+        # This import makes torch register its plugins. torchrun uses the same registry.
+        from torch.distributed.elastic.rendezvous import registry
+    except Exception as error:
+        return CheckResult(
+            "fail",
+            f"torch's rendezvous package can not be imported: {error}",
+            "install a torch with distributed support",
+        )
+    creator = getattr(registry.handler_registry, "_registry", {}).get(BACKEND)
+    if creator is None:
+        found, advice = _why_not_registered()
+        return CheckResult("fail", found, advice)
+    module = str(getattr(creator, "__module__", type(creator).__module__))
+    if module.partition(".")[0] != "lmres":
+        return CheckResult(
+            "fail",
+            f"the backend {BACKEND} is registered by {module}, not by lmres",
+            f"uninstall the package that provides {module}",
+        )
+    return CheckResult("ok", f"torch uses {module} for the backend {BACKEND}")
+
+
+def _why_not_registered() -> tuple[str, str]:
+    """Find out why torch does not know the backend. Returns what was found, and what to do."""
+    entries = [entry for entry in entry_points(group=_GROUP) if entry.name == BACKEND]
+    if not entries:
+        return f"no installed package has the entry point {_GROUP}: {BACKEND}", _INSTALL
+    try:
+        entries[0].load()()
+    except Exception as error:
+        return (
+            f"the plugin {entries[0].value} can not be loaded: {type(error).__name__}: {error}",
+            "correct the cause that the message names, or reinstall lmres; torchrun itself only logs a warning",
+        )
+    return "the plugin loads, but torch did not register it", _INSTALL
+
+
+def check_torchrun() -> CheckResult:
+    """Check that the torchrun on PATH runs in this Python, where the plugin is installed."""
+    instead = f"activate this environment, or launch with: {sys.executable} -m torch.distributed.run"
+    script = shutil.which("torchrun")
+    if script is None:
+        return CheckResult("warn", "no torchrun on PATH", instead)
+    interpreter = script_interpreter(Path(script))
+    if interpreter is None:
+        return CheckResult("warn", f"{script} does not say which Python runs it", instead)
+    # Compare the folders without resolving links: the Pythons of two environments may be links to the same file.
+    if interpreter.parent != Path(sys.executable).parent:
+        return CheckResult("fail", f"{script} runs {interpreter}, but lmres is installed in {sys.executable}", instead)
+    return CheckResult("ok", f"{script} runs {interpreter}")
+
+
+def script_interpreter(script: Path) -> Path | None:
+    """Read the interpreter from the first lines of a script. Returns None if they do not name one."""
+    try:
+        with script.open("rb") as file:
+            head = file.read(1024).decode(errors="replace")
+    except OSError:
+        return None
+    # If the path is too long for a first line, pip writes a shell script that is also Python: '''exec' "PATH" "$0" "$@"
+    wrapped = re.match(r"#!/bin/sh\n'''exec' \"?([^\"\n]+?)\"? \"\$0\"", head)
+    if wrapped:
+        return Path(wrapped[1])
+    direct = re.match(r"#!\s*(\S+)(?:[ \t]+(\S+))?", head)
+    if direct is None:
+        return None
+    program = Path(direct[1])
+    if program.name == "env" and direct[2]:
+        found = shutil.which(direct[2])
+        return Path(found) if found else None
+    return program if "python" in program.name else None
+
+
+def check_max_restarts(max_restarts: int | None) -> CheckResult:
+    """Check --max-restarts: each crash of a worker costs its agent one restart."""
+    advice = "give --max-restarts 3 or more; the policy (recovery) limits restarts more precisely"
+    if max_restarts is None:
+        return CheckResult("skip", "--max-restarts not given; torchrun's default is 0", advice)
+    if max_restarts <= 0:
+        return CheckResult("warn", f"--max-restarts {max_restarts}: the first crash of a worker ends its agent", advice)
+    return CheckResult("ok", f"--max-restarts {max_restarts}")
+
+
+def check_policy(file: str | None) -> CheckResult:
+    if file is None:
+        return CheckResult("skip", "no policy given; give --policy FILE to check one")
+    try:
+        policy = load_policy(file)
+    except ConfigError as error:
+        return CheckResult("fail", str(error), "correct the file")
+    problem = unavailable(policy)
+    if problem is not None:
+        return CheckResult("fail", f"{file}: {problem}", "correct the file")
+    return CheckResult("ok", f"{file} is valid (digest {policy_digest(policy)[:12]})")

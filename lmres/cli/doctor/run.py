@@ -1,0 +1,154 @@
+"""Compare the hosts of a running run, and this host with them. Each agent has written what is needed to the store."""
+
+from __future__ import annotations
+
+import argparse
+import socket
+import statistics
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from lmres.cli.doctor.finding import CheckResult
+from lmres.cli.run_selection import select_run
+from lmres.cli.text import clean
+from lmres.errors import ConfigError
+from lmres.gemini.vault.replication.sender import UNREACHABLE
+from lmres.observer.client import NoSuchRun, Observer, RunAddress
+from lmres.observer.replicas import find_replicas
+from lmres.observer.run import run_policy
+from lmres.observer.status import NodeStatus
+from lmres.policy.load import load_policy
+from lmres.policy.messages import listed
+from lmres.policy.schema import Policy, policy_digest
+from lmres.rendezvous.protocol.records import RunConfig
+from lmres.system.addresses import versions
+
+HERE = "this host"
+CONNECT_TIMEOUT_S = 3.0
+CONNECTIONS = 100
+"""At a time, so that a large run behind a firewall is checked in seconds."""
+MAX_SLOWDOWN = 5
+"""Of a vault's copies, against the median. They share the network with the training."""
+MAX_CLOCK_DIFFERENCE_S = 2.0
+"""A heartbeat of a busy host may be a second old when it is read."""
+
+
+def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, CheckResult]:
+    """Return what differs between the hosts of the run, and which of them this host can not reach."""
+    if run is None:
+        found = "no run given; give --rdzv-endpoint and --rdzv-id of a running run to compare its hosts"
+        return {"run": CheckResult("skip", found)}
+    try:
+        with Observer(run) as observer:
+            group = find_replicas(observer)
+            status = observer.status() if group is None else group.status()
+            policy = run_policy(observer.read().view.config if group is None else group.agents.config)
+    except NoSuchRun as error:
+        return {"run": CheckResult("warn", clean(error), "start the run, or correct --rdzv-endpoint and --rdzv-id")}
+    nodes = [node for node in status.nodes if node.role != "gone"]
+    findings = {
+        "run_versions": check_versions(nodes),
+        "run_clocks": check_clocks({n.node_id: n.clock_ahead_s for n in nodes if n.clock_ahead_s is not None}),
+        "run_ports": check_ports(nodes),
+        "run_bandwidth": check_bandwidth({n.node_id: n.state.bytes_per_s for n in nodes if n.state is not None}),
+    }
+    if policy_file is not None:
+        findings["run_policy"] = check_same_policy(policy, policy_file)
+    return findings
+
+
+def store_answers(arguments: argparse.Namespace) -> bool:
+    """Return whether a store of lmres answers at the endpoint, whatever runs it has."""
+    try:
+        with Observer(select_run(arguments)) as observer:
+            observer.get(observer.keys.of(RunConfig))
+    except (NoSuchRun, ConfigError):
+        return False
+    return True
+
+
+def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:
+    """Compare what is installed on the hosts, this one included."""
+    here = versions()
+    different: list[str] = []
+    for name, version in here.items():
+        text = differences({HERE: version, **{node.node_id: getattr(node, name) for node in nodes}})
+        different += [f"{name}: {text}"] if text else []
+    if different:
+        advice = "install the same versions on all hosts; others may compute other results, or be slower"
+        return CheckResult("warn", "\n".join(different), advice)
+    return CheckResult("ok", f"{len(nodes)} nodes and {HERE} have the same versions of {', '.join(here)}")
+
+
+def differences(values: Mapping[str, str]) -> str:
+    """Return which host has which value, or "" if all that are known are the same."""
+    hosts: dict[str, list[str]] = {}
+    for host, value in values.items():
+        if value:
+            hosts.setdefault(value, []).append(host)
+    if len(hosts) < 2:
+        return ""
+    return "; ".join(f"{clean(value)} on {clean(listed(names))}" for value, names in hosts.items())
+
+
+def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
+    """Compare the clocks. ``ahead_s``: how far each node's clock is ahead of this host's."""
+    if not ahead_s:
+        return CheckResult("skip", "no node has sent a heartbeat with its time")
+    all_clocks = {HERE: 0.0, **ahead_s}
+    first, last = min(all_clocks, key=all_clocks.__getitem__), max(all_clocks, key=all_clocks.__getitem__)
+    apart_s = all_clocks[last] - all_clocks[first]
+    if apart_s > MAX_CLOCK_DIFFERENCE_S:
+        return CheckResult(
+            "warn",
+            f"the clock of {clean(last)} is {apart_s:.1f} s ahead of that of {clean(first)}",
+            "synchronize the clocks (chrony or ntpd); training continues, but logs and incidents show wrong times",
+        )
+    return CheckResult("ok", f"the clocks of {len(ahead_s)} nodes and {HERE} agree within {MAX_CLOCK_DIFFERENCE_S:g} s")
+
+
+def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
+    """Connect to each agent, as its neighbours do, and pass on what the vaults say about each other."""
+    with ThreadPoolExecutor(CONNECTIONS) as pool:
+        problems = list(filter(None, pool.map(_refusal, (node for node in nodes if node.pulse_port))))
+    vaults = {node.node_id: node.state.problem for node in nodes if node.state is not None}
+    problems += [f"{clean(node_id)}: {clean(why)}" for node_id, why in vaults.items() if UNREACHABLE in why]
+    if problems:
+        advice = "allow TCP between all hosts of the run, or name the open ports (ports=29400-29440 in --rdzv-conf)"
+        return CheckResult("fail", "\n".join(problems), advice)
+    return CheckResult("ok", f"this host reaches the agents of {len(nodes)} nodes")
+
+
+def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
+    """Compare how fast the vaults have received their copies; 0: not known. A test transfer would slow the training."""
+    rates = {node_id: rate / 1e6 for node_id, rate in bytes_per_s.items() if rate}
+    if not rates:
+        return CheckResult("skip", "no vault has received a large copy; replicas need none of the state they share")
+    usual = statistics.median_high(rates.values())
+    found = f"vaults receive copies with {usual:.0f} MB/s (median of {len(rates)})"
+    slow = [f"{clean(node_id)} with {rate:.0f} MB/s" for node_id, rate in rates.items() if rate * MAX_SLOWDOWN < usual]
+    if slow:
+        advice = "check the links of these hosts and of their peers; --local-addr chooses the network"
+        return CheckResult("warn", f"{found}, but {listed(slow)}", advice)
+    return CheckResult("ok", found)
+
+
+def _refusal(node: NodeStatus) -> str:
+    """Return why this host can not connect to the agent, "" if it can."""
+    try:
+        socket.create_connection((node.address, node.pulse_port), timeout=CONNECT_TIMEOUT_S).close()
+    except (OSError, OverflowError, ValueError) as error:  # the address and the port come from the store
+        return f"{HERE} can not reach {clean(node.node_id)} at {clean(node.address)} port {node.pulse_port}: {error}"
+    return ""
+
+
+def check_same_policy(policy: Policy | None, file: str) -> CheckResult:
+    """Compare the policy file of this host with the policy of the run."""
+    try:
+        here = load_policy(file)
+    except ConfigError:
+        return CheckResult("skip", "the policy file has errors, see the check of the policy")
+    if policy is None or policy_digest(policy) != policy_digest(here):
+        advice = "copy the file from a host of the run; an agent with another policy is refused (exit code 64)"
+        return CheckResult("fail", f"{file} is not the policy of the run", advice)
+    return CheckResult("ok", f"{file} is the policy of the run")

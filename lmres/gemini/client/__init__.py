@@ -1,0 +1,1 @@
+"""The clients of a vault: one for workers, one for the agent."""

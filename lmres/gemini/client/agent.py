@@ -1,0 +1,317 @@
+"""The agent's client for its vault process: start or adopt it, send requests, receive events.
+
+Rules:
+
+1. If a vault of the same run and node still runs, it is adopted with everything it holds. A vault of another run or
+   node is left alone.
+2. Every call returns in bounded time, with an answer or a ``VaultError``. If the vault is dead, it fails at once.
+3. Events of the vault arrive as calls of ``on_event(kind, fields)``, from a thread of this module:
+
+   - ``captured``, ``restored``, ``durable``: a snapshot was captured, restored or written to files.
+   - ``safe``: the first safe state that this vault holds.
+   - ``copies``: how many copies exist, of how many.
+   - ``verified``: the newest verified key, about once a second.
+   - ``saved``, ``set_aside``: the results of ``save`` and ``set_aside``.
+   - ``listed``: the directory for files was read, so ``snapshots`` may have another answer now.
+   - ``refused``: there is no memory for a rank. ``no_room``: there is none for the keys that replay needs.
+   - ``covered``, ``corruption``: findings of the hub (``certify``).
+   - ``problem``: any other failure.
+   - ``gone``: the vault has ended. This is the last event.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import struct
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import psutil
+import xxhash
+
+from lmres.errors import RecordError, VaultError
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions
+from lmres.gemini.wire import unix
+from lmres.gemini.wire.channel import MessageReader, pack
+from lmres.system import oom_score
+from lmres.system.daemon import start_detached
+
+SOCKET_NAME = "vault.sock"
+LOG_NAME = "vault.log"
+START_S = 20.0
+CALL_S = 10.0
+ANSWER_S = 4.0
+FREEZE_S = 30.0
+END_S = 5.0
+
+Events = Callable[[str, Mapping[str, Any]], None]
+
+
+class Vault:
+    """A running vault. Calls may come from any thread."""
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        welcome: messages.AgentWelcome,
+        reader: MessageReader,
+        process: subprocess.Popen[bytes] | None,
+        on_event: Events,
+    ) -> None:
+        self.pid = welcome.pid
+        self.address = welcome.address
+        self.port = welcome.port
+        self.adopted = process is None
+        self.ever = False
+        self.problem = self.unlisted = self.unreadable = ""
+        """From ``freeze`` and ``snapshots``: see ``inventory.Holdings``."""
+        self._sock = sock
+        self._reader = reader
+        self._process = process
+        self._on_event = on_event
+        self._send_lock = threading.Lock()
+        self._changed = threading.Condition()
+        self._answers: dict[int, messages.Result] = {}
+        self._number = 0
+        self._gone = ""
+        self._killed = ""
+        self._ending = False
+        self._thread = threading.Thread(target=self._read, name="lmres-vault-agent", daemon=True)
+        self._thread.start()
+
+    @classmethod
+    def start(cls, options: VaultOptions, *, state_dir: Path, on_event: Events, timeout_s: float = START_S) -> Vault:
+        """Adopt the running vault, or start a new one. Raises VaultError if neither works."""
+        end_s = time.monotonic() + timeout_s
+        path = state_dir / SOCKET_NAME
+        adopted = cls._adopt(path, options, on_event, timeout_s=min(timeout_s, CALL_S))
+        if adopted is not None:
+            return adopted
+        process = _spawn(path, options)
+        try:
+            sock = unix.connect(path, max(0.1, end_s - time.monotonic()))
+            welcome, reader = _hello(sock, options, max(0.1, end_s - time.monotonic()))
+        except (OSError, RecordError) as error:
+            process.kill()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(5.0)
+            tail = _tail(state_dir / LOG_NAME)
+            raise VaultError(f"the vault did not start ({error}); the last line of its log: {tail}") from error
+        return cls(sock, welcome, reader, process, on_event)
+
+    @classmethod
+    def _adopt(cls, path: Path, options: VaultOptions, on_event: Events, *, timeout_s: float) -> Vault | None:
+        """Connect to the running vault of the same run, node and address at this path, if there is one."""
+        try:
+            sock = unix.connect(path, timeout_s)
+        except OSError:
+            return None
+        try:
+            welcome, reader = _hello(sock, options, timeout_s)
+        except (OSError, RecordError):
+            sock.close()
+            return None
+        return cls(sock, welcome, reader, None, on_event)
+
+    # -- calls
+
+    def assign(self, assignment: Assignment) -> None:
+        """Set the task of a generation. If there is something to restore, ``prepare`` comes first."""
+        self._call(messages.Assign(assignment), CALL_S)
+
+    def freeze(self, generation: int) -> tuple[Copy, ...]:
+        """Stop captures until the next ``assign``. Return all snapshots in memory and in files."""
+        return self._copies(self._call(messages.FreezeSnapshots(generation), FREEZE_S))
+
+    def snapshots(self) -> tuple[Copy, ...]:
+        """Return all snapshots in memory, and in files as far as they are listed."""
+        return self._copies(self._call(messages.GetSnapshots(), CALL_S))
+
+    def _copies(self, frozen: messages.Result) -> tuple[Copy, ...]:
+        if not isinstance(frozen, messages.Frozen):
+            raise VaultError(f"the vault did not list its snapshots: {frozen!r:.80}")
+        self.ever = self.ever or frozen.ever
+        self.problem, self.unlisted, self.unreadable = frozen.problem, frozen.unlisted, frozen.unreadable
+        return frozen.copies
+
+    def prepare(self, prepare: Prepare) -> None:
+        """Start to load the snapshots to restore, and return at once. Events report the result."""
+        self._call(messages.Load(prepare), CALL_S)
+
+    def save(self, step: int, origin: int, ranks: Sequence[int], sharing: Sequence[int] = ()) -> None:
+        """Start to write these snapshots to files, or to wait for copies on other hosts. ``saved`` reports the result.
+
+        ``sharing``: ranks whose shared part is written by another rank.
+        """
+        self._call(messages.SaveSnapshots(key=Key(step, origin), ranks=tuple(ranks), sharing=tuple(sharing)), CALL_S)
+
+    def set_aside(self, order: messages.SetAside) -> None:
+        """Start to write a state that the run gives up. Call it before ``prepare`` and ``assign`` drop that state."""
+        self._call(order, CALL_S)
+
+    def limit(self, fraction: float) -> None:
+        """Change how much of the host's memory the vault may use. This applies from the next request for memory on."""
+        self._call(messages.Limit(fraction), CALL_S)
+
+    def status(self) -> dict[str, Any]:
+        """Return the vault's status. Raises VaultError if the process does not work.
+
+        It is asked twice: if the whole host was frozen, the first timeout has passed when the host wakes up.
+        """
+        try:
+            status = self._call(messages.GetStatus(), ANSWER_S)
+        except VaultError:
+            status = self._call(messages.GetStatus(), ANSWER_S)
+        if not isinstance(status, messages.Status):
+            raise VaultError(f"the vault sent a status that is not valid: {status!r:.80}")
+        return status.fields
+
+    @property
+    def alive(self) -> bool:
+        return not self._gone
+
+    def kill(self, why: str) -> None:
+        """Kill a process that hangs or is stopped. The event ``gone`` follows as usual, with ``why`` as the reason."""
+        if self.alive:  # connected, so the process id still belongs to the vault
+            self._killed = why
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+        self._thread.join(CALL_S)
+
+    def end(self, timeout_s: float = END_S) -> None:
+        """End the process and wait for it. Kill it if it does not end in time."""
+        self._ending = True
+        try:
+            self._call(messages.EndVault(), timeout_s)
+        except VaultError as error:
+            self.kill(str(error))
+        self._thread.join(timeout_s)
+        if self._process is not None:
+            try:
+                self._process.wait(timeout_s)
+            except subprocess.TimeoutExpired:
+                self._process.kill()
+                with contextlib.suppress(subprocess.TimeoutExpired):  # it may wait for a disk that does not answer
+                    self._process.wait(timeout_s)
+        self._close()
+
+    def release(self) -> None:
+        """Disconnect without ending the vault. It runs on until an agent connects again or its linger time is over."""
+        self._ending = True
+        with contextlib.suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+        self._thread.join(5.0)
+        self._close()
+
+    # -- inside
+
+    def _close(self) -> None:
+        self._sock.close()
+        self._reader.close()
+
+    def _call(self, order: messages.Order, timeout_s: float) -> messages.Result:
+        what = type(order).__name__
+        with self._changed:
+            self._number += 1
+            number = self._number
+        try:
+            with self._send_lock:
+                if self._gone:
+                    raise VaultError(self._gone)
+                self._sock.sendall(pack(messages.Request(id=number, order=order)))
+        except OSError as error:
+            if isinstance(error, ConnectionError):
+                self._thread.join(1.0)  # it sees the same error and marks the vault as gone
+            why = "is gone" if isinstance(error, ConnectionError) else "does not read its messages"
+            raise VaultError(f"the vault (process {self.pid}) {why}: {error.strerror or error}") from error
+        with self._changed:
+            self._changed.wait_for(lambda: number in self._answers or self._gone, timeout_s)
+            if number not in self._answers:
+                why = f"the vault (process {self.pid}) did not answer {what} within {timeout_s:g} s"
+                raise VaultError(self._gone or why)
+            result = self._answers.pop(number)
+        if isinstance(result, messages.ClientRefused):
+            raise VaultError(f"the vault refused {what}: {result.why}")
+        return result
+
+    def _read(self) -> None:
+        why = "it closed the connection"
+        try:
+            while (found := self._reader.read()) is not None:
+                message, _ = found
+                if isinstance(message, messages.Answer):
+                    with self._changed:
+                        self._answers[message.id] = message.result
+                        self._changed.notify_all()
+                elif isinstance(message, messages.Event):
+                    self._emit(message.kind, message.fields)
+        except (OSError, RecordError, ValueError) as error:
+            why = str(error)
+        with self._changed:
+            self._gone = f"the vault (process {self.pid}) is gone: {self._killed or why}"
+            self._changed.notify_all()
+        if not self._ending:
+            if self._process is not None:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self._process.wait(1.0)  # so that no zombie is left
+            killed = self._process is not None and self._process.returncode == -signal.SIGKILL and not self._killed
+            self._emit("gone", {"reason": self._gone, "pid": self.pid, "killed": killed})
+
+    def _emit(self, kind: str, fields: Mapping[str, Any]) -> None:
+        with contextlib.suppress(Exception):  # an error in the listener must not end this thread
+            self._on_event(kind, fields)
+
+
+def _hello(sock: socket.socket, options: VaultOptions, timeout_s: float) -> tuple[messages.AgentWelcome, MessageReader]:
+    """Introduce the agent. Raises OSError or RecordError."""
+    sock.settimeout(timeout_s)
+    sock.sendall(pack(messages.AgentHello(options)))
+    reader = MessageReader(sock)
+    found = reader.read()
+    if found is None:
+        raise RecordError("it closed the connection")
+    message, _ = found
+    if not isinstance(message, messages.AgentWelcome):
+        raise RecordError(f"expected a welcome, received {message!r:.200}")
+    # The reading thread may wait forever, but a writer must not. So only sending has a timeout.
+    sock.settimeout(None)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", int(CALL_S), 0))
+    return message, reader
+
+
+def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
+    """Start the process. The socket is bound here, so that early connections wait in the listen queue."""
+    try:
+        listener, log_path = unix.listen(path), path.parent / LOG_NAME
+    except OSError as error:  # its folder was removed, or the disk is full
+        try:
+            listener, log_path = unix.listen_without_file(path), Path(os.devnull)
+        except OSError:
+            raise VaultError(f"the vault's socket {path} cannot be created: {error.strerror or error}") from error
+    try:
+        return start_detached(
+            "lmres.gemini.vault.main",
+            [str(listener.fileno()), str(path), msgspec.json.encode(options).decode()],
+            libraries=[msgspec, psutil, xxhash],
+            listener=listener,
+            log_path=log_path,
+            oom_score=oom_score.VAULT,
+        )
+    except OSError as error:
+        raise VaultError(f"the vault process cannot be started: {error}") from error
+
+
+def _tail(path: Path) -> str:
+    with contextlib.suppress(OSError):
+        return path.read_text(errors="replace").strip().rpartition("\n")[2] or "(empty)"
+    return "(none)"

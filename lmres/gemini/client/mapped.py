@@ -1,0 +1,110 @@
+"""The vault's memory, mapped into a worker, and returned to the system if the vault has died.
+
+A program may close all its descriptors and then get the same numbers for its own files. So each kept descriptor
+remembers its file (``Descriptor``). It is neither used nor closed if its number refers to another file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from lmres.gemini.client.populate import forget, populate, remove
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Grant:
+    """A slot to write. ``shared`` and ``own`` are writable and at least as long as requested."""
+
+    slot: int
+    number: int
+    shared: memoryview
+    own: memoryview
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Restored:
+    """The snapshot to continue from. Its views are read-only and stay valid until this worker seals its first grant.
+
+    ``log_length``: how much of ``WorkerVault.log`` belongs to it. ``source``: local, peer, replica or durable.
+    ``bytes``: its size. ``fetch_ms``: the time the vault took to load and check it.
+    """
+
+    step: int
+    origin: int
+    source: str
+    shared: memoryview
+    own: memoryview
+    log_length: int
+    bytes: int
+    fetch_ms: float
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Slot:
+    """The memory of a slot. The worker may write to it while the slot is granted."""
+
+    shared: memoryview
+    own: memoryview
+
+
+class Descriptor:
+    """A descriptor that this process keeps open."""
+
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+        self._file = _file_of(fd)
+
+    @property
+    def is_ours(self) -> bool:
+        return self.is_same(self.fd)
+
+    def is_same(self, fd: int) -> bool:
+        """Return whether ``fd`` refers to the same file."""
+        try:
+            return _file_of(fd) == self._file
+        except OSError:
+            return False
+
+    def close(self) -> None:
+        if self.is_ours:
+            os.close(self.fd)
+
+
+def map_writable(fd: int, length: int, *, touch: bool = True) -> memoryview:
+    view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED))
+    if touch:
+        with contextlib.suppress(OSError):  # then only the first copy is slower
+            populate(view)
+    return view[:length]
+
+
+def map_readonly(fd: int, length: int) -> memoryview:
+    return memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED, mmap.PROT_READ))[:length]
+
+
+def give_back(view: memoryview, owner: int) -> None:
+    """Release memory. If its ``owner`` has died, free its pages too, although they are still mapped here.
+
+    The kernel does not free shared memory when the owner ends.
+    """
+    with contextlib.suppress(OSError):  # then the memory is freed with the last mapping
+        (remove if has_ended(owner) else forget)(view)
+
+
+def has_ended(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
+    except ProcessLookupError:
+        return True
+    except (OSError, IndexError):  # unknown
+        return False
+
+
+def _file_of(fd: int) -> tuple[int, int]:
+    found = os.fstat(fd)
+    return found.st_dev, found.st_ino

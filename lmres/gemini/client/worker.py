@@ -1,0 +1,415 @@
+"""A worker's client for the vault: it writes snapshots into memory that the vault grants.
+
+Rules:
+
+1. Training never waits here. ``poll_grant`` reads a field. Sealing sends one small message and does not wait for an
+   answer. A thread connects, reads the vault's messages and maps memory. Only ``connect`` and ``await_restore`` wait,
+   with a time limit.
+2. A grant is used once: it is sealed or discarded. Its memory is not written again before the next grant.
+3. If the vault dies, hangs or sends invalid data, only the current capture is lost (``VaultAway``). The thread connects
+   to the next vault, which the agent starts at the same path. Any other ``VaultError`` is final: this worker is no
+   longer protected, and training continues.
+4. The log outlives the vault, since the worker maps the same memory and hands it to the next vault. All other memory of
+   a dead vault is returned to the system, because the next vault needs it.
+5. A forked child (such as a data loader's worker) has no vault.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+
+from lmres.errors import RecordError, StateError, VaultAway, VaultError
+from lmres.gemini.client.connection import Line
+from lmres.gemini.client.mapped import (
+    Descriptor,
+    Grant,
+    Restored,
+    Slot,
+    give_back,
+    has_ended,
+    map_readonly,
+    map_writable,
+)
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.certify import Replayed
+
+_CONNECT_S = 10.0
+_FIRST_PAUSE_S = 0.05
+_LONGEST_PAUSE_S = 1.0
+_CALM_S = 5.0
+_LEFT_S = 30.0
+
+
+class WorkerVault:
+    """The worker's connection to its vault, also across restarts of the vault. Not thread-safe."""
+
+    def __init__(self, path: Path, *, rank: int, generation: int, run_id: str) -> None:
+        self.rank = rank
+        self.generation = generation
+        self._path = path
+        self._run_id = run_id
+        self._changed = threading.Condition()
+        self._ending = threading.Event()
+        self._disconnected = f"no vault has answered at {path} yet"  # empty while connected
+        self._off = ""  # why this worker will have no vault any more
+        self._line: Line | None = None
+        self._pid = 0
+        self._grant: Grant | None = None
+        self._writing: Grant | None = None  # stays set if its vault dies
+        self._gate = 0
+        self.interval = 0
+        """Steps between two captures, as the group has agreed; 0 if it has not."""
+        self.replay_interval = 0
+        """Steps between two replays, likewise."""
+        self._paced: messages.Pace | None = None
+        self._wanted: tuple[int, int] | None = None
+        self._slots: dict[int, Slot] = {}
+        self._log: memoryview | None = None
+        self._log_file: Descriptor | None = None
+        self._restored: Restored | None = None
+        self._awaits = False
+        self._restore_answer: str | None = None  # "restored", "nothing", or why it failed
+        self._thread = threading.Thread(target=self._run, name="lmres-vault", daemon=True)
+        _live.add(self)
+
+    @classmethod
+    def connect(
+        cls, path: str | Path, *, rank: int, generation: int, run_id: str = "", timeout_s: float = _CONNECT_S
+    ) -> WorkerVault:
+        """Connect to the vault's socket at ``path``. Raises VaultError if no vault accepts this worker in time."""
+        vault = cls(Path(path), rank=rank, generation=generation, run_id=run_id)
+        vault._thread.start()
+        try:
+            vault._wait(lambda: not vault._disconnected, timeout_s, "the vault's welcome")
+        except VaultError:
+            vault.close()
+            raise
+        return vault
+
+    def reserve(self, *, shared_bytes: int, own_bytes: int) -> None:
+        """Ask this vault and later ones for slots of this size. Call it again if a part has grown."""
+        self._wanted = (shared_bytes, own_bytes)
+        self._send_or_skip(messages.Reserve(shared_bytes=shared_bytes, own_bytes=own_bytes))
+
+    def poll_grant(self, step: int | None = None) -> Grant | None:
+        """Return the slot to write now, or None to skip this capture. The same slot is returned until it is used.
+
+        ``step``: the step to capture. It is skipped if the group has agreed on a later one, so that all vaults capture
+        the same steps. With None a slot is returned anyway, but the vault drops a snapshot that comes too early.
+        """
+        self._writing = None
+        self._check()
+        grant = self._grant
+        if grant is None or self._wanted is None or (step is not None and step < self._gate):
+            return None
+        if len(grant.shared) < self._wanted[0] or len(grant.own) < self._wanted[1]:
+            self.discard(grant)  # it was granted before a larger size was requested
+            return None
+        self._writing = grant
+        return grant
+
+    @property
+    def pid(self) -> int:
+        """The process id of the vault."""
+        return self._pid
+
+    @property
+    def gate(self) -> int:
+        """The group has agreed to capture no earlier step."""
+        return self._gate
+
+    def seal(
+        self,
+        grant: Grant,
+        *,
+        step: int,
+        shared_length: int,
+        own_length: int,
+        log_length: int,
+        finite: bool = True,
+        all_finite: bool = True,
+        layout: str = "",
+        topology: str = "",
+        blocking_ms: float = 0.0,
+    ) -> None:
+        """Hand over a slot that is completely written. The vault computes the digests and makes the snapshot readable.
+
+        ``finite``: of the parameters; ``all_finite``: of the whole shared part. ``layout``: only ranks with the same
+        text can be replicas, whose shared parts are compared. Raises VaultAway if the vault that granted the slot is
+        gone.
+        """
+        self._use_up(grant)
+        self._send(
+            messages.Seal(
+                slot=grant.slot,
+                number=grant.number,
+                step=step,
+                shared_length=shared_length,
+                own_length=own_length,
+                log_length=log_length,
+                finite=finite,
+                all_finite=all_finite,
+                layout=layout,
+                topology=topology,
+                blocking_ms=blocking_ms,
+            )
+        )
+
+    def spoilt(self, step: int, *, layout: str) -> None:
+        """Report that this step has no snapshot, because its parameters are not finite. Replicas may have one."""
+        self._send_or_skip(messages.Spoilt(step=step, layout=layout))
+
+    def replayed(self, *, step: int, part: int, parts: int, what: str, digest: str, steady: bool) -> None:
+        """Report the result of computing one part of the model again after this step (``certify.Replayed``)."""
+        result = Replayed(step=step, part=part, parts=parts, what=what, digest=digest, steady=steady)
+        self._send_or_skip(messages.ReplayReport(result))
+
+    def pace(self, *, interval: int, wanted: int, replay_interval: int, overhead: dict[str, float]) -> None:
+        """Report the current interval, the ones this rank asks for (0 for none), and the overhead of protection."""
+        self._paced = messages.Pace(
+            interval=interval, wanted=wanted, replay_interval=replay_interval, overhead=overhead
+        )
+        self._send_or_skip(self._paced)
+
+    def discard(self, grant: Grant) -> None:
+        """Return a slot that was not completely written. It will be granted again."""
+        with contextlib.suppress(VaultAway):
+            self._use_up(grant)
+            self._send(messages.Discard(slot=grant.slot, number=grant.number))
+
+    def withdraw(self, step: int) -> None:
+        """Withdraw the snapshot of this step, captured in this generation: it must not be used."""
+        self._send_or_skip(messages.Withdraw(step))
+
+    def begin_log(self) -> None:
+        """Write the log from its beginning again. All earlier snapshots of this rank are dropped."""
+        self._send_or_skip(messages.NewLog())
+
+    @property
+    def log(self) -> memoryview:
+        """The rank's log: writable, sparse, 1 GiB long. Only append; sealed bytes must not change."""
+        if self._log is None:
+            raise VaultError(self._off or self._disconnected)
+        return self._log
+
+    def await_restore(self, timeout_s: float = 600.0) -> Restored | None:
+        """Return the snapshot that this generation starts from, or None if it starts from step 0.
+
+        Raises StateError if no source has a complete snapshot, VaultError if the vault does not answer in time.
+        """
+        self._restore_answer = None
+        self._awaits = True
+        self._send_or_skip(messages.Await())
+        what = f"the state of rank {self.rank} for generation {self.generation}"
+        self._wait(lambda: self._restore_answer is not None, timeout_s, what)
+        answer = self._restore_answer or ""
+        if answer not in ("restored", "nothing"):
+            raise StateError(answer)
+        return self._restored if answer == "restored" else None
+
+    def close(self) -> None:
+        """Disconnect. A grant that was not sealed is lost. Memory stays mapped while views of it are in use."""
+        self._end("the connection to the vault was closed")
+        with self._changed:
+            if self._line is not None:
+                self._line.shut_down()
+        if self._thread.is_alive():
+            self._thread.join(5.0)
+        self._grant = None
+        self._slots.clear()
+        self._restored = None
+        if self._log_file is not None:
+            self._log_file.close()
+
+    # -- to the vault
+
+    def _check(self) -> None:
+        if self._off:
+            raise VaultError(self._off)
+        if self._disconnected:
+            raise VaultAway(self._disconnected)
+
+    def _send_or_skip(self, message: messages.Message) -> None:
+        """Send a message, or drop it without a vault. The next vault gets the message again or does not need it."""
+        with contextlib.suppress(VaultAway):
+            self._send(message)
+
+    def _send(self, message: messages.Message) -> None:
+        with self._changed:
+            self._check()
+            assert self._line is not None
+            try:
+                self._line.send(message)
+            except VaultAway as error:
+                self._disconnected = str(error)
+                raise
+
+    def _use_up(self, grant: Grant) -> None:
+        self._writing = None
+        with self._changed:
+            self._check()
+            if self._grant is not grant:
+                raise VaultAway(f"grant {grant.number} of slot {grant.slot} was already used, or its vault has died")
+            self._grant = None
+
+    def _wait(self, condition: Callable[[], bool], timeout_s: float, what: str) -> None:
+        end_s = time.monotonic() + timeout_s
+        with self._changed:
+            while not condition():
+                if self._off:
+                    raise VaultError(self._off)
+                left_s = end_s - time.monotonic()
+                if left_s <= 0:
+                    why = f" ({self._disconnected})" if self._disconnected else ""
+                    raise VaultError(f"{what} did not arrive within {timeout_s:g} s{why}")
+                self._changed.wait(min(left_s, 1.0))
+
+    def _end(self, why: str) -> None:
+        with self._changed:
+            self._off = self._off or why
+            self._changed.notify_all()
+        self._ending.set()
+
+    # -- the thread
+
+    def _run(self) -> None:
+        """Keep a connection to the vault until this worker ends."""
+        pause_s = _FIRST_PAUSE_S
+        while not self._off:
+            began_s = time.monotonic()
+            try:
+                self._disconnect(self._serve_connection())
+            except Exception as error:  # the vault may send anything, and the program must not fail
+                self._disconnect(f"the connection to the vault failed: {error!r:.300}")
+            if time.monotonic() - began_s > _CALM_S:
+                pause_s = _FIRST_PAUSE_S
+            self._ending.wait(pause_s)
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+
+    def _serve_connection(self) -> str:
+        """Connect and handle messages until the connection ends. Return why it ended."""
+        try:
+            line = Line(self._path, _CONNECT_S)
+        except OSError as error:
+            return f"no vault answers at {self._path}: {error.strerror or error}"
+        with self._changed:
+            self._line = line
+        try:
+            log = (self._log_file.fd,) if self._log_file is not None and self._log_file.is_ours else ()
+            line.send(messages.WorkerHello(rank=self.rank, generation=self.generation, run_id=self._run_id), log)
+            while not self._off and (found := line.read()) is not None:
+                message, fds = found
+                try:
+                    self._handle(message, fds)
+                finally:
+                    for fd in fds:
+                        os.close(fd)
+            return "the vault is gone (it closed the connection)"
+        finally:
+            self._close_connection()
+
+    def _close_connection(self) -> None:
+        with self._changed:
+            line, self._line = self._line, None
+            if line is not None:
+                line.close()
+
+    def _disconnect(self, why: str) -> None:
+        """Forget the vault. If it has died, return its memory to the system once this worker no longer writes to it."""
+        with self._changed:
+            self._disconnected = why
+            self._grant = None
+            left, self._slots = self._slots, {}
+            self._changed.notify_all()
+        end_s = time.monotonic() + _LEFT_S
+        while left and not self._off and time.monotonic() < end_s:
+            if self._writing is None and has_ended(self._pid):
+                break
+            self._ending.wait(_FIRST_PAUSE_S)
+        for slot in left.values() if self._writing is None else ():
+            give_back(slot.shared, self._pid)
+            give_back(slot.own, self._pid)
+
+    def _handle(self, message: messages.Message, fds: list[int]) -> None:
+        match message:
+            case messages.WorkerWelcome():
+                self._pid = message.pid
+                self._take_log(fds[0], message.log_bytes)
+            case messages.SlotMemory():
+                shared = map_writable(fds[0], message.shared_bytes)
+                own = map_writable(fds[1], message.own_bytes)
+                self._slots[message.slot] = Slot(shared, own)
+            case messages.GrantSlot():
+                slot = self._slots[message.slot]
+                self._grant = Grant(slot=message.slot, number=message.number, shared=slot.shared, own=slot.own)
+            case messages.Gate():
+                self._gate = message.step
+                self.interval = message.interval or self.interval  # a new vault sends 0 until it knows
+                self.replay_interval = message.replay_interval or self.replay_interval
+            case messages.ClientRefused():
+                self._end(message.why)
+            case messages.Found():
+                self._restored = Restored(
+                    step=message.step,
+                    origin=message.origin,
+                    source=message.source,
+                    shared=map_readonly(fds[0], message.shared_length),
+                    own=map_readonly(fds[1], message.own_length),
+                    log_length=message.log_length,
+                    bytes=message.bytes,
+                    fetch_ms=message.fetch_ms,
+                )
+                self._answer("restored")
+            case messages.NotFound():
+                self._answer(message.why or "nothing")
+            case _:
+                raise RecordError(f"the vault sent {message!r:.100} to a worker")
+
+    def _answer(self, answer: str) -> None:
+        with self._changed:
+            self._awaits = False
+            self._restore_answer = answer
+            self._changed.notify_all()
+
+    def _take_log(self, fd: int, length: int) -> None:
+        """Take the log, which completes the handshake, and repeat the requests that the vault may not know."""
+        if self._log_file is None:
+            self._log = map_writable(fd, length, touch=False)
+            self._log_file = Descriptor(os.dup(fd))
+        elif not self._log_file.is_same(fd):
+            self._end("the new vault could not take over the log of what the program has read")
+            return
+        with self._changed:
+            self._disconnected = ""
+            self._changed.notify_all()
+        if self._wanted is not None:
+            self.reserve(shared_bytes=self._wanted[0], own_bytes=self._wanted[1])
+        if self._paced is not None:
+            self._send_or_skip(self._paced)
+        if self._awaits:
+            self._send_or_skip(messages.Await())
+
+    def _forget(self) -> None:
+        """Drop the connection in a forked child, since it belongs to the parent."""
+        self._off = "a forked process has no vault"
+        self._changed = threading.Condition()
+        self._close_connection()
+        if self._log_file is not None:
+            self._log_file.close()
+
+
+_live: weakref.WeakSet[WorkerVault] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for vault in list(_live):
+        vault._forget()
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,426 @@
+"""Snapshots in files, for the case that every host with a copy is lost: names, manifests, reading and removing.
+
+::
+
+    DIRECTORY/RUN/step-000000000200-g000003/rank-000001.safetensors    the own and the shared part
+                                            rank-000001.log            the log
+                                            rank-000001.json           the manifest: what they contain
+
+Rules:
+
+1. RUN is made from the run id: a readable beginning, and a hash that distinguishes runs.
+2. The manifest is written last (``durable_write``). A snapshot counts only if it has one whose check sum is right, and
+   if the files have the right sizes. The digests are checked when the bytes are read.
+3. A key is captured once, so whoever writes its files writes the same bytes.
+4. If another rank's file has the shared part, the own part is in ``rank-000001.own``.
+5. Other programs may write to the folder. Files that are not valid are skipped, and each scan reports them once.
+6. What cannot be read is never taken for absent: a scan says so (``Scanned``).
+7. A step is removed only by its own history, and only if all its files are understood. A step that is set aside has a
+   file ``set-aside`` in its folder and is never removed. If a job has ended with an older step, it also has a file
+   ``banned``, and is restored only if there is no other. Both files are empty.
+8. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
+   begins with a dot belongs to something incomplete or removed.
+
+Versions of the manifest:
+
+1. The files of the rank have all parts.
+2. The shared part is in the file of another rank.
+3. ``has`` names the parts in the files of the rank, and ``history`` the history. The history of a step of an older
+   version is not known. So only a run that continues from a step of the same origin removes it.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import json
+import os
+import re
+import secrets
+import shutil
+import stat
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+import xxhash
+
+from lmres.errors import DurableError, RecordError
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, Trust
+
+MAX_PROBLEMS = 50
+SET_ASIDE = "set-aside"
+BANNED = "banned"
+_VERSIONS = (1, 2, 3)
+_ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
+"""Errors which prove that there is no such file."""
+_MAX_MANIFEST_BYTES = 64 << 10
+_READ_BYTES = 4 << 20
+_REMOVED = ".gone-"
+_STEP = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
+_RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scanned:
+    """The result of a scan. ``images``: newest key first, then by rank. ``problems``: a line for each skipped file.
+
+    ``unlisted``, ``unreadable``: see ``inventory.Holdings``. ``damaged``: names a snapshot that was complete once.
+    """
+
+    images: tuple[Copy, ...] = ()
+    problems: tuple[str, ...] = ()
+    unlisted: str = ""
+    unreadable: str = ""
+    damaged: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pruned:
+    removed: tuple[Key, ...]
+    problems: tuple[str, ...]
+
+
+# -- names
+
+
+def run_folder(directory: str | Path, run_id: str) -> Path:
+    """Return the folder of a run. It is always directly inside ``directory``, and different for each run id."""
+    readable = re.sub(r"[^A-Za-z0-9_-]+", "-", run_id)[:32].strip("-") or "run"
+    digest = hashlib.sha256(run_id.encode("utf-8", "surrogatepass")).hexdigest()[:24]
+    return Path(directory) / f"{readable}-{digest}"
+
+
+def step_folder(run: Path, key: Key) -> Path:
+    return run / f"step-{key.step:012d}-g{key.origin:06d}"
+
+
+def manifest_name(rank: int) -> str:
+    return f"rank-{rank:06d}.json"
+
+
+def data_files(image: Copy) -> dict[str, tuple[str, ...]]:
+    """Return the names of the files beside the manifest, each with the parts in it."""
+    rank = f"rank-{image.rank:06d}"
+    data = {f"{rank}.safetensors": ("own", "shared")} if "shared" in image.has else {f"{rank}.own": ("own",)}
+    return {**data, f"{rank}.log": ("log",)}
+
+
+def _key_of(folder: Path) -> Key | None:
+    """Return the key whose folder has exactly this name, or None."""
+    found = _STEP.fullmatch(folder.name)
+    key = Key(int(found[1]), int(found[2])) if found else None
+    return key if key is not None and step_folder(folder.parent, key) == folder else None
+
+
+# -- manifests
+
+
+class _Part(msgspec.Struct):
+    xxh3_128: str
+    length: int
+
+
+class _Manifest(msgspec.Struct):
+    format: Literal["lmres-image"]
+    version: int
+    run_id: str
+    rank: int
+    step: int
+    origin: int
+    topology: str
+    finite: bool
+    trust: Trust
+    parts: dict[str, _Part]
+
+
+class _Manifest3(_Manifest):
+    history: int
+    has: tuple[str, ...]
+
+
+class _UnknownFormat(RecordError):
+    """Another version of lmres may be able to read it."""
+
+
+def encode_manifest(run_id: str, image: Copy) -> bytes:
+    """Return the manifest, in the lowest version that describes the snapshot."""
+    manifest = _Manifest(
+        format="lmres-image",
+        version=1 if "shared" in image.has else 2,
+        run_id=run_id,
+        rank=image.rank,
+        step=image.step,
+        origin=image.origin,
+        topology=image.topology,
+        finite=image.finite,
+        trust=image.trust,
+        parts={name: _Part(xxh3_128=part.digest, length=part.length) for name, part in image.parts()},
+    )
+    fields = msgspec.to_builtins(manifest)
+    if image.history:
+        fields |= {"version": 3, "history": image.history, "has": image.has}
+    return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
+
+
+def _decode_manifest(data: bytes, *, run_id: str, key: Key, rank: int) -> Copy:
+    """Return the snapshot that a manifest describes. Raises ``RecordError`` if it is not valid."""
+    try:
+        fields = json.loads(data)
+        version = fields["version"]
+    except (KeyError, TypeError, ValueError, RecursionError) as error:
+        raise RecordError(f"its manifest is not valid: {error!s:.200}") from None
+    if version not in _VERSIONS:  # before the check sum, which another version may compute differently
+        raise _UnknownFormat(
+            f"its manifest has version {version!r:.40}, and this lmres reads versions up to {_VERSIONS[-1]}"
+        )
+    try:
+        if fields.pop("check", None) != _check(fields):
+            raise ValueError("its check sum is wrong")
+        manifest = msgspec.convert(fields, _Manifest3 if version == 3 else _Manifest)
+        has: tuple[str, ...] = PART_NAMES if version == 1 else ("own", "log")
+        history = 0
+        if isinstance(manifest, _Manifest3):
+            history, has = manifest.history, manifest.has
+        parts = {name: StatePart(digest=part.xxh3_128, length=part.length) for name, part in manifest.parts.items()}
+        image = Copy(
+            rank=manifest.rank,
+            step=manifest.step,
+            origin=manifest.origin,
+            shared=parts["shared"],
+            own=parts["own"],
+            log=parts["log"],
+            has=has,
+            place="durable",
+            finite=manifest.finite,
+            trust=manifest.trust,
+            topology=manifest.topology,
+            history=history,
+        )
+    except (KeyError, ValueError, RecursionError) as error:
+        raise RecordError(f"its manifest of version {version} is not valid: {error!s:.200}") from None
+    if manifest.run_id != run_id:
+        raise RecordError(f"it belongs to the run {manifest.run_id!r:.100}")
+    if (image.key, image.rank) != (key, rank):
+        raise RecordError(f"it says {image.key}, rank {image.rank}, but it is stored as {key}, rank {rank}")
+    return image
+
+
+def _check(fields: dict[str, object]) -> str:
+    return xxhash.xxh3_64_hexdigest(json.dumps(fields, sort_keys=True).encode())
+
+
+# -- reading
+
+
+@dataclass(slots=True)
+class _Reader:
+    """Reads folders, and notes what it has to skip. The fields are those of ``Scanned``."""
+
+    run_id: str
+    problems: list[str] = field(default_factory=list)
+    unlisted: str = ""
+    unreadable: str = ""
+    damaged: str = ""
+
+    def steps(self, run: Path) -> dict[Key, Path]:
+        found = {}
+        for folder in self.entries(run):
+            key = _key_of(folder)
+            if key is None:
+                self.problems.append(f"{folder} was not written by lmres: skipped")
+            else:
+                found[key] = folder
+        return found
+
+    def entries(self, folder: Path) -> list[Path]:
+        """Return what is in a folder, without hidden names."""
+        try:
+            return sorted(path for path in folder.iterdir() if not path.name.startswith("."))
+        except FileNotFoundError:
+            pass  # no file was written yet, or another host has removed the folder
+        except OSError as error:
+            self._note(str(folder), error)
+        return []
+
+    def ranks(self, entries: list[Path]) -> dict[int, bool]:
+        """Return the ranks that have files among these entries of a step, and whether each has a manifest."""
+        found: dict[int, bool] = {}
+        for path in entries:
+            name = _RANK.fullmatch(path.name)
+            if name is not None:
+                found[int(name[1])] = found.get(int(name[1]), False) or name[2] == "json"
+            elif path.name not in (SET_ASIDE, BANNED):
+                self.problems.append(f"{path} was not written by lmres: skipped")
+        return found
+
+    def image(self, folder: Path, key: Key, rank: int) -> Copy | None:
+        try:
+            return _read_manifest(folder, self.run_id, key, rank)
+        except (OSError, RecordError) as error:
+            self._note(f"rank {rank} in {folder}", error)
+            return None
+
+    def _note(self, what: str, error: OSError | RecordError) -> None:
+        text = f"{what} cannot be read: {error}"
+        self.problems.append(text)
+        if isinstance(error, (_UnknownFormat, PermissionError)):
+            self.unreadable = text
+        elif isinstance(error, RecordError):
+            self.damaged = text
+        elif error.errno not in _ABSENT:
+            self.unlisted = text
+
+
+def scan(directory: str | Path, run_id: str) -> Scanned:
+    """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does."""
+    reader = _Reader(run_id)
+    images: list[Copy] = []
+    for key, folder in reader.steps(run_folder(directory, run_id)).items():
+        entries = reader.entries(folder)
+        is_aside, is_banned = folder / SET_ASIDE in entries, folder / BANNED in entries
+        found = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
+        images += [replace(image, is_aside=is_aside, is_banned=is_banned) for image in found if image is not None]
+    return Scanned(
+        images=tuple(sorted(images, key=lambda found: (-found.step, -found.origin, found.rank))),
+        problems=tuple(reader.problems[:MAX_PROBLEMS]),
+        unlisted=reader.unlisted,
+        unreadable=reader.unreadable,
+        damaged=reader.damaged,
+    )
+
+
+def set_aside_after(directory: str | Path, run_id: str, image: Copy) -> list[Path]:
+    """Return the folders of the newer steps of this snapshot's history that are set aside."""
+    reader, found = _Reader(run_id), []
+    for key, folder in reader.steps(run_folder(directory, run_id)).items():
+        if key > image.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
+            images = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
+            if next((other.root for other in images if other is not None), None) == image.root:
+                found.append(folder)
+    return found
+
+
+def read_part(directory: str | Path, run_id: str, image: Copy, part: str, into: memoryview) -> None:
+    """Read the part into ``into[:length]`` and check its digest. If it raises ``DurableError``, ignore the bytes."""
+    wanted = image.part(part)
+    if len(into) < wanted.length:
+        raise DurableError(f"{wanted.length} bytes do not fit into memory of {len(into)}")
+    (name,) = [name for name, parts in data_files(image).items() if part in parts]
+    path = step_folder(run_folder(directory, run_id), image.key) / name
+    state = xxhash.xxh3_128()
+    try:
+        _check_size(path, image)
+        with path.open("rb") as file:
+            file.seek(image.own.length if part == "shared" else 0)
+            for start in range(0, wanted.length, _READ_BYTES):
+                with into[start : min(start + _READ_BYTES, wanted.length)] as view:
+                    file.readinto(view)
+                    state.update(view)
+    except (OSError, RecordError) as error:
+        raise DurableError(f"{path} cannot be read: {error}") from error
+    if state.hexdigest() != wanted.digest:
+        raise DurableError(
+            f"the {part} part in {path} has the digest {state.hexdigest()} but should have {wanted.digest}: "
+            "it is not used"
+        )
+
+
+def _read_manifest(folder: Path, run_id: str, key: Key, rank: int) -> Copy:
+    """Return the snapshot of a rank. Raises OSError or RecordError if it is not complete."""
+    path = folder / manifest_name(rank)
+    if _size(path) > _MAX_MANIFEST_BYTES:
+        raise RecordError(f"its manifest has more than {_MAX_MANIFEST_BYTES} bytes")
+    image = _decode_manifest(path.read_bytes(), run_id=run_id, key=key, rank=rank)
+    for name in data_files(image):
+        _check_size(folder / name, image)
+        if not os.access(folder / name, os.R_OK):
+            (folder / name).open("rb").close()  # raises the reason
+    return image
+
+
+def _check_size(path: Path, image: Copy) -> None:
+    wanted = sum(image.part(part).length for part in data_files(image)[path.name])
+    if _size(path) != wanted:
+        raise RecordError(f"{path.name} has {_size(path)} bytes but should have {wanted}")
+
+
+def _size(path: Path) -> int:
+    """Return the size of a plain file. A pipe must not be opened, since that may wait forever."""
+    found = path.lstat()
+    if not stat.S_ISREG(found.st_mode):
+        raise RecordError(f"{path.name} is not a plain file")
+    return found.st_size
+
+
+# -- removing
+
+
+def prune(
+    directory: str | Path,
+    run_id: str,
+    keep: Collection[tuple[int, int]],
+    *,
+    history: int = 0,
+    ranks: Collection[int] | None = None,
+) -> Pruned:
+    """Remove steps of this history that are older than the newest of ``keep`` and not in it.
+
+    Newer steps stay, since they may still be written. If ``keep`` is empty, no step is removed. ``history``: 0 for the
+    origin of that newest step. ``ranks``: leave a step to another host if its lowest rank is none of these, so that
+    only one host reads its manifests.
+    """
+    newest = max(keep, default=(-1, -1))
+    return _remove_steps(directory, run_id, history or newest[1], lambda key: key < newest and key not in keep, ranks)
+
+
+def discard_after(directory: str | Path, run_id: str, image: Copy) -> Pruned:
+    """Remove the newer steps of this snapshot's history, complete or not, since the run continues from it."""
+    return _remove_steps(directory, run_id, image.root, lambda key: key > image.key)
+
+
+def _may_remove(folder: Path, run_id: str, key: Key, history: int, ranks: Collection[int] | None) -> bool:
+    """Return whether the step is not set aside, all its files are understood, and they belong to this history."""
+    reader = _Reader(run_id)
+    entries = reader.entries(folder)
+    complete = [rank for rank, has_manifest in reader.ranks(entries).items() if has_manifest]
+    if reader.problems or folder / SET_ASIDE in entries:
+        return False
+    if not complete:
+        return key.origin >= history  # what a dead writer has left
+    if ranks is not None and min(complete) not in ranks:
+        return False
+    images = (reader.image(folder, key, rank) for rank in complete)
+    return all(image is not None and image.root == history for image in images)
+
+
+def _remove_steps(
+    directory: str | Path,
+    run_id: str,
+    history: int,
+    unwanted: Callable[[Key], bool],
+    ranks: Collection[int] | None = None,
+) -> Pruned:
+    run, reader = run_folder(directory, run_id), _Reader(run_id)
+    steps = reader.steps(run)
+    problems = [text for text in (reader.unlisted, reader.unreadable) if text]
+    removed: list[Key] = []
+    for key, folder in steps.items():
+        if unwanted(key) and _may_remove(folder, run_id, key, history, ranks):
+            try:
+                folder.rename(run / f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}")
+                removed.append(key)
+            except FileNotFoundError:
+                pass  # another host has removed it
+            except OSError as error:
+                problems.append(f"{folder} cannot be removed: {error}")
+    for gone in run.glob(f"{_REMOVED}*"):  # also those that an earlier call has left
+        try:
+            shutil.rmtree(gone)
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            problems.append(f"{gone} cannot be removed: {error}")
+    return Pruned(removed=tuple(removed), problems=tuple(problems[:MAX_PROBLEMS]))

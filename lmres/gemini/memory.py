@@ -1,0 +1,310 @@
+"""The vault's memory: segments, the limit for them, and an index of the parts they hold.
+
+Rules:
+
+1. A segment is a ``memfd``. It has no name, is not limited by ``/dev/shm``, and is freed with the last process that has
+   it open. Its size is sealed, so that a worker cannot shrink it while the vault reads it.
+2. Memory is checked against the limit before it is taken. Its pages are allocated before a worker needs them.
+3. Parts are found by digest, from any thread. A segment is closed only after the last reader is done. If it is
+   overwritten meanwhile, the reader notices a wrong digest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import mmap
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import psutil
+import xxhash
+
+from lmres.errors import VaultError
+from lmres.gemini.client.populate import forget, populate
+from lmres.gemini.protocol.inventory import StatePart
+from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.system import cgroups
+
+PAGE_BYTES = mmap.PAGESIZE
+_TOUCH_BYTES = 64 << 20
+_COPY_BYTES = 1 << 20
+_LARGE_BYTES = 16 << 20
+_HASH_BYTES = 8 << 20  # short enough that another thread gets its turn
+
+
+class MemoryRefused(VaultError):
+    """The limit or the system does not allow this much memory. The message has the numbers."""
+
+
+def digest_of(view: memoryview) -> str:
+    """Return the xxh3_128 digest of the bytes. Other threads can run meanwhile."""
+    hasher = xxhash.xxh3_128()
+    add_to(hasher, view)
+    return hasher.hexdigest()
+
+
+def add_to(hasher: xxhash.xxh3_128, view: memoryview) -> None:
+    for start in range(0, len(view), _HASH_BYTES):
+        with view[start : start + _HASH_BYTES] as piece:
+            hasher.update(piece)
+
+
+def copy_bytes(source: memoryview, target: memoryview) -> None:
+    """Copy in pieces, since each copy holds the interpreter lock."""
+    for start in range(0, len(source), _COPY_BYTES):
+        target[start : start + _COPY_BYTES] = source[start : start + _COPY_BYTES]
+
+
+class Segment:
+    """One ``memfd``. ``charged``: the bytes that count against the limit."""
+
+    def __init__(self, capacity: int, *, name: str = "lmres", fd: int | None = None) -> None:
+        """``fd``: a segment that another vault created. This object owns it from now on. Raises VaultError."""
+        self.capacity = max(PAGE_BYTES, -(-capacity // PAGE_BYTES) * PAGE_BYTES)
+        self.charged = 0
+        self._lock = threading.Lock()
+        self._readers = 0
+        self._closed = False
+        self._map: mmap.mmap | None = None
+        if fd is not None:
+            self._adopt(fd)
+            return
+        try:
+            self.fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            os.ftruncate(self.fd, self.capacity)
+        except OSError as error:
+            raise MemoryRefused(f"a memory segment of {self.capacity} bytes cannot be created: {error}") from error
+        fcntl.fcntl(self.fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+
+    def _adopt(self, fd: int) -> None:
+        """Use an existing segment. Its size must be sealed: reading memory that shrinks would kill this process."""
+        try:
+            fits = os.fstat(fd).st_size == self.capacity and fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK
+        except OSError:  # not a memory segment
+            fits = False
+        if not fits:
+            os.close(fd)
+            raise VaultError(f"this descriptor is not a memory segment of {self.capacity} bytes")
+        self.fd = fd
+
+    def is_file(self, fd: int) -> bool:
+        """Return whether the descriptor refers to the same memory."""
+        return os.path.sameopenfile(self.fd, fd)
+
+    def touch(self) -> None:
+        """Allocate all pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
+        try:
+            for start in range(0, self.capacity, _TOUCH_BYTES):
+                os.posix_fallocate(self.fd, start, min(_TOUCH_BYTES, self.capacity - start))
+            with self.view() as view:
+                populate(view)
+        except OSError as error:
+            raise MemoryRefused(f"the system cannot give {self.capacity} bytes of memory: {error}") from error
+
+    def view(self, start: int = 0, end: int | None = None) -> memoryview:
+        """Return the bytes ``start`` to ``end``, writable. Close the view before the segment (use ``with``)."""
+        with self._lock:
+            if self._map is None:
+                self._map = mmap.mmap(self.fd, self.capacity, mmap.MAP_SHARED)
+            whole = memoryview(self._map)
+        try:
+            return whole[start : self.capacity if end is None else end]
+        finally:
+            whole.release()
+
+    @property
+    def readers(self) -> int:
+        return self._readers
+
+    def acquire(self) -> bool:
+        """Keep the descriptor open until ``release``. Return False if it is already closed."""
+        with self._lock:
+            if self._closed:
+                return False
+            self._readers += 1
+            return True
+
+    def release(self) -> None:
+        with self._lock:
+            self._readers -= 1
+            last = self._closed and self._readers == 0
+        if last:
+            self._free()
+
+    def close(self) -> None:
+        """Return the memory to the system as soon as it has no reader. Any thread."""
+        with self._lock:
+            if self._closed:
+                return
+            self._closed = True
+            last = self._readers == 0
+        if last:
+            self._free()
+
+    def _free(self) -> None:
+        if self.capacity > _LARGE_BYTES:
+            threading.Thread(target=self._free_now, name="free", daemon=True).start()
+        else:
+            self._free_now()
+
+    def _free_now(self) -> None:
+        """Free the memory. This takes half a second per GiB, mostly without the interpreter lock."""
+        if self._map is not None:
+            with contextlib.suppress(OSError), memoryview(self._map) as view:
+                forget(view)
+            with contextlib.suppress(BufferError):  # a view is still open: the memory is freed with the last one
+                self._map.close()
+        os.close(self.fd)
+
+
+def host_room(held: int, fraction: float) -> MemoryRoom:
+    """Return how much memory the host, or this process's container, can still give."""
+    free = [psutil.virtual_memory().available, *(group.free for group in cgroups.memory_groups())]
+    return MemoryRoom(available=max(0, min(free)), held=held, fraction=fraction)
+
+
+class SegmentPool:
+    """Creates segments within the limit, and keeps a few spare ones for reuse. Any thread."""
+
+    def __init__(self, room: Callable[[int], MemoryRoom]) -> None:
+        self._room = room
+        self._lock = threading.Lock()
+        self._held = 0
+        self._spare: list[Segment] = []
+
+    @property
+    def held(self) -> int:
+        return self._held
+
+    @property
+    def limit(self) -> int:
+        return self._room(self._held).limit
+
+    def take(self, capacities: list[int], what: str) -> list[Segment]:
+        """Return new segments without allocated pages, all or none. Raises MemoryRefused with the numbers."""
+        wanted = sum(max(PAGE_BYTES, -(-capacity // PAGE_BYTES) * PAGE_BYTES) for capacity in capacities)
+        with self._lock:
+            room = self._room(self._held)
+            if not room.fits(wanted):
+                self._drop_spare()
+                room = self._room(self._held)
+            if not room.fits(wanted):
+                raise MemoryRefused(room.refusal(wanted, what))
+            segments: list[Segment] = []
+            try:
+                for capacity in capacities:
+                    segments.append(Segment(capacity))
+            except MemoryRefused:
+                for segment in segments:
+                    segment.close()
+                raise
+            for segment in segments:
+                segment.charged = segment.capacity
+                self._held += segment.capacity
+            return segments
+
+    def take_touched(self, capacity: int, what: str) -> Segment:
+        """Return one segment with allocated pages, a spare one if its size fits. Raises MemoryRefused."""
+        with self._lock:
+            fits = [s for s in self._spare if capacity <= s.capacity <= 2 * capacity + (1 << 16) and not s.readers]
+            if fits:
+                best = min(fits, key=lambda s: s.capacity)
+                self._spare.remove(best)
+                return best
+        (segment,) = self.take([capacity], what)
+        try:
+            segment.touch()
+        except MemoryRefused:
+            self.give_back(segment)
+            raise
+        return segment
+
+    def spare(self, segment: Segment, *, most: int = 2) -> None:
+        """Keep the segment for reuse. If there are more than ``most`` spare ones, close the oldest."""
+        with self._lock:
+            self._spare.append(segment)
+            gone = self._spare.pop(0) if len(self._spare) > most else None
+            if gone is not None:
+                self._held -= gone.charged
+        if gone is not None:
+            gone.close()
+
+    def give_back(self, segment: Segment) -> None:
+        with self._lock:
+            self._held -= segment.charged
+            segment.charged = 0
+        segment.close()
+
+    def charge(self, segment: Segment, total: int) -> None:
+        """Count ``total`` bytes of a sparse segment as used."""
+        with self._lock:
+            self._held += total - segment.charged
+            segment.charged = total
+
+    def _drop_spare(self) -> None:
+        for segment in self._spare:
+            self._held -= segment.charged
+            segment.close()
+        self._spare.clear()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class PartPlace:
+    """Where a part is stored: in the first ``part.length`` bytes of the segment, for a snapshot of ``rank``."""
+
+    part: StatePart
+    segment: Segment
+    rank: int
+
+
+class PartIndex:
+    """An index from digests to memory. Any thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._places: dict[str, list[PartPlace]] = {}
+
+    def add(self, part: StatePart, segment: Segment, rank: int) -> PartPlace:
+        place = PartPlace(part=part, segment=segment, rank=rank)
+        with self._lock:
+            self._places.setdefault(part.digest, []).append(place)
+        return place
+
+    def remove(self, place: PartPlace) -> None:
+        with self._lock:
+            places = self._places.get(place.part.digest, [])
+            if place in places:
+                places.remove(place)
+            if not places:
+                self._places.pop(place.part.digest, None)
+
+    def has(self, part: StatePart) -> bool:
+        with self._lock:
+            return any(place.part == part for place in self._places.get(part.digest, ()))
+
+    def ranks(self, digest: str) -> list[int]:
+        """Return the ranks whose snapshots here contain this part."""
+        with self._lock:
+            return sorted({place.rank for place in self._places.get(digest, ())})
+
+    @contextmanager
+    def reading(self, digest: str, *, but: Segment | None = None) -> Iterator[PartPlace | None]:
+        """Yield a place that holds this part and keep it open meanwhile; None if there is none."""
+        place = self.acquire(digest, but=but)
+        try:
+            yield place
+        finally:
+            if place is not None:
+                place.segment.release()
+
+    def acquire(self, digest: str, *, but: Segment | None = None) -> PartPlace | None:
+        """Like ``reading``, but the caller releases the segment."""
+        with self._lock:
+            for place in self._places.get(digest, ()):
+                if place.segment is not but and place.segment.acquire():
+                    return place
+        return None

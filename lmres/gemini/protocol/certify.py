@@ -1,0 +1,479 @@
+"""Detect silent corruption: replicas must hold the same state and compute the same results. Pure.
+
+The vaults and workers report digests, and the hub only compares them. There are two checks:
+
+- *State.* Replicas hold the shared part of a snapshot (parameters, optimizer state) bit for bit. If their digests
+  differ, the key is corrupt and never becomes safe. So where a rank has replicas, the newest safe key was always
+  compared.
+- *Replay.* A wrong result that an all-reduce has spread is the same in all states. So at an interval each rank computes
+  one part of the model again, on inputs that are derived from the step, and the results of replicas are compared.
+
+*Which ranks are replicas* is learned: those of the same layout whose digests agreed at the first compared key or at the
+restored one. Ranks that never agreed (a sharded optimizer, parameters of their own) are reported as not covered and are
+never accused.
+
+*A difference that the program itself makes* is no corruption, and comparing stops. It is taken for the program's if
+
+- three or more replicas all differ from each other;
+- the same ranks differ in the same way when the same steps are repeated;
+- several shards differ from their replicas at the same time. A hardware fault on one rank stays in its shard. But a
+  norm that each replica sums up in another order changes all shards;
+- in a replay, a rank still differs in the same part after its node was replaced.
+
+Replays are compared only among ranks that once agreed on this part of the model, since a module may hold values of its
+own rank.
+
+*Certified by replay.* A replay shows that one part was computed correctly until then, and nothing about the other
+parts. So a state is certified once *every* part has passed at or after its step. Two keys older than the safe one are
+kept for this: the *anchor*, which is certified, and the *candidate*, which becomes the anchor when the last part has
+passed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import InitVar, dataclass, field
+from typing import Literal
+
+from lmres.gemini.protocol.inventory import Key
+
+Check = Literal["state", "replay", "once", "again", "cleared"]
+"""``once``: a replay gave two different results on the same rank. ``again``: repeated steps now agree, which shows who
+was wrong before. ``cleared``: a part that differed in an earlier generation has passed twice."""
+
+NOT_FINITE = "not finite"
+_MAX_KEYS = 16
+_MAX_REPLAYS = 3
+_CLEARED = 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Print:
+    """The digest of the shared part of one rank's snapshot.
+
+    ``layout``: names tensors, shards and the kind of machine. Only ranks with the same text can be replicas.
+    ``finite``: whether the whole part is finite. ``digest`` is ``NOT_FINITE`` if the parameters are not finite, so that
+    there is no snapshot.
+    """
+
+    layout: str
+    digest: str
+    finite: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Replayed:
+    """The result of computing one of ``parts`` parts of the model again, after ``step``.
+
+    ``what``: names module, shapes and the kind of machine. Only results with the same text are compared. It is empty if
+    the part cannot be computed on this rank. ``steady``: two runs gave the same result.
+    """
+
+    step: int
+    part: int
+    parts: int
+    what: str
+    digest: str
+    steady: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaMismatch:
+    """A finding: replicas differ.
+
+    - ``groups``: their ranks, grouped by what they have, the largest group first.
+    - ``ranks``: for ``again`` those that were wrong, for ``once`` those with two different results, for ``state`` those
+      that are not finite while others are.
+    - ``trusted``: the newest key that this finding casts no doubt on, or None.
+    - ``then``: for ``again`` the earlier generation in which the ranks differed.
+    """
+
+    check: Check
+    key: Key
+    groups: tuple[tuple[int, ...], ...]
+    ranks: tuple[int, ...] = ()
+    what: str = ""
+    trusted: Key | None = None
+    then: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Covered:
+    """Which ranks a check covers, and which have no replica to compare with (``alone``). Reported when it changes."""
+
+    check: Literal["state", "replay"]
+    ranks: tuple[int, ...]
+    alone: tuple[int, ...]
+    reason: str = ""
+
+
+@dataclass(slots=True)
+class Certifier:
+    """The checks of one generation.
+
+    - ``base``: the restored key. ``certified``: whether it was an anchor.
+    - ``late``: an earlier hub of this generation died with what it knew, so there is no base.
+    - ``holds_back``: a key whose replicas differ does not become safe.
+    - ``before``: the certifier of an earlier generation. The following is learned from it.
+    - ``questioned``: keys whose replicas differed in an earlier generation without a majority, with the digests.
+    - ``differed``: the same for any difference. If the same digests come again, the program makes the difference.
+    - ``doubted``, ``doubted_at``: the part of the model (``part_name``) that differed, and after which step.
+
+    These are kept by part of the model:
+
+    - ``agreed``: ranks that agreed once, and so must agree.
+    - ``strangers``: ranks that never agreed with another one.
+    - ``accused``: ranks that differed, with their node at that time.
+    - ``unlike``: parts that are not compared, since the program makes the difference.
+    """
+
+    members: frozenset[str]
+    origin: int
+    base: Key | None = None
+    certified: bool = False
+    late: bool = False
+    holds_back: bool = True
+    before: InitVar[Certifier | None] = None
+    questioned: tuple[Key, dict[int, str]] | None = None
+    differed: tuple[Key, dict[int, str]] | None = None
+    doubted: str = ""
+    doubted_at: int = 0
+    anchor: Key | None = None
+    candidate: Key | None = None
+    findings: list[ReplicaMismatch] = field(default_factory=list)
+    coverage: list[Covered] = field(default_factory=list)
+    verified: set[Key] = field(default_factory=set)
+    differing: dict[Key, dict[int, str]] = field(default_factory=dict)
+    agreed: dict[str, frozenset[int]] = field(default_factory=dict)
+    strangers: dict[str, frozenset[int]] = field(default_factory=dict)
+    accused: dict[str, dict[int, str]] = field(default_factory=dict)
+    unlike: set[str] = field(default_factory=set)
+    _ranks: dict[str, frozenset[int]] = field(default_factory=dict)
+    _rooms: dict[str, bool] = field(default_factory=dict)
+    _prints: dict[Key, dict[int, Print]] = field(default_factory=dict)
+    _replica_sets: tuple[frozenset[int], ...] | None = None
+    _replays: dict[int, dict[int, Replayed]] = field(default_factory=dict)
+    _replayed_to: int = -1
+    _passed: dict[int, int] = field(default_factory=dict)
+    _parts: int = 0
+    _replay_coverage_reported: bool = False
+    _state_found: bool = False
+    _replay_found: bool = False
+    _cleared: int = 0
+    _suspected: tuple[str, int] = ("", 0)  # ``doubted`` and ``doubted_at`` of the next generation
+
+    def __post_init__(self, before: Certifier | None) -> None:
+        if before is not None:
+            first = min(before.differing.items(), default=None)
+            self.differed = first or before.differed
+            undecided = first is not None and 2 * len(_groups(first[1])[0]) <= len(first[1])
+            self.questioned = first if undecided else before.questioned
+            self.doubted, self.doubted_at = before._suspected
+            self.agreed, self.strangers = before.agreed, before.strangers
+            self.accused, self.unlike = before.accused, before.unlike
+        self._suspected = self.doubted, self.doubted_at
+        if self.certified:
+            self.anchor = self.base
+        else:
+            self.candidate = self.base
+
+    # -- reports of the vaults
+
+    def take(
+        self,
+        node_id: str,
+        *,
+        ranks: Iterable[int],
+        room: bool,
+        prints: Mapping[Key, Mapping[int, Print]],
+        replays: Iterable[tuple[int, Replayed]],
+    ) -> None:
+        """Add what a vault reports. ``ranks``: those of this vault. ``room``: it has memory for the two kept keys."""
+        self._ranks[node_id] = frozenset(ranks)
+        self._rooms[node_id] = room
+        for key, found in prints.items():
+            if key.origin == self.origin or key == self.base:
+                self._prints.setdefault(key, {}).update(found)
+        for key in sorted(self._prints)[:-_MAX_KEYS]:
+            del self._prints[key]
+        for rank, replayed in replays:
+            if replayed.step > self._replayed_to:
+                self._replays.setdefault(replayed.step, {}).setdefault(rank, replayed)
+        for step in sorted(self._replays)[:-_MAX_KEYS]:
+            del self._replays[step]
+
+    @property
+    def _all_ranks(self) -> frozenset[int]:
+        return frozenset().union(*self._ranks.values())
+
+    @property
+    def _all_reported(self) -> bool:
+        return self.members <= self._ranks.keys()
+
+    # -- state
+
+    def allows(self, key: Key, safe: Key | None) -> bool:
+        """Return whether a key that is whole everywhere may become safe. ``safe``: the newest good key before it."""
+        if key in self.differing:
+            return not self.holds_back
+        if self._replica_sets is None and self.base is not None:
+            self._learn_base(self.base)
+        prints = self._prints.get(key, {})
+        if self._replica_sets is None and prints:
+            self._learn(prints, by_layout=True)
+            if self.late:  # some ranks reported their earlier replays to the hub that died
+                self._replayed_to = key.step
+                self._replays = {step: replays for step, replays in self._replays.items() if step > key.step}
+        replicas = list(self._replicas(prints))
+        unequal = [group for group in replicas if len({prints[rank].digest for rank in group}) > 1]
+        if len(unequal) > 1 and not any(prints[rank].digest == NOT_FINITE for group in unequal for rank in group):
+            self._stop_comparing(f"at {key} several shards differ from their replicas at once")
+            return True
+        if not unequal:
+            self._split_by_layout(prints)
+            alone = self._all_ranks - frozenset().union(*replicas)
+            if replicas and not alone and all(prints[rank].finite for rank in self._all_ranks):
+                self.verified = {*sorted(self.verified)[-_MAX_KEYS:], key}
+            self._attribute_earlier(key, {rank: prints[rank].digest for group in replicas for rank in group})
+            return True
+        return self._differs(key, {rank: prints[rank].digest for rank in unequal[0]}, safe)
+
+    def _find_not_finite(self, safe: Key | None) -> None:
+        """Find ranks that have no snapshot, since a value is not finite, while their replicas have one."""
+        for key in sorted(key for key in self._prints if safe is None or key > safe):
+            prints = self._prints[key]
+            for group in self._replicas(prints) if self._all_ranks <= prints.keys() else ():
+                digests = {rank: prints[rank].digest for rank in group}
+                if NOT_FINITE in digests.values() and len(set(digests.values())) > 1 and key not in self.differing:
+                    self._differs(key, digests, safe)
+
+    def _differs(self, key: Key, digests: dict[int, str], safe: Key | None) -> bool:
+        groups = _groups(digests)
+        all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
+        earlier = [found for found in (self.questioned, self.differed) if found is not None]
+        if all_differ or any((then.step, known) == (key.step, digests) for then, known in earlier):
+            why = "all replicas differ from each other" if all_differ else "replicas differ in the same way as before"
+            self._stop_comparing(f"at {key} {why}")
+            return True
+        self.differing[key] = digests
+        if not self._state_found:
+            self._state_found = True
+            not_finite = tuple(sorted(rank for rank in digests if digests[rank] == NOT_FINITE))
+            self.findings.append(ReplicaMismatch(check="state", key=key, groups=groups, ranks=not_finite, trusted=safe))
+        return not self.holds_back
+
+    def _stop_comparing(self, reason: str) -> None:
+        """Stop comparing states: the program makes the difference."""
+        self._replica_sets = ()
+        self.coverage.append(Covered(check="state", ranks=(), alone=tuple(sorted(self._all_ranks)), reason=reason))
+
+    def _learn_base(self, base: Key) -> None:
+        prints = self._prints.get(base, {})
+        self._learn(prints, by_layout=False)
+        covered = frozenset().union(*(self._replica_sets or ()))
+        if covered == self._all_ranks and all(entry.finite for entry in prints.values()):
+            self.verified.add(base)
+
+    def _learn(self, prints: Mapping[int, Print], *, by_layout: bool) -> None:
+        found: dict[tuple[str, str], set[int]] = {}
+        for rank, entry in prints.items():
+            found.setdefault((entry.layout if by_layout else "", entry.digest), set()).add(rank)
+        self._replica_sets = tuple(frozenset(ranks) for ranks in found.values() if len(ranks) > 1)
+        covered = frozenset().union(*self._replica_sets)
+        alone = tuple(sorted(self._all_ranks - covered))
+        self.coverage.append(Covered(check="state", ranks=tuple(sorted(covered)), alone=alone))
+
+    def _replicas(self, prints: Mapping[int, Print]) -> Iterator[list[int]]:
+        """Yield each group of ranks that must hold the same state now."""
+        for known in self._replica_sets or ():
+            by_layout: dict[str, list[int]] = {}
+            for rank in sorted(known & prints.keys()):
+                by_layout.setdefault(prints[rank].layout, []).append(rank)
+            yield from (ranks for ranks in by_layout.values() if len(ranks) > 1)
+
+    def _split_by_layout(self, prints: Mapping[int, Print]) -> None:
+        """Separate ranks that no longer hold the same tensors. They are not compared in a replay either."""
+        split: list[frozenset[int]] = []
+        for known in self._replica_sets or ():
+            if not known <= prints.keys():
+                split.append(known)  # their layouts are not known yet
+                continue
+            by_layout: dict[str, set[int]] = {}
+            for rank in sorted(known):
+                by_layout.setdefault(prints[rank].layout, set()).add(rank)
+            split += [frozenset(ranks) for ranks in by_layout.values() if len(ranks) > 1]
+        before, after = (frozenset().union(*sets) for sets in (self._replica_sets or (), split))
+        self._replica_sets = tuple(split) if self._replica_sets is not None else None
+        if before != after:
+            alone = tuple(sorted(self._all_ranks - after))
+            reason = "the other ranks no longer hold the same tensors"
+            self.coverage.append(Covered(check="state", ranks=tuple(sorted(after)), alone=alone, reason=reason))
+
+    def _attribute_earlier(self, key: Key, digests: Mapping[int, str]) -> None:
+        """Find out who was wrong in an earlier generation: the rank that now gets another digest for the same step."""
+        if self.questioned is None or self.questioned[0].step != key.step:
+            return
+        before, then = self.questioned
+        wrong = tuple(sorted(rank for rank in then if then[rank] != digests.get(rank, then[rank])))
+        if wrong and len(wrong) < len(then) and then.keys() <= digests.keys():
+            self.questioned = None
+            self.findings.append(
+                ReplicaMismatch(
+                    check="again", key=key, groups=_groups(then), ranks=wrong, trusted=key, then=before.origin
+                )
+            )
+
+    # -- replay
+
+    def _compare_replays(self, safe: Key) -> None:
+        """Compare replays up to the newest step at which the states agree.
+
+        A replay on a state with a flipped bit would look like wrong computing.
+        """
+        for step in sorted(self._replays):
+            replays = self._replays[step]
+            whole = self._all_reported and self._all_ranks <= replays.keys()
+            if step > safe.step or (not whole and len(self._replays) <= _MAX_REPLAYS):
+                return  # the other ranks may still report
+            del self._replays[step]
+            self._replayed_to = step
+            self._compare_replay(step, replays)
+
+    def _compare_replay(self, step: int, replays: Mapping[int, Replayed]) -> None:
+        """Compare the replays of one step among replicas. A part that no rank can compute passes."""
+        able = frozenset(
+            rank for rank in replays if replays[rank].what and part_name(replays[rank].what) not in self.unlike
+        )
+        by_what: dict[tuple[int, str], list[int]] = {}
+        for number, known in enumerate(self._replica_sets or ()):
+            for rank in sorted(known & able):
+                by_what.setdefault((number, replays[rank].what), []).append(rank)
+        replicas = [ranks for ranks in by_what.values() if len(ranks) > 1]
+        covered = frozenset(rank for ranks in replicas for rank in ranks)
+        if not self._replay_coverage_reported and able:
+            self._replay_coverage_reported = True
+            alone = tuple(sorted(self._all_ranks - covered))
+            self.coverage.append(Covered(check="replay", ranks=tuple(sorted(covered)), alone=alone))
+        key = Key(step, self.origin)
+        well = covered == able
+        for ranks in replicas:
+            unsteady = tuple(rank for rank in ranks if not replays[rank].steady)
+            digests = {rank: replays[rank].digest for rank in ranks if replays[rank].steady}
+            groups = _groups(self._held_to(part_name(replays[ranks[0]].what), digests, step))
+            if unsteady:
+                well = False
+                self.findings.append(
+                    ReplicaMismatch(check="once", key=key, groups=groups, ranks=unsteady, what=replays[ranks[0]].what)
+                )
+            if len(groups) > 1:
+                well = False
+                self._replay_differs(key, groups, replays[ranks[0]])
+            elif len(set(digests.values())) > 1:
+                well = False  # ranks that never agreed on this part
+        if well:
+            self._pass(step, next(iter(replays.values())))
+
+    def _held_to(self, part: str, digests: Mapping[int, str], step: int) -> dict[int, str]:
+        """Return the digests of the ranks that must agree on this part, because they agreed on it before.
+
+        This is learned when a rank is compared in the part for the first time.
+        """
+        known = self.agreed.get(part, frozenset())
+        strangers = self.strangers.get(part, frozenset())
+        new = digests.keys() - known - strangers
+        if new:
+            alike = frozenset(r for group in _groups(digests) if len(set(group) - strangers) > 1 for r in group)
+            never = new - alike
+            self.agreed[part] = known = known | (new & alike)
+            if never:
+                self.strangers[part] = strangers | never
+                self._report_unlike(part, tuple(sorted(never)), f"since their first comparison at step {step}")
+        return {rank: digest for rank, digest in digests.items() if rank in known}
+
+    def _report_unlike(self, part: str, ranks: tuple[int, ...], when: str) -> None:
+        reason = f"{part}: these ranks compute different results {when}. The program causes it, so it is not compared"
+        covered = tuple(sorted(self.agreed.get(part, frozenset()) - frozenset(ranks)))
+        self.coverage.append(Covered(check="replay", ranks=covered, alone=ranks, reason=reason))
+
+    def _is_programs_doing(self, part: str, groups: tuple[tuple[int, ...], ...], step: int) -> bool:
+        """Return whether the program makes the difference: all ranks differ, or one differs on another node too."""
+        total = sum(map(len, groups))
+        all_differ = total > 2 and all(len(group) == 1 for group in groups)
+        wrong = [rank for group in groups[1:] for rank in group] if 2 * len(groups[0]) > total else []
+        nodes = {rank: node for node, ranks in self._ranks.items() for rank in ranks}
+        before = self.accused.setdefault(part, {})
+        again = [rank for rank in wrong if rank in before and before[rank] != nodes.get(rank, "")]
+        before.update({rank: nodes.get(rank, "") for rank in wrong})
+        if not all_differ and not again:
+            return False
+        self.unlike.add(part)
+        when = f"at step {step}, all different" if all_differ else f"at step {step}, on another node too"
+        self._report_unlike(part, tuple(again) or tuple(sorted(r for group in groups for r in group)), when)
+        return True
+
+    def _replay_differs(self, key: Key, groups: tuple[tuple[int, ...], ...], one: Replayed) -> None:
+        if self._replay_found or self._is_programs_doing(part_name(one.what), groups, key.step):
+            return
+        self._replay_found = True
+        self._suspected = part_name(one.what), key.step
+        trusted = max((k for k in self.kept if self._passed.get(one.part, -1) >= k.step), default=None)
+        if trusted is None and self.certified:
+            trusted = self.anchor
+        self.findings.append(ReplicaMismatch(check="replay", key=key, groups=groups, what=one.what, trusted=trusted))
+
+    def _pass(self, step: int, one: Replayed) -> None:
+        if self.doubted and part_name(one.what) == self.doubted and step >= self.doubted_at:
+            self._cleared += 1
+            if self._cleared == _CLEARED:
+                self._suspected = "", step
+                key = Key(step, self.origin)
+                self.findings.append(ReplicaMismatch(check="cleared", key=key, groups=(), what=one.what))
+        if one.parts != self._parts:
+            self._passed, self._parts = {}, one.parts
+        self._passed[one.part] = step
+        candidate = self.candidate
+        if candidate is None or self._replay_found:
+            return
+        if all(self._passed.get(part, -1) >= candidate.step for part in range(self._parts)):
+            self.anchor, self.candidate = candidate, None
+
+    @property
+    def _has_room(self) -> bool:
+        return all(self._rooms.get(member, False) for member in self.members)
+
+    @property
+    def kept(self) -> tuple[Key, ...]:
+        """Return the keys older than the safe one that must not be overwritten."""
+        if not self._has_room:
+            return ()
+        return tuple(sorted(key for key in (self.anchor, self.candidate) if key is not None))
+
+    def advanced(self, safe: Key | None) -> None:
+        """Update the kept keys and compare replays, after each report. ``safe``: the key that is safe now."""
+        self._find_not_finite(safe)
+        if not self._has_room:
+            # A vault without room may have overwritten them.
+            if self.candidate != safe:
+                self.candidate = None
+            if self.anchor != safe:
+                self.anchor = None
+        elif self.candidate is None and safe is not None and self._parts and safe not in self.differing:
+            self.candidate = safe if self.anchor is None or safe > self.anchor else None
+        knows_replicas = self._replica_sets is not None or not self.late  # a late hub learns them from the next key
+        if safe is not None and not self._state_found and knows_replicas:
+            self._compare_replays(safe)
+        for key in [key for key in self._prints if safe is not None and key < safe and key != self.base]:
+            del self._prints[key]
+
+
+def part_name(what: str) -> str:
+    """Return the part's name from ``Replayed.what``, without the details that follow it."""
+    return what.partition("|")[0]
+
+
+def _groups(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:
+    """Group ranks by value. The largest group comes first, then the one with the lowest rank."""
+    found: dict[str, list[int]] = {}
+    for rank in sorted(values):
+        found.setdefault(values[rank], []).append(rank)
+    return tuple(sorted((tuple(ranks) for ranks in found.values()), key=lambda ranks: (-len(ranks), ranks)))

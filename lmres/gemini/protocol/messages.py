@@ -1,0 +1,452 @@
+"""The messages on a vault's sockets: with its agent, the workers of its host, and other vaults. Pure.
+
+Each message is a class below. ``decode`` checks every field. A receiver refuses the messages that it does not expect,
+and closes the connection. Unknown fields are ignored, since a newer version may send more.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from lmres.errors import RecordError
+from lmres.gemini.protocol.certify import Replayed
+from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
+
+MAX_MESSAGE_BYTES: Final = 32 << 20
+Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
+Number: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VaultOptions:
+    """The vault's settings.
+
+    - ``linger_s``: how long the vault stays without an agent.
+    - ``durable_every``: steps between two keys that are written to files, None to write none.
+    - ``compare``: whether replicas are compared, and whether a key that differs is held back (``certify``).
+    - ``anchors``: whether keys are kept for replay, for which each rank needs two more slots.
+    - ``secret_file``: other vaults must know what it contains. None: every process may connect.
+    - ``ports``: the range for its two ports, (0, 0) for any.
+    """
+
+    run_id: str
+    node_id: str
+    address: str
+    memory_limit_fraction: float = 0.5
+    linger_s: float = 60.0
+    durable_directory: str | None = None
+    durable_every: int | None = None
+    durable_keep: int = 2
+    compare: Literal["off", "report", "hold"] = "off"
+    anchors: bool = False
+    secret_file: str | None = None
+    ports: tuple[int, int] = (0, 0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VaultPeer:
+    """Another vault and its address. ``port``: its control port."""
+
+    node_id: str
+    address: str
+    port: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Assignment:
+    """The task of a vault in one generation.
+
+    - ``ranks``: the ranks whose snapshots it keeps.
+    - ``peers``: vaults that hold copies of these snapshots.
+    - ``hub``: the vault that decides which key is safe, None if it is this vault. Then ``members`` are all nodes.
+    - ``safe``: the key that the generation begins from, None for step 0.
+    - ``late``: this vault replaces one that died in this generation.
+    """
+
+    generation: Count
+    ranks: tuple[Count, ...]
+    world_size: Count
+    topology: str
+    safe: tuple[Count, Count] | None = None
+    peers: tuple[VaultPeer, ...] = ()
+    hub: VaultPeer | None = None
+    members: tuple[str, ...] = ()
+    late: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prepare:
+    """Which snapshots to load, and for which ranks.
+
+    - ``sources``: vaults that may have parts of them.
+    - ``manifests``: copies of these ranks on any vault, from which the digests are known.
+    - ``on_demand``: fetch a rank's snapshot only when its worker asks for it, since the worker may have it already.
+    """
+
+    generation: Count
+    step: Count
+    origin: Count
+    ranks: tuple[Count, ...]
+    sources: tuple[VaultPeer, ...] = ()
+    manifests: tuple[Copy, ...] = ()
+    on_demand: bool = False
+
+    @property
+    def key(self) -> Key:
+        return Key(self.step, self.origin)
+
+
+class _Message(msgspec.Struct, tag=True):
+    """The name of the class is sent with the fields."""
+
+
+class ClientRefused(_Message):
+    """The last message of a vault to a client that it does not serve, or no longer."""
+
+    why: str
+
+
+# -- from a worker
+
+
+class WorkerHello(_Message):
+    """Sent with the descriptor of the rank's log, if an earlier vault has created one."""
+
+    rank: Count
+    generation: Count
+    run_id: str
+
+
+class Reserve(_Message):
+    shared_bytes: Count
+    own_bytes: Count
+
+
+class Seal(_Message):
+    """The granted slot is written. See ``WorkerVault.seal``."""
+
+    slot: Count
+    number: Count
+    step: Count
+    shared_length: Count
+    own_length: Count
+    log_length: Count
+    finite: bool
+    all_finite: bool
+    layout: str
+    topology: str
+    blocking_ms: Number
+
+
+class Discard(_Message):
+    """The granted slot was not completely written."""
+
+    slot: Count
+    number: Count
+
+
+class Spoilt(_Message):
+    """This step has no snapshot, because its parameters are not finite."""
+
+    step: Count
+    layout: str
+
+
+class Withdraw(_Message):
+    """The snapshot of this step must not be used."""
+
+    step: Count
+
+
+class NewLog(_Message):
+    """The worker writes its log anew. So no earlier snapshot can be used."""
+
+
+class ReplayReport(_Message):
+    result: Replayed
+
+
+class Pace(_Message):
+    """The current capture interval, the intervals that the worker asks for (0 for none), and the cost of protection."""
+
+    interval: Count = 0
+    wanted: Count = 0
+    replay_interval: Count = 0
+    overhead: dict[str, float] = {}
+
+
+class Await(_Message):
+    """The worker waits for the snapshot to continue from."""
+
+
+# -- to a worker
+
+
+class WorkerWelcome(_Message):
+    """Sent with the descriptor of the rank's log."""
+
+    pid: Count
+    log_bytes: Count
+
+
+class SlotMemory(_Message):
+    """Sent with the descriptors of the shared and the own part."""
+
+    slot: Count
+    shared_bytes: Count
+    own_bytes: Count
+
+
+class GrantSlot(_Message):
+    slot: Count
+    number: Count
+
+
+class Gate(_Message):
+    """No step before this one is captured. The intervals are 0 until the group has agreed."""
+
+    step: Count
+    interval: Count
+    replay_interval: Count
+
+
+class Found(_Message):
+    """The snapshot to continue from, sent with the descriptors of the shared and the own part."""
+
+    step: Count
+    origin: Count
+    source: str
+    shared_length: Count
+    own_length: Count
+    log_length: Count
+    bytes: Count
+    fetch_ms: Number
+
+
+class NotFound(_Message):
+    """There is no snapshot to continue from. ``why``: empty if the generation starts from step 0."""
+
+    why: str = ""
+
+
+# -- from the agent: requests, each with an answer
+
+
+class AgentHello(_Message):
+    options: VaultOptions
+
+
+class Assign(_Message):
+    assignment: Assignment
+
+
+class Load(_Message):
+    prepare: Prepare
+
+
+class FreezeSnapshots(_Message):
+    generation: Count
+
+
+class SaveSnapshots(_Message):
+    key: Key
+    ranks: tuple[Count, ...]
+    sharing: tuple[Count, ...]
+
+
+class GetSnapshots(_Message):
+    """Asks for the answer to ``FreezeSnapshots`` again, after the event ``listed``. It changes nothing."""
+
+
+class SetAside(_Message):
+    """Write these snapshots to the first of the ``directories`` that takes them.
+
+    ``sharing``: ranks whose shared part is written by another rank. ``for_good``: the files are never pruned.
+    ``within_s``: the time for each directory.
+    """
+
+    key: Key
+    ranks: tuple[Count, ...]
+    sharing: tuple[Count, ...]
+    directories: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+    for_good: bool
+    within_s: Number
+
+
+class Limit(_Message):
+    fraction: Number
+
+
+class GetStatus(_Message):
+    pass
+
+
+class EndVault(_Message):
+    pass
+
+
+Order: TypeAlias = (
+    Assign | Load | FreezeSnapshots | GetSnapshots | SaveSnapshots | SetAside | Limit | GetStatus | EndVault
+)
+
+
+class Request(_Message):
+    id: Count
+    order: Order
+
+
+# -- to the agent
+
+
+class AgentWelcome(_Message):
+    pid: Count
+    address: str
+    port: Count
+
+
+class Frozen(_Message):
+    """All snapshots that the vault can give. The other fields: see ``inventory.Holdings``."""
+
+    copies: tuple[Copy, ...]
+    ever: bool
+    problem: str
+    unlisted: str = ""
+    unreadable: str = ""
+
+
+class Status(_Message):
+    fields: dict[str, Any]
+
+
+Result: TypeAlias = Frozen | Status | ClientRefused | None
+
+
+class Answer(_Message):
+    id: Count
+    result: Result = None
+
+
+class Event(_Message):
+    kind: str
+    fields: dict[str, Any]
+
+
+# -- from a vault that connects to another one
+
+
+class VaultHello(_Message):
+    run_id: str
+    node_id: str
+
+
+class Ping(_Message):
+    pass
+
+
+class Manifest(_Message):
+    """A snapshot was sealed, or was found not to be finite. Its parts can be fetched from this address."""
+
+    generation: Count
+    copy: Copy
+    parts_address: str
+    parts_port: Count
+
+
+class Report(_Message):
+    generation: Count
+    report: VaultReport
+
+
+class WhoHas(_Message):
+    digests: list[str]
+
+
+# -- from a vault that another one has connected to
+
+
+class VaultWelcome(_Message):
+    node_id: str
+    parts_port: Count
+
+
+class Pong(_Message):
+    pass
+
+
+class Held(_Message):
+    """The announced snapshot is held here now."""
+
+    rank: Count
+    key: Key
+
+
+class NotHeld(_Message):
+    """The announced snapshot is not held here. ``final``: it never will be. ``full``: there is no memory for copies."""
+
+    rank: Count
+    key: Key
+    why: str
+    final: bool = False
+    full: bool = False
+
+
+class Verdict(_Message):
+    generation: Count
+    verdict: GroupVerdict
+
+
+class Holders(_Message):
+    """For each digest that is known here: the ranks whose snapshots contain the part."""
+
+    ranks: dict[str, tuple[int, ...]]
+
+
+# -- over a connection of its own (``edge/transfer.py``)
+
+
+class GetPart(_Message):
+    run_id: str
+    digest: str
+    start: Count
+    length: Count
+
+
+class PartFollows(_Message):
+    """The wanted bytes follow this message. ``part_length``: the length of the whole part."""
+
+    part_length: Count
+
+
+class NoPart(_Message):
+    """This vault does not have the part."""
+
+
+FromWorker: TypeAlias = (
+    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await
+)
+ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | Found | NotFound
+WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
+WithVault: TypeAlias = (
+    VaultHello | VaultWelcome | Ping | Pong | Manifest | Held | NotHeld | Report | Verdict | WhoHas | Holders
+)
+Transfer: TypeAlias = GetPart | PartFollows | NoPart
+Message: TypeAlias = ClientRefused | FromWorker | ToWorker | WithAgent | WithVault | Transfer
+
+_DECODER: Final = msgspec.msgpack.Decoder(Message)
+
+
+def encode(message: Message) -> bytes:
+    return msgspec.msgpack.encode(message)
+
+
+def decode(data: bytes | bytearray | memoryview) -> Message:
+    """Return the checked message. Raises RecordError if the bytes are not one complete message."""
+    try:
+        message: Message = _DECODER.decode(data)
+    except (msgspec.DecodeError, ValueError, OverflowError, RecursionError) as error:
+        raise RecordError(f"{bytes(data[:40])!r} is not a valid message: {error!s:.300}") from error
+    return message

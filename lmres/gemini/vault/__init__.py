@@ -1,0 +1,1 @@
+"""The vault process, which keeps the snapshots of a host in memory."""

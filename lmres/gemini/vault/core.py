@@ -1,0 +1,435 @@
+"""The vault's core: the state of the current generation, and how the parts of the vault work together.
+
+Everything here runs in the event loop. Rules:
+
+1. The agent sets the generation and the key it starts from. Workers of other generations are refused.
+2. A frozen vault grants no slots. It reports what is sealed, including captures that were still being sealed.
+3. A restored snapshot is sealed in a slot and safe from the start. Snapshots that are not in its history are dropped.
+4. A worker gets its answer when both the restored snapshot and the assignment are known. Either may come first.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from lmres.gemini.files import layout
+from lmres.gemini.files.listing import Listing
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.certify import Print
+from lmres.gemini.protocol.inventory import Copy, Key, in_past, to_report
+from lmres.gemini.protocol.messages import Assignment, Prepare
+from lmres.gemini.protocol.slot import SlotState
+from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
+from lmres.gemini.vault.fetch import Fetched
+from lmres.gemini.vault.persisting import Persister
+from lmres.gemini.vault.ranks import LocalRank
+from lmres.gemini.vault.replication.coordinator_link import HubSeat, whole_keys
+from lmres.gemini.vault.replication.receiver import PeerCopies
+from lmres.gemini.vault.replication.sender import Replicator
+from lmres.gemini.vault.restoring import Restoration
+from lmres.gemini.vault.saving import Saver
+from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.set_aside import Aside
+from lmres.gemini.wire.loop import Conditions
+
+_FREEZE_WAIT_S = 2.0
+_REPORT_S = 1.0
+
+
+class VaultCore:
+    """The vault's state and logic. Other vaults fetch parts from ``parts_port``."""
+
+    def __init__(self, services: Services, *, parts_port: int) -> None:
+        self._services = services
+        self.parts_port = parts_port
+        self.generation = 0
+        self.frozen = True
+        self.ever = False
+        self.assignment: Assignment | None = None
+        self._bases: dict[int, Key] = {}
+        self._histories: dict[int, int] = {}  # by generation, if it continues from a state
+        self._restoration: Restoration | None = None
+        self._asides: list[Aside] = []
+        self._listing = Listing(services, on_begin=self._listing_begins, on_found=self._know_files)
+        self.ranks: dict[int, LocalRank] = {}
+        self._retired: dict[int, LocalRank] = {}  # ranks that moved away; other vaults may have to restore from them
+        self._conditions = Conditions(services.loop)
+        self._verified_s = -_REPORT_S
+        self._anchor: Key | None = None
+        self._reported_safe = False
+        self.replicas = PeerCopies(services, local_passed=self._local_passed, on_change=self.changed)
+        self.replicator = Replicator(
+            services, parts_port=parts_port, sealed_copies=self._own_copies, on_change=self.changed
+        )
+        self.seat = HubSeat(services, on_verdict=self._on_verdict)
+        self.persister = Persister(services, on_change=self.changed)
+        self.saver = Saver(
+            services,
+            copies=self._copies,
+            files=lambda: self._listing.found.images,
+            on_disk=self.persister.on_disk,
+            is_held=lambda rank, key: self.replicator.verdict(rank, key) is True,
+            world_size=lambda: self.assignment.world_size if self.assignment is not None else 0,
+            until=self._conditions.until,
+        )
+
+    # -- connections from this host (``reception``)
+
+    def admit(self, number: int, log: list[int]) -> LocalRank:
+        """Return the rank for a new worker. The rank's last worker is disconnected.
+
+        ``log``: the descriptor of the rank's log, if the worker has brought it. Raises VaultError if it is not valid.
+        """
+        rank = self._rank(number)
+        if rank.worker is not None:
+            rank.worker.close("another worker of this rank connected")
+        if log:
+            rank.adopt_log(log.pop())
+        return rank
+
+    def worker_came(self) -> None:
+        """Tell a new worker when to capture, and grant it a slot."""
+        self._send_gate()
+        self.changed()
+
+    # -- orders of the agent
+
+    def freeze(self, answer: Callable[[messages.Frozen], None]) -> None:
+        """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed."""
+        if not self.frozen:
+            self._listing.outdate()
+        self.frozen = True
+        end_s = time.monotonic() + _FREEZE_WAIT_S
+
+        def ready() -> bool:
+            if any(rank.busy for rank in self.ranks.values()) and time.monotonic() < end_s:
+                return False
+            self._listing.refresh(lambda: answer(self.snapshots()))
+            return True
+
+        # Wait one round of the loop, so that messages which workers have already sent are read first.
+        self._services.loop.after(0.001, lambda: self._conditions.until(ready))
+
+    def snapshots(self) -> messages.Frozen:
+        found = self._listing.found
+        copies = to_report(self._copies(), found.images)
+        is_any_whole = any(copy.for_all for copy in copies)
+        return messages.Frozen(
+            copies=copies,
+            ever=self.ever,
+            problem="; ".join(found.problems),
+            unlisted=found.unlisted,
+            unreadable=found.unreadable or ("" if is_any_whole else found.damaged),
+        )
+
+    def _listing_begins(self) -> None:
+        self.persister.listing_begins()
+
+    def _know_files(self, found: layout.Scanned) -> None:
+        self.ever = self.ever or bool(found.images)
+        if not found.unlisted:
+            self.persister.note_files(found.images)
+            self.changed()
+
+    def set_aside(self, order: messages.SetAside) -> None:
+        """Start to write a state to files. No slot is written to until that has ended."""
+
+        def ended() -> None:
+            self._asides.remove(aside)
+            self.changed()
+
+        aside = Aside(self._services, order, self._copies(), on_disk=self.persister.on_disk(order.key), on_end=ended)
+        self._asides.append(aside)
+
+    @property
+    def is_rescuing(self) -> bool:
+        """Return whether a state is being written that must outlive this process."""
+        return bool(self._asides) or self.persister.is_writing_last_finite
+
+    def _own_copies(self) -> list[Copy]:
+        return [copy for rank in self.ranks.values() for copy in rank.copies()]
+
+    def _copies(self) -> list[Copy]:
+        retired = [copy for rank in self._retired.values() for copy in rank.copies()]
+        return [*self._own_copies(), *retired, *self.replicas.copies()]
+
+    def _local_passed(self, step: int) -> bool:
+        """Return whether no local rank can still seal this step."""
+        return all(rank.last_step >= step and not rank.busy for rank in self.ranks.values())
+
+    def prepare(self, prepare: Prepare) -> None:
+        """Start to load the snapshots. The old workers are gone, so their memory may be reused.
+
+        Raises ValueError if a later generation has begun, as does ``assign``.
+        """
+        self.frozen = True
+        self._begin(prepare.generation)
+        self._bases[prepare.generation] = prepare.key
+        known = (copy.root for copy in (*prepare.manifests, *self._copies()) if copy.key == prepare.key)
+        self._histories[prepare.generation] = next(known, prepare.origin)
+        if self._restoration is not None:
+            self._restoration.cancel()
+        ranks = [self._rank(rank) for rank in prepare.ranks]
+        self._restoration = Restoration(
+            self._services,
+            prepare,
+            ranks,
+            listed=self._listing.found.images,
+            is_held=lambda: bool(self._asides),
+            done=self._restored,
+        )
+
+    def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
+        if fetched is None:
+            self._services.emit("problem", {"rank": rank.rank, "reason": why})
+        else:
+            copy = fetched.copy
+            self.ever = True
+            self._services.emit(
+                "restored",
+                {
+                    "rank": rank.rank,
+                    "step": copy.step,
+                    "origin": copy.origin,
+                    "source": fetched.source,
+                    "bytes": fetched.bytes,
+                    "moved": fetched.moved,
+                    "duration_ms": fetched.fetch_ms,
+                },
+            )
+            rank.drop_except(self._is_past_of(copy.key))
+            self.replicator.announce(copy)
+            self.replicas.on_new_part()
+        self._answer_workers()
+        self._conditions.check()
+        self.changed()
+
+    def _is_past_of(self, of: Key) -> Callable[[Key], bool]:
+        return lambda key: in_past(key, of, self._bases)
+
+    def assign(self, assignment: Assignment) -> None:
+        """Begin or update the vault's task in a generation."""
+        new = self.assignment is None or self.assignment.generation != assignment.generation
+        self._begin(assignment.generation)
+        self.assignment = assignment
+        safe = None if assignment.safe is None else Key(*assignment.safe)
+        history = self._histories.get(assignment.generation, assignment.generation if safe is None else safe.origin)
+        if new:
+            self._new_generation(assignment, safe, history)
+            if assignment.late:  # the vault before this one wrote files in this generation: they count
+                self._listing.refresh()
+        self.replicator.assign(assignment)
+        self.replicas.assign(assignment)
+        self.persister.assign(assignment, history)
+        self.seat.assign(assignment, safe, new=new)
+        self.frozen = False
+        self._answer_workers()
+        self.changed()
+
+    def _new_generation(self, assignment: Assignment, safe: Key | None, history: int) -> None:
+        keep = (lambda _: False) if safe is None else self._is_past_of(safe)
+        if safe is not None:
+            self._bases.setdefault(assignment.generation, safe)
+        for number in [number for number in self.ranks if number not in assignment.ranks]:
+            self._retired[number] = self.ranks.pop(number)
+        for retired in self._retired.values():
+            retired.drop_except(keep)
+        for number in assignment.ranks:
+            rank = self._rank(number)
+            rank.begin(assignment.generation, safe, assignment.topology, history)
+            rank.drop_except(keep)
+        self.replicas.drop_except(keep)
+
+    def _begin(self, generation: int) -> None:
+        """Enter a generation and disconnect the workers of older ones."""
+        if generation < self.generation:
+            raise ValueError(f"generation {generation} is over, generation {self.generation} has begun")
+        if generation != self.generation:
+            self.generation = generation
+            for rank in self.ranks.values():
+                if rank.worker is not None:
+                    rank.worker.close(f"generation {generation} begins")
+
+    # -- requests of workers
+
+    def when_restored(self, rank: LocalRank, act: Callable[[], object]) -> None:
+        """Call ``act`` now, or as soon as no snapshot is being restored into the rank's memory."""
+
+        def ready() -> bool:
+            if self._restoration is not None and self._restoration.running(rank.rank):
+                return False
+            act()
+            return True
+
+        self._conditions.until(ready)
+
+    def _answer_workers(self) -> None:
+        for rank in self.ranks.values():
+            self.answer_worker(rank)
+
+    def answer_worker(self, rank: LocalRank) -> None:
+        """Send the restored snapshot to the rank's worker if it waits for it, once it is known."""
+        assignment = self.assignment
+        worker = rank.worker
+        if worker is None or not worker.awaits or assignment is None or assignment.generation != self.generation:
+            return
+        restoration = self._restoration
+        if restoration is not None and restoration.generation == self.generation:
+            restoration.begin(rank)
+            answer = restoration.answer(rank)
+            if answer is None:
+                return
+        elif assignment.safe is not None:
+            return  # the request to prepare it is on its way
+        else:
+            answer = (messages.NotFound(), ())
+        worker.awaits = False
+        worker.send(*answer)
+
+    def withdraw(self, rank: LocalRank, step: int) -> None:
+        copy = rank.withdraw(step, safe=self.seat.safe)
+        if copy is not None:
+            self.replicator.withdrawn(copy)
+            self._services.log(f"rank {rank.rank}: the snapshot of step {step} was withdrawn")
+            self.changed()
+
+    # -- changes
+
+    def changed(self) -> None:
+        """Report to the hub and grant free slots, after anything was sealed, copied, dropped or became safe."""
+        if self.frozen or self.assignment is None:
+            return
+        self.seat.report(self._report())
+        verdict = self.seat.verdict
+        # Before the grants, so that a snapshot which is to be written to files is not overwritten.
+        for key in reversed(verdict.persist):
+            self.persister.persist(key, list(self.ranks.values()))
+        self.persister.keep_for_good(verdict.last_finite)
+        self.replicas.advance(verdict)
+        for rank in self.ranks.values() if not self._asides else ():
+            if self._restoration is None or not self._restoration.running(rank.rank):
+                rank.offer(verdict.reusable)
+
+    def _report(self) -> VaultReport:
+        ranks = self.ranks.values()
+        whole, seen, floor = whole_keys([self._keys_of(rank) for rank in ranks])
+        comparing = self._services.options.compare != "off"
+        return VaultReport(
+            node_id=self._services.options.node_id,
+            whole=whole,
+            seen=seen,
+            floor=floor,
+            durable=frozenset(self.persister.durable - self.persister.aside),
+            ranks=tuple(sorted(self.ranks)) if comparing else (),
+            prints=self._prints() if comparing else {},
+            replays=tuple((r.rank, replayed) for r in ranks for replayed in r.replayed) if comparing else (),
+            interval=max((rank.pace.wanted for rank in ranks), default=0),
+            replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
+            room=comparing and self.replicas.has_room and all(rank.has_room for rank in ranks),
+            safe=self.seat.safe,
+            not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
+        )
+
+    def _prints(self) -> dict[Key, dict[int, Print]]:
+        found: dict[Key, dict[int, Print]] = {}
+        for rank in self.ranks.values():
+            for key, said in rank.prints(self.seat.safe).items():
+                found.setdefault(key, {})[rank.rank] = said
+        return found
+
+    def _keys_of(self, rank: LocalRank) -> tuple[int, dict[Key, bool]]:
+        keys = {}
+        for index in range(len(rank.table)):
+            key = rank.table.key(index)
+            open_yet = key is not None and (self.seat.safe is None or key >= self.seat.safe)
+            if key is not None and open_yet and key.origin == self.generation and not rank.unwanted(key):
+                verdict = self.replicator.verdict(rank.rank, key)
+                if verdict is not None:
+                    keys[key] = verdict and rank.table.state(index) is SlotState.SEALED
+        return rank.last_step, keys
+
+    def _on_verdict(self, verdict: GroupVerdict, gate_moved: bool) -> None:
+        self._mark_verified(verdict)
+        self.ever = self.ever or verdict.safe is not None
+        if verdict.safe is not None and not self._reported_safe and self._holds(verdict.safe):
+            self._reported_safe = True
+            self._services.emit("safe", {"step": verdict.safe.step})
+        if verdict.safe is not None and verdict.safe.origin == self.generation:
+            for number in list(self._retired):
+                self._retired.pop(number).close()
+        if gate_moved:
+            for rank in self.ranks.values():
+                rank.skip_before(verdict.gate)
+            self._send_gate()
+        if verdict.delete:
+            self.persister.delete(verdict.delete)
+        self.changed()
+
+    def _holds(self, key: Key) -> bool:
+        """Return whether this vault has the key. A vault that was started late lacks the earlier ones."""
+        return all(rank.table.find(key) is not None for rank in self.ranks.values())
+
+    def _mark_verified(self, verdict: GroupVerdict) -> None:
+        if verdict.verified:
+            self.replicas.verified(verdict.verified)
+            for rank in self.ranks.values():
+                rank.verified(verdict.verified)
+        newest, now_s = max(verdict.verified, default=None), time.monotonic()
+        if newest is not None and self._verified_s + _REPORT_S <= now_s:
+            self._verified_s = now_s
+            self._services.emit("verified", {"step": newest.step, "origin": newest.origin, "checks": ["state"]})
+        anchor = verdict.anchor
+        if anchor is not None and anchor != self._anchor:
+            self._anchor = anchor
+            checks = ["state", "replay"]
+            self._services.emit("verified", {"step": anchor.step, "origin": anchor.origin, "checks": checks})
+
+    def _send_gate(self) -> None:
+        verdict = self.seat.verdict
+        gate = messages.Gate(verdict.gate, interval=verdict.interval, replay_interval=verdict.replay_interval)
+        for rank in self.ranks.values():
+            if rank.worker is not None:
+                rank.worker.send(gate)
+
+    def _rank(self, number: int) -> LocalRank:
+        found = self.ranks.get(number) or self._retired.pop(number, None)
+        if found is None:
+            found = LocalRank(number, self._services, on_sealed=self._on_sealed, on_change=self.changed)
+        self.ranks[number] = found
+        return found
+
+    def _on_sealed(self, copy: Copy, blocking_ms: float) -> None:
+        rank = self.ranks.get(copy.rank)
+        if rank is None:
+            return
+        self._services.emit(
+            "captured",
+            {
+                "rank": copy.rank,
+                "step": copy.step,
+                "origin": copy.origin,
+                "bytes": copy.shared.length + copy.own.length,
+                "log_bytes": copy.log.length,
+                "blocking_ms": blocking_ms,
+                "trust": copy.trust,
+                "finite": copy.finite,
+            },
+        )
+        self.replicator.announce(copy)
+        self.replicas.on_new_part()
+
+    def leave_group(self) -> None:
+        """Stop working in the group, since there is no agent. The snapshots stay available to other vaults."""
+        self.frozen = True
+        self.seat.leave_group()
+        self.replicator.leave_group()
+
+    def close(self) -> None:
+        """Stop all threads and connections, after the loop has ended. The memory is freed with the process."""
+        self.persister.stop()
+        self.saver.close()
+        for aside in self._asides:
+            aside.cancel()
+        self.replicas.close()
+        self.leave_group()

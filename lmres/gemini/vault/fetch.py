@@ -1,0 +1,262 @@
+"""Load one snapshot of one local rank completely into this vault.
+
+Rules:
+
+1. A part counts only after its digest was checked here, in the memory that the worker will read.
+2. Each part is taken from the nearest source: its place in the slot, other memory of this vault, other vaults, files.
+   If one source has a damaged part, only this part is taken from the next source.
+3. If no source is left, the error names the rank, the step and what was tried. A vault that does not answer may still
+   have the part. So it is asked again for a while, and then the error does not blame the snapshot (``VaultError``).
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from lmres.errors import DigestMismatch, PartMissing, StateError, TransferError, VaultError
+from lmres.gemini.files import layout
+from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes, digest_of
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.vault.ranks import MEMORY_PARTS, LocalRank
+from lmres.gemini.vault.replication.locator import PartHolder, Whereabouts
+from lmres.gemini.vault.replication.transfer import Puller
+from lmres.gemini.vault.services import Services
+
+PATIENCE_S = 30.0
+ASK_EVERY_S = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fetched:
+    """A loaded snapshot. ``bytes``: its size. ``moved``: the bytes that were not already in place."""
+
+    copy: Copy
+    index: int
+    source: str
+    bytes: int
+    moved: int
+    fetch_ms: float
+
+
+class Fetch:
+    """Loads the snapshot of one rank, in a thread. Meanwhile no one else uses its slot ``index`` and its log.
+
+    ``locks``: one for each digest. One thread loads a part, and the others then find it in memory.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        rank: LocalRank,
+        index: int,
+        *,
+        key: Key,
+        manifests: Sequence[Copy],
+        where: Whereabouts,
+        files: Callable[[], Sequence[Copy]],
+        locks: Mapping[str, threading.Lock],
+    ) -> None:
+        self._services = services
+        self._rank = rank
+        self._index = index
+        self._slot = rank.slots[index]
+        self._key = key
+        self._manifests = [copy for copy in manifests if copy.key == key and copy.rank == rank.rank]
+        self._where = where
+        self._files = files
+        self._locks = locks
+        self._lock = threading.Lock()
+        self._puller: Puller | None = None
+        self._cancelled = False
+        self._transfer_failed = False  # a vault could not send a part that it has
+        self._tried: list[str] = []
+        self._sources: dict[str, str] = {}
+        self._moved = 0
+
+    def run(self) -> Fetched:
+        """Load the snapshot. Raises StateError if no source has it complete, VaultError if it may work later."""
+        began_s = time.monotonic()
+        while (manifest := self._fetch_once()) is None:
+            if not self._wait_for_silent_vaults(began_s + PATIENCE_S):
+                tried = "; ".join([*self._tried, *self._where.problems]) or "no vault and no file describes it"
+                why = f"no whole copy is left for rank {self._rank.rank}: {tried}"
+                raise VaultError(why) if self._transfer_failed or self._where.problems else StateError(why)
+        return Fetched(
+            copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
+            index=self._index,
+            source=self._label(),
+            bytes=sum(part.length for _, part in manifest.parts()),
+            moved=self._moved,
+            fetch_ms=(time.monotonic() - began_s) * 1000,
+        )
+
+    def _fetch_once(self) -> Copy | None:
+        """Try all sources once. Return the description that was loaded, or None."""
+        self._tried.clear()
+        self._moved = 0
+        for manifest in self._variants():
+            try:
+                for name in MEMORY_PARTS:
+                    self._sources[name] = self._part(name, manifest.part(name))
+                self._sources["log"] = self._log(manifest.log)
+            except _PartUnavailable as error:
+                self._tried.append(str(error))
+                continue
+            return manifest
+        return None
+
+    def _wait_for_silent_vaults(self, end_s: float) -> bool:
+        """Ask silent vaults again, since they may have a missing part. Return whether one has answered."""
+        silent = self._where.silent
+        while silent and not self._cancelled and time.monotonic() < end_s:
+            began_s = time.monotonic()
+            self._where.ask(self._where.rounds)
+            if self._where.silent != silent:
+                return True
+            time.sleep(max(0.0, began_s + ASK_EVERY_S - time.monotonic()))
+        return False
+
+    def cancel(self) -> None:
+        """End the load soon, with an error. Any thread."""
+        with self._lock:
+            self._cancelled = True
+            puller = self._puller
+        if puller is not None:
+            puller.close()
+
+    def _variants(self) -> list[Copy]:
+        """Return the descriptions of the snapshot by different holders. Normally they are all the same."""
+        known = self._manifests or [
+            copy for copy in self._files() if copy.key == self._key and copy.rank == self._rank.rank
+        ]
+        ordered = sorted(known, key=lambda copy: (copy.place != "memory", -len(copy.has)))
+        if self._slot.copy is not None and self._slot.copy.key == self._key:
+            ordered.insert(0, self._slot.copy)
+        found: dict[tuple[StatePart, ...], Copy] = {}
+        for copy in ordered:
+            found.setdefault(tuple(part for _, part in copy.parts()), copy)
+        return list(found.values())
+
+    def _label(self) -> str:
+        found = set(self._sources.values())
+        for label in ("durable", "replica", "peer"):
+            if label in found:
+                return label
+        return "local"
+
+    # -- parts in memory
+
+    def _part(self, name: str, part: StatePart) -> str:
+        slot = self._slot
+        segment = slot.segments.get(name)
+        if slot.copy is not None and segment is not None and slot.copy.part(name) == part:
+            with segment.view(0, part.length) as view:
+                if digest_of(view) == part.digest:
+                    return "local"
+            self._tried.append(f"the {name} part in the slot of rank {self._rank.rank} has another digest")
+        segment = self._segment(name, part)
+        with segment.view(0, part.length) as view, self._locks[part.digest]:
+            label = self._fill(name, part, view, segment)
+            # From now on other ranks of this host find it here.
+            slot.places.append(self._services.contents.add(part, segment, self._rank.rank))
+        return label
+
+    def _segment(self, name: str, part: StatePart) -> Segment:
+        """Return memory of the slot for the part. The current memory is used if it is large enough."""
+        slot = self._slot
+        segment = slot.segments.get(name)
+        for place in [place for place in slot.places if place.segment is segment]:
+            self._services.contents.remove(place)
+            slot.places.remove(place)
+        if segment is not None and segment.capacity >= part.length:
+            return segment
+        if segment is not None:
+            del slot.segments[name]
+            self._services.memory.give_back(segment)
+        what = f"restoring the {name} part of rank {self._rank.rank}"
+        try:
+            slot.segments[name] = self._services.memory.take_touched(part.length, what)
+        except MemoryRefused as error:
+            raise _PartUnavailable(str(error)) from error
+        return slot.segments[name]
+
+    def _fill(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
+        self._moved += part.length
+        if part.length == 0:
+            return "local"
+        if self._from_memory(part, view, segment):
+            return "local"
+        label = self._from_peers(name, part, view)
+        if label is None and self._from_files(name, part, view):
+            label = "durable"
+        if label is None:
+            raise _PartUnavailable(f"no source has the {name} part {part.digest} of {part.length} bytes")
+        return label
+
+    def _from_memory(self, part: StatePart, view: memoryview, segment: Segment) -> bool:
+        with self._services.contents.reading(part.digest, but=segment) as place:
+            if place is None or place.part != part:
+                return False
+            with place.segment.view(0, part.length) as there:
+                copy_bytes(there, view)
+        if digest_of(view) == part.digest:
+            return True
+        self._tried.append(f"part {part.digest} of rank {place.rank} in this vault has another digest")
+        self._services.contents.remove(place)
+        return self._from_memory(part, view, segment)
+
+    def _from_peers(self, name: str, part: StatePart, view: memoryview) -> str | None:
+        for holder in self._where.holders(part.digest):
+            try:
+                self._pull(holder, part, view)
+            except VaultError as error:
+                self._transfer_failed = self._transfer_failed or not isinstance(error, (PartMissing, DigestMismatch))
+                self._tried.append(f"{holder.node_id}: {error}")
+                continue
+            return "peer" if name != "shared" or self._rank.rank in holder.ranks else "replica"
+        return None
+
+    def _pull(self, holder: PartHolder, part: StatePart, view: memoryview) -> None:
+        with Puller(
+            holder.address, holder.port, run_id=self._services.options.run_id, secret=self._services.secret
+        ) as puller:
+            with self._lock:
+                if self._cancelled:
+                    raise TransferError("the load was cancelled")
+                self._puller = puller
+            puller.pull(part, view)
+
+    def _from_files(self, name: str, part: StatePart, view: memoryview) -> bool:
+        options = self._services.options
+        for copy in self._files():
+            if copy.part(name) != part or name not in copy.has or options.durable_directory is None:
+                continue
+            try:
+                layout.read_part(options.durable_directory, options.run_id, copy, name, view)
+            except VaultError as error:
+                self._tried.append(str(error))
+                continue
+            return True
+        return False
+
+    # -- the log
+
+    def _log(self, part: StatePart) -> str:
+        """Load the log. It must begin with exactly these bytes; later bytes are ignored."""
+        journal = self._rank.journal
+        journal.forget()
+        if journal.part(part.length) == part:
+            return "local"
+        with journal.segment.view(0, part.length) as view:
+            label = self._fill("log", part, view, journal.segment)
+        journal.forget()
+        if journal.part(part.length) != part:
+            raise _PartUnavailable(f"the log of {part.length} bytes changed while it was restored")
+        return label
+
+
+class _PartUnavailable(VaultError):
+    """A part of this description is not available from any source."""

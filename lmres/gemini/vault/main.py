@@ -1,0 +1,140 @@
+"""The vault process: it keeps the snapshots of its host's ranks, and copies of those of other hosts.
+
+Rules:
+
+1. The process ends when its agent asks for it, or after ``linger_s`` without an agent. Without an agent it ends after a
+   few seconds if no other vault with an agent is connected, since the run is over then. It never ends because a worker
+   or its parent dies. It ignores the signals that end the processes of a terminal or a job, because the agent gets them
+   too. SIGKILL always works.
+2. It has its own session and descriptors, and runs no code of the training program.
+3. Only the time in which the event loop really ran counts. So a vault that was stopped does not take others for silent.
+
+    python -m lmres.gemini.vault.main FD PATH OPTIONS    (started by ``vault.Vault.start``)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import socket
+import sys
+import traceback
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from lmres.gemini.memory import PartIndex, SegmentPool, host_room
+from lmres.gemini.protocol.messages import VaultOptions
+from lmres.gemini.vault.core import VaultCore
+from lmres.gemini.vault.reception import Reception, listen
+from lmres.gemini.vault.replication.transfer import PartServer
+from lmres.gemini.vault.services import Services
+from lmres.gemini.wire import unix
+from lmres.gemini.wire.loop import Loop, Threads
+from lmres.system.auth import read_secret
+from lmres.system.daemon import MAX_LOG_LINE, begin, log
+
+_LOOK_S = 1.0
+_LEAVE_S = 2.0
+_ALONE_S = 4.0
+_SWITCH_S = 0.0005
+_WRITER_S = 1.0  # so that incomplete files can be removed
+_CONNECTING = 4  # a vault has links to the hub and to the holders of its copies
+_WANTED_FILES = 16384
+
+
+def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
+    """Run until the vault is no longer needed. ``path``: the socket's file, which is removed at the end."""
+    file = _identity(path)
+    loop = Loop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
+    cores = len(os.sched_getaffinity(0))
+
+    def emit(kind: str, fields: dict[str, Any]) -> None:
+        reception.emit(kind, fields)
+
+    services = Services(
+        options=options,
+        secret=read_secret(options.secret_file),
+        loop=loop,
+        connecting=Threads(loop, "connect", _CONNECTING),
+        memory=SegmentPool(lambda held: host_room(held, services.options.memory_limit_fraction)),
+        contents=PartIndex(),
+        hashing=Threads(loop, "hash", max(1, min(4, cores // 2)), low_priority=True),
+        touching=Threads(loop, "touch", 1),
+        pulling=Threads(loop, "pull", 4, low_priority=True),
+        restoring=Threads(loop, "restore", 8),
+        scanning=Threads(loop, "scan", 1),
+        writing=Threads(loop, "write", 1, low_priority=True),
+        emit=emit,
+        log=log,
+    )
+    control = listen(options.address, options.ports)
+    parts = PartServer(
+        services.contents,
+        listen(options.address, options.ports),
+        run_id=options.run_id,
+        secret=services.secret,
+        log=log,
+    )
+    core = VaultCore(services, parts_port=parts.port)
+    reception = Reception(services, core, private=private, control=control)
+
+    def check_agent() -> None:
+        away_s = reception.away_s
+        if away_s > _LEAVE_S:
+            core.leave_group()
+        if away_s > services.options.linger_s or (away_s > _ALONE_S and not reception.visited):
+            log(f"no agent for {away_s:.1f} s: the vault process ends")
+            loop.stop()
+        loop.after(_LOOK_S, check_agent)
+
+    def listen_without_file() -> None:
+        try:
+            reception.add_private(unix.listen_without_file(path))
+        except OSError:  # the vault before this one has not ended yet
+            loop.after(_LOOK_S, listen_without_file)
+
+    if isinstance(private.getsockname(), str):  # else it has no file from the start
+        listen_without_file()
+    check_agent()
+    log(f"vault of {options.node_id} for run {options.run_id}: process {os.getpid()}, port {control.getsockname()[1]}")
+    # The loaded modules stay for good, so the garbage collector need not check them again.
+    gc.collect()
+    gc.freeze()
+    loop.run()
+    with contextlib.suppress(OSError):
+        if _identity(path) == file:  # it may belong to another vault by now
+            path.unlink()
+    reception.close()
+    core.close()
+    parts.close()
+    services.writing.join(_WRITER_S)
+    log("the vault process ends")
+
+
+def _identity(path: Path) -> tuple[int, int] | None:
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino
+
+
+def main(argv: list[str]) -> None:
+    # The event loop must run soon when it is needed, while the other threads move bytes.
+    sys.setswitchinterval(_SWITCH_S)
+    private = begin(int(argv[0]), files=_WANTED_FILES)
+    try:
+        serve(msgspec.json.decode(argv[2], type=VaultOptions), private, Path(argv[1]))
+    except BaseException:
+        log(traceback.format_exc())
+        raise
+    finally:
+        # Do not wait for threads that wait for another vault or a disk.
+        os._exit(0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

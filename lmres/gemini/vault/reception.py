@@ -1,0 +1,249 @@
+"""The vault's two sockets, and the first message of each connection, which says who connects.
+
+- The private socket: the agent, and the workers of this host. Only processes of the same user and the same run are
+  accepted. A worker that connects before its generation is assigned waits for the assignment, as long as it wants.
+- The control port: the vaults of other hosts.
+
+An invalid message ends only its own connection.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from lmres.errors import VaultError
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.messages import Message, VaultOptions
+from lmres.gemini.vault.core import VaultCore
+from lmres.gemini.vault.handshake import Entrance
+from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.status import status_of
+from lmres.gemini.vault.workers import WorkerLink
+from lmres.gemini.wire import unix
+from lmres.gemini.wire.channel import VaultChannel
+from lmres.system.listen import Ports, listen_on
+
+MAX_VAULTS = 4096
+_BACKLOG = 128
+
+
+def listen(address: str, ports: Ports) -> socket.socket:
+    """Listen on a free port of this address, or of all addresses if it is not one of this host. Raises OSError."""
+    try:
+        return listen_on(address, ports, backlog=_BACKLOG)
+    except OSError:
+        return listen_on("::" if ":" in address else "", ports, backlog=_BACKLOG)
+
+
+class Reception:
+    def __init__(self, services: Services, core: VaultCore, *, private: socket.socket, control: socket.socket) -> None:
+        self._services = services
+        self._core = core
+        self._private: list[socket.socket] = []
+        self._control = control
+        self._early: list[tuple[VaultChannel, messages.WorkerHello, int]] = []
+        self._agent: VaultChannel | None = None
+        self._without_agent_since_s = services.loop.attended_s
+        self._vaults: dict[VaultChannel, str] = {}
+        """Connections of other vaults, with their node ids after the hello."""
+        self._entrance = Entrance(services.loop, services.secret, admit=self._admit_vault, log=services.log)
+        self._watch(control)
+        self.add_private(private)
+
+    def add_private(self, listener: socket.socket) -> None:
+        """Accept the agent and the workers of this host at this socket too."""
+        self._private.append(listener)
+        self._watch(listener)
+
+    def _watch(self, listener: socket.socket) -> None:
+        listener.setblocking(False)
+        self._services.loop.watch(listener, partial(self._accept, listener))
+
+    def emit(self, kind: str, fields: dict[str, Any]) -> None:
+        """Send an event to the agent, if one is connected."""
+        if self._agent is not None:
+            self._agent.send(messages.Event(kind, {"generation": self._core.generation, **fields}))
+
+    @property
+    def away_s(self) -> float:
+        """Return the seconds without an agent, 0 while one is connected."""
+        return 0.0 if self._agent is not None else self._services.loop.attended_s - self._without_agent_since_s
+
+    @property
+    def visited(self) -> bool:
+        """Return whether a vault with an agent is connected. One without an agent connects to no other."""
+        return any(self._vaults.values())
+
+    def close(self) -> None:
+        for listener in (*self._private, self._control):
+            self._services.loop.unwatch(listener)
+            listener.close()
+        self._entrance.close()
+        for channel in list(self._vaults):
+            channel.close("the vault process ends")
+
+    def _accept(self, listener: socket.socket, _: int) -> None:
+        try:
+            sock, _peer = listener.accept()
+        except OSError:
+            return
+        loop = self._services.loop
+        if listener in self._private:
+            hello = partial(self._greet_host, unix.peer(sock))
+            VaultChannel(loop, sock, on_message=hello, on_close=lambda _, __: None)
+        elif len(self._vaults) < MAX_VAULTS:
+            self._entrance.open(sock)
+        else:
+            sock.close()
+
+    def _admit_vault(self, sock: socket.socket) -> None:
+        with contextlib.suppress(OSError):  # the other vault may be gone already
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        channel = VaultChannel(self._services.loop, sock, on_message=self._greet_vault, on_close=self._vault_gone)
+        self._vaults[channel] = ""
+
+    @staticmethod
+    def _turn_away(channel: VaultChannel, why: str) -> None:
+        if why:
+            channel.send(messages.ClientRefused(why))
+            channel.close(why)
+
+    # -- other vaults
+
+    def _greet_vault(self, channel: VaultChannel, message: Message) -> None:
+        options = self._services.options
+        if not isinstance(message, messages.VaultHello):
+            self._turn_away(channel, f"expected a hello, received {message!r:.100}")
+        elif message.run_id != options.run_id:
+            self._turn_away(channel, f"this vault belongs to the run {options.run_id!r}, not to {message.run_id!r}")
+        else:
+            self._vaults[channel] = message.node_id or "?"
+            channel.on_message = self._handle_vault
+            channel.send(messages.VaultWelcome(node_id=options.node_id, parts_port=self._core.parts_port))
+
+    def _handle_vault(self, channel: VaultChannel, message: Message) -> None:
+        match message:
+            case messages.Ping():
+                channel.send(messages.Pong())
+            case messages.Manifest():
+                self._core.replicas.manifest(channel, message)
+            case messages.Report():
+                self._core.seat.receive_report(channel, message)
+            case messages.WhoHas():
+                ranks = {digest: tuple(self._services.contents.ranks(digest)) for digest in message.digests}
+                channel.send(messages.Holders({digest: found for digest, found in ranks.items() if found}))
+            case _:
+                channel.close(f"{type(message).__name__} was not expected")
+
+    def _vault_gone(self, channel: VaultChannel, reason: str) -> None:
+        name = self._vaults.pop(channel, "")
+        self._core.seat.forget(channel)
+        if name:
+            self._services.log(f"vault {name} disconnected ({reason})")
+
+    # -- this host
+
+    def _greet_host(self, sock_peer: tuple[int, int], channel: VaultChannel, message: Message) -> None:
+        pid, uid = sock_peer
+        if uid != os.geteuid():
+            why = f"user {uid} may not use the vault of user {os.geteuid()}"
+        elif isinstance(message, messages.WorkerHello):
+            why = self._worker(channel, message, pid)
+        elif isinstance(message, messages.AgentHello):
+            why = self._welcome_agent(channel, message.options)
+        else:
+            why = f"expected a hello, received {type(message).__name__}"
+        self._turn_away(channel, why)
+
+    def _worker(self, channel: VaultChannel, message: messages.WorkerHello, pid: int) -> str:
+        rank, generation, run_id = message.rank, message.generation, self._services.options.run_id
+        core, assignment = self._core, self._core.assignment
+        if message.run_id and message.run_id != run_id:
+            return f"this vault belongs to the run {run_id!r}, not to {message.run_id!r}"
+        if generation < core.generation:
+            return f"the vault is in generation {core.generation}, but the worker of rank {rank} in {generation}"
+        if assignment is None or assignment.generation < generation:
+            self._early = [(other, heard, by) for other, heard, by in self._early if not other.closed]
+            self._early.append((channel, message, pid))
+            return ""
+        if rank not in assignment.ranks:
+            return f"rank {rank} is not assigned to this vault in generation {generation}"
+        try:
+            found = core.admit(rank, channel.fds)
+        except VaultError as error:
+            return str(error)
+        WorkerLink(self._services, core, channel, found, pid=pid)
+        return ""
+
+    def _admit_early(self) -> None:
+        early, self._early = self._early, []
+        for channel, message, pid in early:
+            if not channel.closed:
+                self._turn_away(channel, self._worker(channel, message, pid))
+
+    def _welcome_agent(self, channel: VaultChannel, wanted: VaultOptions) -> str:
+        options = self._services.options
+        if (wanted.run_id, wanted.node_id, wanted.address) != (options.run_id, options.node_id, options.address):
+            return f"this vault belongs to the run {options.run_id!r}, {options.node_id} at {options.address}"
+        self._services.options = wanted
+        if self._agent is not None:
+            self._agent.close("another agent connected")
+        self._agent = channel
+        channel.on_message = self._handle_agent
+        channel.on_close = self._agent_gone
+        port = self._control.getsockname()[1]
+        channel.send(messages.AgentWelcome(pid=os.getpid(), address=wanted.address, port=port))
+        return ""
+
+    def _handle_agent(self, channel: VaultChannel, message: Message) -> None:
+        if not isinstance(message, messages.Request):
+            channel.close(f"expected a request, received {type(message).__name__}")
+            return
+
+        def answer(result: messages.Result) -> None:
+            channel.send(messages.Answer(message.id, result))
+
+        try:
+            self._carry_out(message.order, answer)
+        except ValueError as error:
+            answer(messages.ClientRefused(str(error)))
+
+    def _carry_out(self, order: messages.Order, answer: Callable[[messages.Result], None]) -> None:
+        """Carry out an order. ``answer`` is called once, now or later. Raises ValueError if the order is refused."""
+        core, services = self._core, self._services
+        result: messages.Result = None
+        match order:
+            case messages.Assign():
+                core.assign(order.assignment)
+                self._admit_early()
+            case messages.Load():
+                core.prepare(order.prepare)
+            case messages.SaveSnapshots():
+                core.saver.save(order.key, order.ranks, order.sharing)
+            case messages.SetAside():
+                core.set_aside(order)
+            case messages.GetSnapshots():
+                result = core.snapshots()
+            case messages.Limit():
+                services.options = replace(services.options, memory_limit_fraction=order.fraction)
+            case messages.EndVault():
+                services.loop.stop()
+            case messages.GetStatus():
+                result = messages.Status(status_of(core, services.memory))
+            case messages.FreezeSnapshots():
+                core.freeze(answer)
+                return
+        answer(result)
+
+    def _agent_gone(self, channel: VaultChannel, reason: str) -> None:
+        if channel is self._agent:
+            self._agent = None
+            self._without_agent_since_s = self._services.loop.attended_s
+            self._services.log(f"the agent disconnected ({reason})")

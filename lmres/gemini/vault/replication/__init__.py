@@ -1,0 +1,1 @@
+"""Copy snapshots between the vaults of different hosts."""

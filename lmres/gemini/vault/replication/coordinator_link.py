@@ -1,0 +1,214 @@
+"""This vault's place in the group: it reports to the hub, or it is the hub itself.
+
+Reports go to the hub, and verdicts come back (``watermark``). Each message is complete, so a lost connection or a new
+hub costs only time. While the hub cannot be reached, no key becomes safe and no slot is granted. Training continues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import msgspec
+
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.certify import Certifier
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.messages import Assignment, Message
+from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
+from lmres.gemini.vault.replication.links import VaultLink
+from lmres.gemini.vault.services import Services
+from lmres.gemini.wire.channel import VaultChannel
+
+_MAX_EARLY = 4096
+_MAX_ANCHORS = 8
+
+
+class HubSeat:
+    """The hub, or the connection to it.
+
+    ``on_verdict`` gets each new verdict, and whether the gate or an interval changed.
+    """
+
+    def __init__(self, services: Services, *, on_verdict: Callable[[GroupVerdict, bool], None]) -> None:
+        self._services = services
+        self._on_verdict = on_verdict
+        self.verdict = GroupVerdict()
+        self._generation = 0
+        self._hub: Hub | None = None
+        self._link: VaultLink | None = None
+        self._listeners: dict[VaultChannel, str] = {}
+        self._early: dict[str, tuple[messages.Report, VaultChannel]] = {}
+        self._reported: VaultReport | None = None
+        self._sent_number = -1
+        self._anchors: set[Key] = set()
+        self._certifier: Certifier | None = None  # also kept while another vault is the hub
+
+    @property
+    def safe(self) -> Key | None:
+        return self.verdict.safe
+
+    @property
+    def connected(self) -> bool:
+        return self._hub is not None or (self._link is not None and self._link.up)
+
+    def assign(self, assignment: Assignment, safe: Key | None, *, new: bool) -> None:
+        options = self._services.options
+        is_hub = assignment.hub is None or assignment.hub.node_id == options.node_id
+        if new:
+            self._generation = assignment.generation
+            self.verdict = GroupVerdict(number=-1, safe=safe)
+            self._reported, self._sent_number = None, -1
+            self._hub = None
+            self._listeners.clear()
+        if is_hub:
+            self._disconnect()
+            members = frozenset(assignment.members) or frozenset({options.node_id})
+            if self._hub is None:
+                certifier = None
+                if options.compare != "off":
+                    certifier = self._certifier = Certifier(
+                        members=members,
+                        origin=self._generation,
+                        base=None if assignment.late else safe,
+                        certified=safe in self._anchors and not assignment.late,
+                        late=assignment.late,
+                        holds_back=options.compare == "hold",
+                        before=self._certifier,
+                    )
+                self._hub = Hub(
+                    members=members,
+                    safe=safe,
+                    durable_interval=options.durable_every,
+                    keep=options.durable_keep,
+                    certifier=certifier,
+                )
+            self._hub.members = members
+            if self._hub.certifier is not None:
+                self._hub.certifier.members = members
+            self._apply_early()
+            return
+        self._hub = None
+        if self._link is None or self._link.peer != assignment.hub:
+            self._disconnect()
+            assert assignment.hub is not None
+            self._link = VaultLink(
+                self._services,
+                assignment.hub,
+                on_up=self._welcomed,
+                on_down=lambda _: None,
+                on_message=self._receive_verdict,
+            )
+        else:
+            self._send_report()
+
+    def report(self, report: VaultReport) -> None:
+        """Send the report to the hub if it has changed."""
+        if report != self._reported:
+            self._reported = report
+            self._send_report()
+
+    def receive_report(self, channel: VaultChannel, message: messages.Report) -> None:
+        """Handle the report of another vault. This vault is the hub, or will be soon."""
+        node_id = message.report.node_id
+        if message.generation == self._generation and self._hub is not None:
+            fresh = channel not in self._listeners
+            self._listeners[channel] = node_id
+            self._send_verdict(self._hub.report(message.report), to=channel if fresh else None)
+        elif message.generation >= self._generation and len(self._early) < _MAX_EARLY:
+            self._early[node_id] = (message, channel)
+
+    def forget(self, channel: VaultChannel) -> None:
+        self._listeners.pop(channel, None)
+
+    def leave_group(self) -> None:
+        """Stop reporting and deciding, since this vault has no agent. The next assignment ends that."""
+        self._disconnect()
+        self._hub = None
+        self._listeners.clear()
+
+    # -- inside
+
+    def _welcomed(self) -> None:
+        """Start again with a hub that may be a new process: it counts its verdicts from 0 and has no reports yet."""
+        self.verdict = replace(self.verdict, number=-1)
+        self._send_report()
+
+    def _disconnect(self) -> None:
+        if self._link is not None:
+            self._link.close()
+            self._link = None
+
+    def _apply_early(self) -> None:
+        early, self._early = self._early, {}
+        assert self._hub is not None
+        for message, channel in early.values():
+            if message.generation >= self._generation and not channel.closed:
+                self.receive_report(channel, message)
+
+    def _send_report(self) -> None:
+        report = self._reported
+        if report is None:
+            return
+        if self._hub is not None:
+            self._send_verdict(self._hub.report(report))
+        elif self._link is not None:
+            self._link.send(messages.Report(self._generation, report))
+
+    def _report_findings(self, certifier: Certifier) -> None:
+        findings, certifier.findings = certifier.findings, []
+        for finding in findings:
+            step, origin = finding.key
+            then = origin if finding.then is None else finding.then
+            fields = {**msgspec.to_builtins(finding), "step": step, "origin": origin, "then": then}
+            self._services.log(f"replicas differ: {fields}")
+            self._services.emit("corruption", fields)
+        coverage, certifier.coverage = certifier.coverage, []
+        for covered in coverage:
+            self._services.emit("covered", msgspec.to_builtins(covered))
+
+    def _send_verdict(self, verdict: GroupVerdict, to: VaultChannel | None = None) -> None:
+        """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""
+        if self._hub is None or not self._hub.has_heard_all:
+            return
+        if self._hub.certifier is not None:
+            self._report_findings(self._hub.certifier)
+        message = messages.Verdict(self._generation, verdict)
+        if verdict.number == self._sent_number:
+            if to is not None:
+                to.send(message)
+            return
+        self._sent_number = verdict.number
+        for channel in list(self._listeners):
+            channel.send(message)
+        self._apply(verdict)
+
+    def _receive_verdict(self, message: Message) -> None:
+        if isinstance(message, messages.Verdict) and message.generation == self._generation:
+            self._apply(message.verdict)
+
+    def _apply(self, verdict: GroupVerdict) -> None:
+        if verdict.number <= self.verdict.number:
+            return
+        moved = _pace_of(verdict) != _pace_of(self.verdict)
+        self.verdict = verdict
+        if verdict.anchor is not None:
+            self._anchors = {*sorted(self._anchors)[-_MAX_ANCHORS:], verdict.anchor}
+        self._on_verdict(verdict, moved)
+
+
+def _pace_of(verdict: GroupVerdict) -> tuple[int, int, int]:
+    return verdict.gate, verdict.interval, verdict.replay_interval
+
+
+def whole_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozenset[Key], frozenset[Key], int]:
+    """Return the keys that a vault has whole, the keys it has seen, and its floor (``watermark.VaultReport``).
+
+    ``by_rank``: for each local rank the last step it sealed, and its keys of this generation. The value of a key is
+    True if all required copies exist, and False if some are still missing.
+    """
+    seen = frozenset(key for _, keys in by_rank for key in keys)
+    whole = frozenset(key for key in seen if all(keys.get(key, False) for _, keys in by_rank))
+    newest = max((last for last, _ in by_rank), default=-1)
+    open_steps = [key.step for key in seen - whole if all(key in keys or last < key.step for last, keys in by_rank)]
+    return whole, seen, min([*open_steps, newest + 1]) - 1

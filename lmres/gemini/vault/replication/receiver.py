@@ -1,0 +1,371 @@
+"""Copies of other vaults' snapshots.
+
+Rules:
+
+1. Only the parts that this vault lacks are fetched. A shared part that a local rank is about to seal itself (in
+   data-parallel training) is not fetched: the vault waits for it for a moment.
+2. A copy becomes readable when all its parts are here. The older copy stays until a newer key is safe. Parts that both
+   have in common are stored once, and pass to the newer copy when the older one is dropped.
+3. Each rank has two buffers, and two more if older keys are kept. Further snapshots wait until the hub's verdict frees
+   a buffer.
+4. If there is too little memory, the owner is told the numbers and no longer waits for this vault.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from lmres.errors import DigestMismatch, VaultError
+from lmres.gemini.memory import MemoryRefused, PartPlace, Segment
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.messages import Assignment
+from lmres.gemini.protocol.watermark import GroupVerdict
+from lmres.gemini.vault.journal import VaultJournal
+from lmres.gemini.vault.ranks import MEMORY_PARTS
+from lmres.gemini.vault.replication.transfer import Puller
+from lmres.gemini.vault.services import Services
+from lmres.gemini.wire.channel import VaultChannel
+
+_MAX_RECORDS = 2
+_MAX_WITH_ANCHORS = 4
+_WAIT_LOCAL_S = 1.0
+_TIMED_BYTES = 1 << 20
+"""The time of a smaller part says little about the network."""
+
+
+@dataclass(slots=True, eq=False)
+class _Record:
+    """A complete snapshot held for another vault. Parts without a segment are stored with another snapshot."""
+
+    copy: Copy
+    segments: dict[str, Segment] = field(default_factory=dict)
+    places: list[PartPlace] = field(default_factory=list)
+
+
+@dataclass(slots=True, eq=False)
+class _Offer:
+    """A snapshot that its owner has announced. The answer goes to ``channel``."""
+
+    manifest: messages.Manifest
+    channel: VaultChannel
+    since_s: float
+
+    @property
+    def copy(self) -> Copy:
+        return self.manifest.copy
+
+
+class _HeldRank:
+    """The copies of one rank of another vault."""
+
+    def __init__(self, journal: VaultJournal) -> None:
+        self.journal = journal
+        self.records: list[_Record] = []
+        self.offer: _Offer | None = None
+        self.pulling = False
+        self.alike = True  # whether local ranks have the same shared part, as far as is known
+
+
+class PeerCopies:
+    """All copies for other vaults. ``local_passed``: returns whether no local rank can still seal a step."""
+
+    def __init__(
+        self, services: Services, *, local_passed: Callable[[int], bool], on_change: Callable[[], None]
+    ) -> None:
+        self._services = services
+        self._local_passed = local_passed
+        self._on_change = on_change
+        self._held: dict[int, _HeldRank] = {}
+        self._pullers: dict[tuple[str, int], Puller] = {}
+        self._in_flight: set[str] = set()
+        self._generation = 0
+        self._verdict = GroupVerdict()
+        self.has_room = True
+        """Whether there was memory for the kept keys in this generation."""
+        self.pulled_bytes = 0
+        self.bytes_per_s = 0
+        """How fast the newest large part has arrived, 0 before the first one."""
+
+    # -- messages of the owners and of the agent
+
+    def manifest(self, channel: VaultChannel, message: messages.Manifest) -> None:
+        """Handle the announcement of a sealed snapshot."""
+        copy, offer = message.copy, _Offer(message, channel, self._services.loop.attended_s)
+        if message.generation < self._generation:
+            self._answer_not_held(offer, f"generation {message.generation} is over", final=True)
+            return
+        try:
+            held = self._held.get(copy.rank)
+            if held is None:
+                held = self._held[copy.rank] = _HeldRank(VaultJournal(self._services.memory))
+        except MemoryRefused as error:
+            self._answer_not_held(offer, str(error), full=True)
+            return
+        if not copy.finite:
+            self._mark_not_finite(held, copy)
+        if held.offer is not None and held.offer.copy.key > copy.key:
+            return
+        held.offer = offer
+        self._advance_rank(copy.rank)
+
+    @staticmethod
+    def _mark_not_finite(held: _HeldRank, copy: Copy) -> None:
+        """Mark a copy as not finite, because its owner has withdrawn it or found such values."""
+        for record in held.records:
+            if record.copy.key == copy.key:
+                record.copy = replace(record.copy, finite=False)
+
+    def assign(self, assignment: Assignment) -> None:
+        if assignment.generation != self._generation:
+            self._generation = assignment.generation
+            self._verdict = GroupVerdict()
+            self.has_room = True
+            for puller in self._pullers.values():
+                puller.close()  # snapshots of the old generation are no longer needed
+            self._pullers.clear()
+            for rank in list(self._held):
+                held = self._held[rank]
+                if held.offer is not None and held.offer.manifest.generation < self._generation:
+                    held.offer = None
+        self._advance_all()
+
+    def advance(self, verdict: GroupVerdict) -> None:
+        """Apply a verdict of the hub: drop old copies, and fetch those that were waiting for a buffer."""
+        if verdict is not self._verdict:
+            self._verdict = verdict
+            for held in self._held.values():
+                self._drop_reusable(held)
+        self._advance_all()
+
+    def on_new_part(self) -> None:
+        """Continue with copies that may have waited for a part that was sealed here."""
+        self._advance_all()
+
+    def drop_except(self, keep: Callable[[Key], bool]) -> None:
+        for rank in list(self._held):
+            held = self._held[rank]
+            for record in [record for record in held.records if not keep(record.copy.key)]:
+                self._drop(held, record)
+            if held.pulling:
+                continue
+            if held.records:
+                held.journal.rewind(max(record.copy.log.length for record in held.records))
+            elif held.offer is not None:
+                held.journal.forget()
+            else:
+                self._held.pop(rank)
+                held.journal.close()
+
+    # -- what is held
+
+    def copies(self) -> list[Copy]:
+        found = []
+        for held in self._held.values():
+            for record in held.records:
+                copy = record.copy
+                has = tuple(name for name in PART_NAMES if self._services.contents.has(copy.part(name)))
+                found.append(replace(copy, has=has))
+        return found
+
+    def status(self) -> list[dict[str, Any]]:
+        return [
+            {"rank": copy.rank, "step": copy.step, "origin": copy.origin, "has": list(copy.has)}
+            for copy in self.copies()
+        ]
+
+    def close(self) -> None:
+        for puller in self._pullers.values():
+            puller.close()
+
+    # -- fetching
+
+    def _advance_all(self) -> None:
+        for rank in list(self._held):
+            self._advance_rank(rank)
+
+    def _advance_rank(self, rank: int) -> None:
+        """Fetch the announced snapshot of this rank, unless it has to wait for something."""
+        held = self._held.get(rank)
+        if held is None or held.offer is None or held.pulling:
+            return
+        offer = held.offer
+        copy = offer.copy
+        if offer.channel.closed or offer.manifest.generation < self._generation:
+            held.offer = None
+            return
+        if offer.manifest.generation > self._generation:
+            return  # this vault will enter that generation in a moment
+        if any(self._is_same(record.copy, copy) for record in held.records):
+            held.offer = None
+            self._answer_held(offer)
+            return
+        self._drop_reusable(held)
+        if len(held.records) >= self._most_records or self._may_be_sealed_here(held, offer):
+            return
+        lacking = [name for name in MEMORY_PARTS if not self._services.contents.has(copy.part(name))]
+        digests = {copy.part(name).digest for name in lacking}
+        if digests & self._in_flight:
+            return
+        held.offer = None
+        held.pulling = True
+        self._in_flight |= digests
+        record = _Record(copy)
+        self._services.pulling.run(
+            partial(self._pull, held, self._puller(offer), record, lacking),
+            partial(self._pulled, held, offer, record, digests),
+        )
+
+    @property
+    def _most_records(self) -> int:
+        return _MAX_WITH_ANCHORS if self._services.options.anchors and self.has_room else _MAX_RECORDS
+
+    def verified(self, keys: Collection[Key]) -> None:
+        """Mark the copies of these keys as verified by the group."""
+        for held in self._held.values():
+            for record in held.records:
+                if record.copy.key in keys:
+                    record.copy = replace(record.copy, trust="verified")
+
+    def _may_be_sealed_here(self, held: _HeldRank, offer: _Offer) -> bool:
+        """Return whether a local rank may seal the same shared part in a moment."""
+        if self._services.contents.has(offer.copy.shared):
+            return False
+        left_s = offer.since_s + _WAIT_LOCAL_S - self._services.loop.attended_s
+        if not held.alike or left_s <= 0 or self._local_passed(offer.copy.step):
+            return False
+        self._services.loop.after(left_s + 0.01, self._advance_all)
+        return True
+
+    def _pull(self, held: _HeldRank, puller: Puller, record: _Record, lacking: list[str]) -> int:
+        """Fetch the missing parts, in a thread. Return the bytes that came over the network."""
+        copy = record.copy
+        received = 0
+        for name in lacking:
+            part = copy.part(name)
+            segment = self._services.memory.take_touched(part.length, f"a copy of the {name} part of rank {copy.rank}")
+            record.segments[name] = segment
+            if part.length:
+                began_s = time.monotonic()
+                with segment.view(0, part.length) as view:
+                    puller.pull(part, view)
+                if part.length >= _TIMED_BYTES:
+                    self.bytes_per_s = round(part.length / (time.monotonic() - began_s))
+                received += part.length
+        return received + self._pull_log(held.journal, puller, copy)
+
+    @staticmethod
+    def _pull_log(journal: VaultJournal, puller: Puller, copy: Copy) -> int:
+        """Fetch the log. If its beginning is already here, fetch only the rest."""
+        part = copy.log
+        if part.length > journal.segment.capacity:
+            raise VaultError(f"the log has {part.length} bytes, but at most {journal.segment.capacity} can be held")
+        if journal.state_at(part) is not None or not part.length:
+            journal.part(part.length)
+            return 0
+        have, state = journal.longest(part.length)
+        with journal.segment.view(0, part.length) as view:
+            try:
+                state = puller.pull(part, view, have=have, state=state)
+            except DigestMismatch:
+                if not have:
+                    raise
+                have, state = 0, puller.pull(part, view)
+        journal.adopt(part.length, state)
+        return part.length - have
+
+    def _puller(self, offer: _Offer) -> Puller:
+        where = (offer.manifest.parts_address, offer.manifest.parts_port)
+        if where not in self._pullers:
+            self._pullers[where] = Puller(*where, run_id=self._services.options.run_id, secret=self._services.secret)
+        return self._pullers[where]
+
+    def _pulled(
+        self,
+        held: _HeldRank,
+        offer: _Offer,
+        record: _Record,
+        digests: set[str],
+        received: int | None,
+        error: Exception | None,
+    ) -> None:
+        held.pulling = False
+        self._in_flight -= digests
+        copy = record.copy
+        stale = offer.manifest.generation != self._generation
+        if received is None or stale:
+            for segment in record.segments.values():
+                self._services.memory.give_back(segment)
+            if not stale:
+                full = isinstance(error, MemoryRefused)
+                if full and self._services.options.anchors and self.has_room:
+                    self.has_room = full = False  # there may be enough once the kept keys are dropped
+                    self._services.emit("no_room", {"rank": copy.rank, "reason": str(error)})
+                self._answer_not_held(offer, str(error) if isinstance(error, VaultError) else repr(error), full=full)
+        else:
+            self.pulled_bytes += received
+            contents = self._services.contents
+            held.alike = contents.has(copy.shared)  # before the fetched parts are added
+            record.places = [contents.add(copy.part(name), seg, copy.rank) for name, seg in record.segments.items()]
+            record.places.append(contents.add(copy.log, held.journal.segment, copy.rank))
+            held.records.append(record)
+            # A part that was already here may have been overwritten in the meantime.
+            if all(contents.has(part) for _, part in copy.parts()):
+                self._answer_held(offer)
+            else:
+                self._drop(held, record)
+                self._answer_not_held(offer, "one part was overwritten while the others were fetched")
+        self._drop_reusable(held)
+        self._advance_all()
+        self._on_change()
+
+    def _drop_reusable(self, held: _HeldRank) -> None:
+        """Drop the copies that are no longer needed, because the group has a newer safe key."""
+        for record in list(held.records):
+            if self._verdict.reusable(record.copy.key):
+                self._drop(held, record)
+
+    def _drop(self, held: _HeldRank, record: _Record) -> None:
+        """Drop a copy. A part that another copy needs too is handed to that copy."""
+        held.records.remove(record)
+        contents, free = self._services.contents, []
+        for name, segment in record.segments.items():
+            heir = self._heir(record.copy.part(name))
+            if heir is None:
+                free.append(segment)
+                continue
+            other, its_name = heir
+            other.segments[its_name] = segment
+            other.places.append(contents.add(other.copy.part(its_name), segment, other.copy.rank))
+        for place in record.places:
+            contents.remove(place)
+        for segment in free:
+            self._services.memory.spare(segment)
+
+    def _heir(self, part: StatePart) -> tuple[_Record, str] | None:
+        """Return a copy that needs this part and has no memory of its own for it."""
+        for held in self._held.values():
+            for record in held.records:
+                for name in MEMORY_PARTS:
+                    if record.copy.part(name) == part and name not in record.segments:
+                        return record, name
+        return None
+
+    @staticmethod
+    def _is_same(one: Copy, other: Copy) -> bool:
+        return one.key == other.key and all(one.part(name) == other.part(name) for name in PART_NAMES)
+
+    # -- answers
+
+    @staticmethod
+    def _answer_held(offer: _Offer) -> None:
+        offer.channel.send(messages.Held(rank=offer.copy.rank, key=offer.copy.key))
+
+    @staticmethod
+    def _answer_not_held(offer: _Offer, why: str, *, final: bool = False, full: bool = False) -> None:
+        rank, key = offer.copy.rank, offer.copy.key
+        offer.channel.send(messages.NotHeld(rank=rank, key=key, why=why, final=final, full=full))

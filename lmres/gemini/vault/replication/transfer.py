@@ -1,0 +1,370 @@
+"""Transfer of parts between vaults, by digest. Copies and restored snapshots use it.
+
+Rules:
+
+1. A request names a range of bytes of a part. The answer is a message, followed by these bytes. The server sends them
+   without copying them, in a thread for each connection.
+2. The client cuts a large part into chunks and fetches several at once, directly into the memory that will hold them.
+   They are hashed in order as they arrive.
+3. Memory may be overwritten while it is sent. The client notices that by the digest, and does not use the bytes.
+4. If a connection is lost, a new one continues after the last byte received. A pull fails after several useless
+   connections in a row, and after a time limit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+
+import xxhash
+
+from lmres.errors import DigestMismatch, LmresError, NotTrusted, PartMissing, RecordError, TransferError
+from lmres.gemini.memory import PartIndex, add_to
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.inventory import StatePart
+from lmres.gemini.wire.channel import HEAD, pack
+from lmres.system.auth import PARTS, Secret, connect_with, listen_with
+
+CHUNK_BYTES = 8 << 20
+STREAMS = 4  # on idle processors one stream is as fast, on busy ones less than half as fast
+_MAX_MESSAGE_BYTES = 64 << 10
+_SEND_BYTES = 4 << 20
+_PROGRESS_BYTES = 64 << 10  # a connection that brought less was useless
+_BACKOFF_S = 0.05
+_MAX_BACKOFF_S = 1.0
+
+
+class ConnectionLost(Exception):
+    """This connection is no longer usable, but a new one may be. It is never raised outside this module."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullLimits:
+    """``idle_s``: time without a byte. ``attempts``: useless connections in a row. ``total_s``: a pull."""
+
+    idle_s: float = 10.0
+    attempts: int = 4
+    total_s: float = 600.0
+
+
+@dataclass(slots=True)
+class _Chunk:
+    """The bytes from ``start`` to ``end`` of a part. ``have``: the end of those that have arrived."""
+
+    start: int
+    end: int
+    have: int
+
+
+class Puller:
+    """Fetches parts from one vault and reuses its connections. Any number of threads may pull at once."""
+
+    def __init__(
+        self, address: str, port: int, *, run_id: str, secret: Secret | None = None, limits: PullLimits | None = None
+    ) -> None:
+        self._address = address
+        self._port = port
+        self._run_id = run_id
+        self._secret = secret
+        self._limits = limits or PullLimits()
+        self._lock = threading.Lock()
+        self._open: set[socket.socket] = set()
+        self._idle: list[socket.socket] = []
+        self._closed = threading.Event()
+
+    def pull(
+        self, part: StatePart, into: memoryview, *, have: int = 0, state: xxhash.xxh3_128 | None = None
+    ) -> xxhash.xxh3_128:
+        """Read the part into ``into[:part.length]``, check its digest, and return the hash state to continue from.
+
+        ``have``: the bytes that are already there; ``state``: their hash state, which is not changed. Raises
+        ``PartMissing``, ``DigestMismatch`` or ``TransferError``. Then the bytes in ``into`` must not be used.
+        """
+        state = xxhash.xxh3_128() if state is None else state.copy()
+        chunks = [
+            _Chunk(start, min(start + CHUNK_BYTES, part.length), start)
+            for start in range(have, part.length, CHUNK_BYTES)
+        ]
+        fetch = partial(self._fetch, part, into, time.monotonic() + self._limits.total_s)
+        pool = ThreadPoolExecutor(STREAMS, "parts-pull")
+        try:
+            for chunk in (pool.map if len(chunks) > 1 else map)(fetch, chunks):
+                with into[chunk.start : chunk.end] as view:
+                    add_to(state, view)
+        finally:
+            pool.shutdown(cancel_futures=True)
+        if state.hexdigest() != part.digest:
+            raise DigestMismatch(
+                f"what {self} sent as part {part.digest} ({part.length} bytes, from {have} on) has the digest "
+                f"{state.hexdigest()}: it is not used"
+            )
+        return state
+
+    def close(self) -> None:
+        """End running pulls with ``TransferError``, and close all connections."""
+        self._closed.set()
+        with self._lock:
+            for sock in self._open:
+                with contextlib.suppress(OSError):
+                    sock.shutdown(socket.SHUT_RDWR)
+            for sock in self._idle:
+                sock.close()
+            self._idle.clear()
+
+    def __str__(self) -> str:
+        return f"{self._address}:{self._port}"
+
+    def __enter__(self) -> Puller:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _fetch(self, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> _Chunk:
+        """Fetch a chunk, over several connections if one is lost. Raises ``TransferError``."""
+        useless = 0
+        while True:
+            before = chunk.have
+            try:
+                with self._connection() as sock:
+                    self._receive(sock, part, into, end_s, chunk)
+                return chunk
+            except ConnectionLost as error:
+                useless = useless + 1 if chunk.have - before < _PROGRESS_BYTES else 0
+                if useless >= self._limits.attempts:
+                    raise TransferError(
+                        f"part {part.digest} could not be fetched: {self} {error}, {useless} times in a row"
+                    ) from None
+            self._closed.wait(min(_MAX_BACKOFF_S, _BACKOFF_S * 2**useless))
+
+    def _receive(self, sock: socket.socket, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> None:
+        length = chunk.end - chunk.have
+        _send(sock, messages.GetPart(run_id=self._run_id, digest=part.digest, start=chunk.have, length=length))
+        match _read_message(sock):
+            case messages.PartFollows(part_length=part.length):
+                pass
+            case messages.NoPart():
+                raise PartMissing(f"{self} has no part {part.digest}")
+            case answer:
+                raise TransferError(f"{self} does not send part {part.digest} of {part.length} bytes: {answer!r:.300}")
+        while chunk.have < chunk.end:
+            if time.monotonic() > end_s:
+                raise TransferError(f"part {part.digest} did not arrive from {self} within {self._limits.total_s:g} s")
+            with into[chunk.have : chunk.end] as view:
+                chunk.have += _receive(sock, view)
+
+    @contextlib.contextmanager
+    def _connection(self) -> Iterator[socket.socket]:
+        """Lend a connection that ``close`` can end. It is kept for the next request unless there was an error."""
+        sock = self._kept() or self._connect()
+        with self._lock:
+            self._open.add(sock)
+        try:
+            if self._closed.is_set():
+                raise TransferError(f"pulling from {self} was ended")
+            yield sock
+        except BaseException as error:
+            sock.close()
+            if self._closed.is_set():
+                raise TransferError(f"pulling from {self} was ended") from error
+            raise
+        finally:
+            with self._lock:
+                self._open.discard(sock)
+        with self._lock:
+            if self._closed.is_set():
+                sock.close()
+            else:
+                self._idle.append(sock)
+
+    def _kept(self) -> socket.socket | None:
+        """Return a kept connection that the other vault has not closed."""
+        while True:
+            with self._lock:
+                if not self._idle:
+                    return None
+                sock = self._idle.pop()
+            try:
+                sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return sock
+            except OSError:
+                pass
+            sock.close()
+
+    def _connect(self) -> socket.socket:
+        idle_s = self._limits.idle_s
+        try:
+            sock = socket.create_connection((self._address, self._port), timeout=idle_s)
+        except OSError as error:
+            raise ConnectionLost(f"could not be connected ({error})") from error
+        try:
+            connect_with(self._secret, sock, PARTS)
+        except OSError as error:
+            sock.close()
+            raise ConnectionLost(f"is not trusted ({error})") from error
+        _prepare(sock, read_s=idle_s, write_s=idle_s)
+        return sock
+
+
+class PartServer:
+    """Serves the parts in ``contents`` to vaults of the same run, until ``close``.
+
+    ``idle_s``: how long a client may send no request; ``stall_s``: how long it may leave an answer unread. Clients over
+    the limit of ``connections`` wait in the listen queue. ``log`` gets a line for each failure.
+    """
+
+    def __init__(
+        self,
+        contents: PartIndex,
+        listener: socket.socket,
+        *,
+        run_id: str,
+        secret: Secret | None = None,
+        log: Callable[[str], None],
+        connections: int = 128,
+        idle_s: float = 60.0,
+        stall_s: float = 30.0,
+    ) -> None:
+        self.port: int = listener.getsockname()[1]
+        self._contents = contents
+        self._listener = listener
+        self._run_id = run_id
+        self._secret = secret
+        self._log = log
+        self._idle_s = idle_s
+        self._stall_s = stall_s
+        self._free = threading.Semaphore(connections)
+        self._lock = threading.Lock()
+        self._open: set[socket.socket] = set()
+        self._closed = threading.Event()
+        threading.Thread(target=self._accept, name="parts-accept", daemon=True).start()
+
+    @property
+    def connections(self) -> int:
+        return len(self._open)
+
+    def close(self) -> None:
+        """End all connections. Their threads end soon."""
+        self._closed.set()
+        with self._lock:
+            for sock in (self._listener, *self._open):
+                with contextlib.suppress(OSError):
+                    sock.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self) -> None:
+        with self._listener:
+            while not self._closed.is_set():
+                self._free.acquire()
+                try:
+                    sock, _ = self._listener.accept()
+                    threading.Thread(target=self._serve, args=(sock,), name="parts-serve", daemon=True).start()
+                except (OSError, RuntimeError):  # closed, or there is no descriptor or thread now
+                    self._free.release()
+                    self._closed.wait(0.1)
+
+    def _serve(self, sock: socket.socket) -> None:
+        with self._lock:
+            self._open.add(sock)
+        try:
+            listen_with(self._secret, sock, PARTS)
+            _prepare(sock, read_s=self._idle_s, write_s=self._stall_s)
+            while not self._closed.is_set():
+                self._answer(sock, _read_message(sock))
+        except NotTrusted as error:
+            self._log(f"refused to send parts: {error}")
+        except (ConnectionLost, OSError):
+            pass  # the client notices it and tries again
+        except Exception as error:
+            self._log(f"sending parts to another vault failed: {error!r:.300}")
+        finally:
+            with self._lock:
+                self._open.discard(sock)
+            sock.close()
+            self._free.release()
+
+    def _answer(self, sock: socket.socket, request: messages.Message) -> None:
+        if not isinstance(request, messages.GetPart):
+            raise RecordError(f"expected a request for a part, received {request!r:.100}")
+        if request.run_id != self._run_id:
+            _send(
+                sock,
+                messages.ClientRefused(f"this vault belongs to the run {self._run_id!r}, not to {request.run_id!r}"),
+            )
+            return
+        with self._contents.reading(request.digest) as place:
+            if place is None:
+                _send(sock, messages.NoPart())
+                return
+            _send(sock, messages.PartFollows(place.part.length), more=request.length > 0)
+            offset, end = request.start, min(request.start + request.length, place.part.length)
+            while offset < end:
+                sent = os.sendfile(sock.fileno(), place.segment.fd, offset, min(end - offset, _SEND_BYTES))
+                if not sent:
+                    raise ConnectionLost("the part became shorter while it was sent")
+                offset += sent
+
+
+# -- sockets
+
+
+def _prepare(sock: socket.socket, *, read_s: float, write_s: float) -> None:
+    """Let the kernel limit the waits. Python's own timeout would cost a poll() before each call."""
+    sock.settimeout(None)
+    with contextlib.suppress(OSError):  # the peer may be gone already
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, seconds in ((socket.SO_RCVTIMEO, read_s), (socket.SO_SNDTIMEO, write_s)):
+            sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", int(seconds), int(seconds % 1 * 1e6)))
+
+
+def _send(sock: socket.socket, message: messages.Message, *, more: bool = False) -> None:
+    try:
+        sock.sendall(pack(message), socket.MSG_MORE if more else 0)
+    except OSError as error:
+        raise _lost(error) from error
+
+
+def _read_message(sock: socket.socket) -> messages.Message:
+    """Read exactly one message, and no byte after it."""
+    length, _ = HEAD.unpack(_read(sock, HEAD.size))
+    if length > _MAX_MESSAGE_BYTES:
+        raise ConnectionLost(f"announced a message of {length} bytes, at most {_MAX_MESSAGE_BYTES} are allowed")
+    try:
+        return messages.decode(_read(sock, length))
+    except LmresError as error:
+        raise ConnectionLost(f"sent bytes that are no message ({error})") from None
+
+
+def _read(sock: socket.socket, length: int) -> bytearray:
+    data = bytearray(length)
+    done = 0
+    while done < length:
+        with memoryview(data) as view:
+            done += _receive(sock, view[done:])
+    return data
+
+
+def _receive(sock: socket.socket, view: memoryview) -> int:
+    """Receive at least one byte and at most ``len(view)``, as many as come within the socket's time limit."""
+    try:
+        count = sock.recv_into(view, 0, socket.MSG_WAITALL)
+    except OSError as error:
+        raise _lost(error) from error
+    if not count:
+        raise ConnectionLost("closed the connection")
+    return count
+
+
+def _lost(error: OSError) -> ConnectionLost:
+    if isinstance(error, BlockingIOError):
+        return ConnectionLost("neither sent nor read anything for too long")
+    return ConnectionLost(f"broke the connection ({error.strerror or error})")

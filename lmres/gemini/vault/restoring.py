@@ -1,0 +1,205 @@
+"""Restore the snapshots of a generation for the local ranks.
+
+There is one request at a time. Each rank's snapshot is loaded in its own thread (``fetch``). If one rank has no
+complete copy left, only this rank fails. The snapshots that were loaded stay sealed for the next attempt.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from lmres.errors import DurableError, StateError, VaultError
+from lmres.gemini.files import layout
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.inventory import Copy, Key, whole_in_files
+from lmres.gemini.protocol.messages import Prepare
+from lmres.gemini.protocol.slot import SlotState
+from lmres.gemini.vault.fetch import Fetch, Fetched
+from lmres.gemini.vault.ranks import LocalRank
+from lmres.gemini.vault.replication.locator import Whereabouts
+from lmres.gemini.vault.services import Services
+
+_POLL_S = 0.005
+
+
+class DurableFiles:
+    """The snapshots in the run's files. Any thread.
+
+    ``listed``: those that are known, None to read the directory when they are first needed.
+    """
+
+    def __init__(self, directory: str | None, run_id: str, listed: Sequence[Copy] | None) -> None:
+        self._directory = directory
+        self._run_id = run_id
+        self._lock = threading.Lock()
+        self._found = listed
+
+    def __call__(self) -> Sequence[Copy]:
+        """Raises DurableError if the directory cannot be read at present."""
+        with self._lock:
+            if self._found is None:
+                found = layout.Scanned() if self._directory is None else layout.scan(self._directory, self._run_id)
+                if found.unlisted:
+                    raise DurableError(found.unlisted)
+                self._found = found.images
+            return self._found
+
+
+@dataclass(frozen=True, slots=True)
+class _ImageFailure:
+    """Why a snapshot was not restored. ``final``: it is damaged or lost. Otherwise it may work later."""
+
+    why: str
+    final: bool
+
+
+class Restoration:
+    """The work for one request. ``done`` gets each rank with the loaded snapshot, or with the reason it failed.
+
+    ``listed``: the snapshots in files, as they were last listed. ``is_held``: returns whether the slots must not be
+    written to yet.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        prepare: Prepare,
+        ranks: Sequence[LocalRank],
+        *,
+        listed: Sequence[Copy],
+        is_held: Callable[[], bool],
+        done: Callable[[LocalRank, Fetched | None, str], None],
+    ) -> None:
+        self._services = services
+        self.prepare = prepare
+        self._is_held = is_held
+        self._done = done
+        self._left: set[int] = set()
+        self._results: dict[int, Fetched | _ImageFailure] = {}
+        self._fetches: list[Fetch] = []
+        self._cancelled = False
+        self._locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)  # atomic, also for several threads
+        options = services.options
+        is_listed = bool(whole_in_files([copy for copy in listed if copy.key == prepare.key]))
+        known = listed if is_listed else None  # a slow directory is not read twice
+        self._files = DurableFiles(options.durable_directory, options.run_id, known)
+        manifests = [copy for copy in prepare.manifests if copy.key == prepare.key and copy.rank in prepare.ranks]
+        manifests += [copy for rank in ranks for copy in rank.copies() if copy.key == prepare.key]
+        self._manifests = manifests
+        self._where = Whereabouts(
+            prepare.sources,
+            [part.digest for copy in manifests for _, part in copy.parts()],
+            run_id=options.run_id,
+            node_id=options.node_id,
+            secret=services.secret,
+        )
+        if not prepare.on_demand:
+            for rank in ranks:
+                self.begin(rank)
+
+    @property
+    def generation(self) -> int:
+        return self.prepare.generation
+
+    def cancel(self) -> None:
+        """Stop loading, since another generation has begun."""
+        self._cancelled = True
+        for fetch in self._fetches:
+            fetch.cancel()
+
+    def begin(self, rank: LocalRank) -> None:
+        """Start to load the snapshot of this rank, unless that has already started."""
+        if rank.rank not in self._left and rank.rank not in self._results:
+            self._left.add(rank.rank)
+            self._when_idle(rank)
+
+    def running(self, rank: int) -> bool:
+        return rank in self._left
+
+    def answer(self, rank: LocalRank) -> tuple[messages.Message, tuple[int, ...]] | None:
+        """Return the answer for a worker of this rank, or None while it is not known."""
+        result = self._results.get(rank.rank)
+        if result is None:
+            return None
+        if isinstance(result, _ImageFailure):
+            return (messages.NotFound if result.final else messages.ClientRefused)(result.why), ()
+        copy, slot = result.copy, rank.slots[result.index]
+        message = messages.Found(
+            step=copy.step,
+            origin=copy.origin,
+            source=result.source,
+            shared_length=copy.shared.length,
+            own_length=copy.own.length,
+            log_length=copy.log.length,
+            bytes=result.bytes,
+            fetch_ms=result.fetch_ms,
+        )
+        return message, (slot.segments["shared"].fd, slot.segments["own"].fd)
+
+    def _when_idle(self, rank: LocalRank) -> None:
+        """Start when the rank is idle: computing digests or an earlier restore still use its slots and its log."""
+        if self._cancelled:
+            return
+        if rank.busy or rank.restoring or self._is_held():
+            self._services.loop.after(_POLL_S, partial(self._when_idle, rank))
+            return
+        index = _target(rank, self.prepare.key, self._manifests)
+        key = self.prepare.key
+        known = [copy for copy in self._manifests if copy.rank == rank.rank]
+        fetch = Fetch(
+            self._services,
+            rank,
+            index,
+            key=key,
+            manifests=known,
+            where=self._where,
+            files=self._files,
+            locks=self._locks,
+        )
+        self._fetches.append(fetch)
+        rank.restoring = True
+        self._services.restoring.run(fetch.run, partial(self._finish, rank, index))
+
+    def _finish(self, rank: LocalRank, index: int, fetched: Fetched | None, error: Exception | None) -> None:
+        self._left.discard(rank.rank)
+        rank.restoring = False
+        if self._cancelled:
+            rank.table_clear(index)
+            return
+        if fetched is not None:
+            rank.put(index, fetched.copy)
+            self._results[rank.rank] = fetched
+            self._done(rank, fetched, "")
+            return
+        rank.table_clear(index)
+        why = str(error) if isinstance(error, VaultError) else f"rank {rank.rank} could not be restored: {error!r}"
+        why = f"{self.prepare.key}: {why}"
+        passing = isinstance(error, VaultError) and not isinstance(error, StateError)
+        self._results[rank.rank] = _ImageFailure(why, final=not passing)
+        self._done(rank, None, why)
+
+
+def _target(rank: LocalRank, key: Key, manifests: Sequence[Copy]) -> int:
+    """Choose the slot for the snapshot: the one that has most parts of it, otherwise the least useful one."""
+    wanted = [copy for copy in manifests if copy.rank == rank.rank]
+
+    def worth(index: int) -> tuple[int, int]:
+        copy = rank.slots[index].copy
+        if copy is None or rank.table.state(index) is not SlotState.SEALED:
+            return 0, 1
+        if copy.key == key:
+            return 9, 0
+        same = max((sum(copy.part(name) == part for name, part in want.parts()) for want in wanted), default=0)
+        return same, 0
+
+    usable = [index for index in range(len(rank.slots)) if not rank.has_former_writer(index)]
+    best = max(usable or range(len(rank.slots)), key=worth)
+    rank.replace_memory(best)
+    slot = rank.slots[best]
+    if slot.copy is not None and worth(best)[0] == 0:
+        rank.table_clear(best)
+    return best

@@ -1,0 +1,32 @@
+"""What all modules of the vault process share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from lmres.gemini.memory import PartIndex, SegmentPool
+from lmres.gemini.protocol.messages import VaultOptions
+from lmres.gemini.wire.loop import Loop, Threads
+from lmres.system.auth import Secret
+
+
+@dataclass(slots=True, kw_only=True)
+class Services:
+    """The shared services. ``options`` may change when an agent connects. ``emit`` sends an event to the agent."""
+
+    options: VaultOptions
+    secret: Secret | None
+    loop: Loop
+    connecting: Threads
+    memory: SegmentPool
+    contents: PartIndex
+    hashing: Threads
+    touching: Threads
+    pulling: Threads
+    restoring: Threads
+    scanning: Threads
+    writing: Threads
+    emit: Callable[[str, dict[str, Any]], None]
+    log: Callable[[str], None]

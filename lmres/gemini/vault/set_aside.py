@@ -1,0 +1,157 @@
+"""Write a state to files because the run goes on without it.
+
+1. Training does not wait. The memory of the snapshots stays open and their slots are not written to, so the next
+   capture waits. The logs are copied at once, since new workers write to them.
+2. The directories are tried in order, until one takes all snapshots. Each has a thread and the time of the order for
+   itself, since it may never answer.
+3. Only the first directory relies on other nodes for shared parts. They may not have come to the later ones.
+4. Nothing is removed to make room.
+5. The event ``set_aside`` reports the result.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+
+from lmres.errors import DurableError, VaultError
+from lmres.gemini.files.write import mark_set_aside, write_image
+from lmres.gemini.memory import Segment, copy_bytes
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
+from lmres.gemini.protocol.messages import SetAside
+from lmres.gemini.vault.services import Services
+from lmres.gemini.wire.loop import Threads
+
+_WRITERS = 4
+_UNSHARED = ("own", "log")
+
+
+class Aside:
+    """Carries out one order. ``on_end`` is called when the memory may be reused.
+
+    ``copies``: all snapshots in memory. ``on_disk``: the ranks that have this key in the run's directory already.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        order: SetAside,
+        copies: Iterable[Copy],
+        *,
+        on_disk: Collection[int],
+        on_end: Callable[[], None],
+    ) -> None:
+        self._services = services
+        self._order = order
+        self._on_disk = on_disk
+        self._on_end = on_end
+        self._cancel = threading.Event()
+        self._is_cancelled = False
+        self._problems: list[str] = []  # one for each directory that was given up
+        self._running = 0
+        self._open = ExitStack()
+        self._images: dict[int, tuple[Copy, dict[str, int]]] = {}
+        self._lacking = dict.fromkeys(order.ranks, "this vault does not have it")
+        self.is_over = False
+        for copy in copies:
+            if copy.key == order.key and copy.rank in self._lacking:
+                self._take(replace(copy, has=PART_NAMES))
+            if copy.key == order.key and copy.rank in self._lacking and copy.rank in order.sharing:
+                self._take(replace(copy, has=_UNSHARED))
+        self._try()
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        self._cancel.set()
+
+    def _take(self, image: Copy) -> None:
+        try:
+            self._images[image.rank] = image, {name: self._descriptor(image, name) for name in image.has}
+            del self._lacking[image.rank]
+        except VaultError as error:
+            self._lacking[image.rank] = str(error)
+
+    def _descriptor(self, image: Copy, name: str) -> int:
+        """Return memory that keeps the bytes of this part. Raises VaultError."""
+        part = image.part(name)
+        place = self._open.enter_context(self._services.contents.reading(part.digest))
+        if place is None:
+            raise VaultError(f"its {name} part is no longer in this vault")
+        if name != "log":
+            return place.segment.fd
+        log = Segment(part.length)
+        self._open.callback(log.close)
+        with place.segment.view(0, part.length) as here, log.view(0, part.length) as there:
+            copy_bytes(here, there)
+        return log.fd
+
+    def _try(self) -> None:
+        """Begin to write to the next directory."""
+        number, order, loop = len(self._problems), self._order, self._services.loop
+        directory, self._cancel = order.directories[number], threading.Event()
+        write = partial(self._write_to, directory, self._shaped(is_first=number == 0), self._cancel)
+        self._running += 1
+        Threads(loop, "aside", 1).run(write, partial(self._written, number))
+        late = f"writing to {directory} did not end within {order.within_s:.0f} s"
+        loop.after(order.within_s, partial(self._tried, number, late))
+
+    def _shaped(self, *, is_first: bool) -> list[Copy]:
+        """Return the snapshots to write, without the shared parts that another rank brings to the same directory."""
+        found, brought = [], set[StatePart]()
+        for rank, (image, _) in sorted(self._images.items()):
+            is_brought = rank in self._order.sharing if is_first else image.shared in brought
+            found.append(replace(image, has=_UNSHARED) if is_brought else image)
+            brought.update(found[-1].held())
+        return found
+
+    def _write_to(self, directory: str, images: list[Copy], cancel: threading.Event) -> None:
+        """Write the snapshots, in a thread. Raises DurableError."""
+        options = self._services.options
+
+        def write(image: Copy) -> None:
+            fds = self._images[image.rank][1]
+            if not write_image(directory, run_id=options.run_id, image=image, fds=fds, cancel=cancel):
+                raise DurableError("it was cancelled")
+
+        there = self._there(directory)
+        with ThreadPoolExecutor(_WRITERS, "aside") as writers:
+            list(writers.map(write, [image for image in images if image.rank not in there]))
+        if self._order.for_good and (images or there):
+            mark_set_aside(directory, options.run_id, self._order.key)
+
+    def _there(self, directory: str) -> Collection[int]:
+        return self._on_disk if directory == self._services.options.durable_directory else ()
+
+    def _written(self, number: int, _: None, error: Exception | None) -> None:
+        self._running -= 1
+        self._tried(number, "" if error is None else str(error))
+        if self.is_over and not self._running:
+            self._open.close()
+
+    def _tried(self, number: int, problem: str) -> None:
+        """Go on after the result of a directory, or after its time. Only the first of the two counts."""
+        if self.is_over or number != len(self._problems):
+            return
+        self._cancel.set()
+        directories = self._order.directories
+        if not problem:
+            there = self._there(directories[number])
+            lacking = [f"rank {rank} is not written: {why}" for rank, why in self._lacking.items() if rank not in there]
+            self._end(directories[number], "; ".join(lacking))
+            return
+        self._problems.append(problem)
+        if self._is_cancelled or number + 1 == len(directories):
+            self._end(directories[0], "; ".join(dict.fromkeys(self._problems)))
+        else:
+            self._try()
+
+    def _end(self, directory: str, problem: str) -> None:
+        self.is_over = True
+        key, ranks = self._order.key, list(self._order.ranks)
+        fields = {"step": key.step, "origin": key.origin, "ranks": ranks, "directory": directory, "problem": problem}
+        self._services.emit("set_aside", fields)
+        self._on_end()

@@ -1,0 +1,49 @@
+"""What a vault reports of itself, for its agent and for ``lmres status``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from typing import Any
+
+from lmres.gemini.memory import SegmentPool
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.vault.core import VaultCore
+
+
+def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
+    safe = core.seat.safe
+    return {
+        "pid": os.getpid(),
+        "generation": core.generation,
+        "frozen": core.frozen,
+        "memory_bytes": memory.held,
+        "memory_limit_bytes": memory.limit,
+        "safe": None if safe is None else list(safe),
+        "verified": _newest(core.seat.verdict.verified),
+        "anchor": _newest([key for key in (core.seat.verdict.anchor,) if key is not None]),
+        "gate": core.seat.verdict.gate,
+        "hub_connected": core.seat.connected,
+        "ranks": {
+            str(number): {
+                "newest": None if rank.table.newest is None else list(rank.table.newest),
+                "slots": [rank.table.state(index).value for index in range(len(rank.table))],
+                "log_bytes": rank.journal.segment.charged,
+                "worker": rank.worker is not None,
+                "interval": rank.pace.interval,
+                "overhead": rank.pace.overhead,
+            }
+            for number, rank in sorted(core.ranks.items())
+        },
+        "replicas": core.replicas.status(),
+        "pulled_bytes": core.replicas.pulled_bytes,
+        "bytes_per_s": core.replicas.bytes_per_s,
+        "copies": core.replicator.status(),
+        "is_rescuing": core.is_rescuing,
+        "durable": core.persister.status(),
+    }
+
+
+def _newest(keys: Iterable[Key]) -> list[int] | None:
+    newest = max(keys, default=None)
+    return None if newest is None else list(newest)

@@ -1,0 +1,1 @@
+"""The connections of a vault, and its event loop."""

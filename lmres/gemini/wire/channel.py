@@ -1,0 +1,194 @@
+"""Messages with descriptors over a socket, with limits in both directions.
+
+A message is sent as its length, the number of its descriptors, and the bytes of ``session.encode``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import selectors
+import socket
+import struct
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from lmres.errors import RecordError
+from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, Message, decode, encode
+from lmres.gemini.wire.loop import Loop
+
+HEAD = struct.Struct("!IB")
+_READ_BYTES = 1 << 18
+_MAX_UNSENT_BYTES = 64 << 20
+_MAX_FDS = 16
+
+
+def pack(message: Message, fds: int = 0) -> bytes:
+    """Return the bytes of a message that is sent with this number of descriptors."""
+    body = encode(message)
+    return HEAD.pack(len(body), fds) + body
+
+
+class MessageReader:
+    """Reads messages and their descriptors from a socket."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._bytes = bytearray()
+        self._fds: deque[int] = deque()
+
+    def read(self) -> tuple[Message, list[int]] | None:
+        """Wait for the next message and its descriptors, which the caller must close. Return None at the end.
+
+        Raises RecordError or OSError.
+        """
+        while (found := self.next()) is None:
+            if not self.receive():
+                return None
+        return found
+
+    def receive(self) -> bool:
+        """Read what has arrived. Return False if the other end has closed the connection. Raises OSError."""
+        data, fds, _, _ = socket.recv_fds(self._sock, _READ_BYTES, _MAX_FDS, socket.MSG_CMSG_CLOEXEC)
+        self._fds.extend(fds)
+        self._bytes += data
+        return bool(data)
+
+    def next(self) -> tuple[Message, list[int]] | None:
+        """Return the next complete message that was received, if there is one. Raises RecordError."""
+        if len(self._bytes) < HEAD.size:
+            return None
+        length, fds = HEAD.unpack_from(self._bytes)
+        if length > MAX_MESSAGE_BYTES:
+            raise RecordError(f"announced a message of {length} bytes, at most {MAX_MESSAGE_BYTES} are allowed")
+        end = HEAD.size + length
+        if len(self._bytes) < end:
+            return None
+        message = decode(self._bytes[HEAD.size : end])
+        del self._bytes[:end]
+        if fds > len(self._fds):
+            raise RecordError(f"announced {fds} descriptors, but {len(self._fds)} have arrived")
+        return message, [self._fds.popleft() for _ in range(fds)]
+
+    def close(self) -> None:
+        close_all(self._fds)
+
+
+def close_all(fds: deque[int] | list[int]) -> None:
+    while fds:
+        os.close(fds.pop())
+
+
+class VaultChannel:
+    """One connection. ``on_message`` gets complete, checked messages. ``on_close`` is called once, with the reason.
+
+    ``fds``: the newest descriptors that arrived. They are closed with the channel, unless they were taken out.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        sock: socket.socket,
+        *,
+        on_message: Callable[[VaultChannel, Message], None],
+        on_close: Callable[[VaultChannel, str], None],
+    ) -> None:
+        self._loop = loop
+        self._sock = sock
+        self.on_message = on_message
+        self.on_close = on_close
+        self._reader = MessageReader(sock)
+        self.fds: list[int] = []
+        self._unsent: deque[tuple[memoryview, list[int]]] = deque()
+        self._unsent_bytes = 0
+        self._is_heard = True
+        self.closed = False
+        sock.setblocking(False)
+        loop.watch(sock, self._ready)
+
+    def send(self, message: Message, fds: Sequence[int] = ()) -> None:
+        """Send a message as soon as the other end reads. The caller still owns the descriptors and may close them."""
+        if self.closed or not self._is_heard:
+            return
+        data = pack(message, len(fds))
+        self._unsent.append((memoryview(data), [os.dup(fd) for fd in fds]))
+        self._unsent_bytes += len(data)
+        if self._unsent_bytes > _MAX_UNSENT_BYTES:
+            self.close(f"the other end has left {self._unsent_bytes} bytes unread")
+        elif len(self._unsent) == 1:
+            self._flush()
+
+    def close(self, reason: str) -> None:
+        if self.closed:
+            return
+        self.closed = True
+        self._loop.unwatch(self._sock)
+        with contextlib.suppress(OSError):
+            self._sock.close()
+        self._drop_unsent()
+        self._reader.close()
+        close_all(self.fds)
+        self.on_close(self, reason)
+
+    def read_and_close(self, reason: str) -> None:
+        """Close the channel of a process that has ended, after the messages that it had sent."""
+        while not self.closed and self._read():
+            pass
+        self.close(reason)
+
+    def _drop_unsent(self) -> None:
+        for _, fds in self._unsent:
+            close_all(fds)
+        self._unsent.clear()
+
+    def _ready(self, events: int) -> None:
+        if events & selectors.EVENT_WRITE:
+            self._flush()
+        if events & selectors.EVENT_READ and not self.closed:
+            self._read()
+
+    def _flush(self) -> None:
+        """Send until the other end's buffer is full. The rest follows when the socket is writable again."""
+        while self._unsent:
+            data, fds = self._unsent[0]
+            try:
+                sent = socket.send_fds(self._sock, [data], fds) if fds else self._sock.send(data)
+            except BlockingIOError:
+                break
+            except ConnectionError:  # the other end is gone, but what it has sent is still to be read, and then the end
+                self._is_heard = False
+                self._drop_unsent()
+                break
+            except OSError as error:
+                self.close(f"{error.strerror or error}")
+                return
+            close_all(fds)
+            self._unsent_bytes -= sent
+            if sent < len(data):
+                self._unsent[0] = (data[sent:], [])
+            else:
+                self._unsent.popleft()
+        writing = selectors.EVENT_WRITE if self._unsent else 0
+        self._loop.watch(self._sock, self._ready, selectors.EVENT_READ | writing)
+
+    def _read(self) -> bool:
+        """Handle the messages that have arrived. Return False if there was nothing to read."""
+        try:
+            is_open = self._reader.receive()
+        except BlockingIOError:
+            return False
+        except OSError as error:
+            self.close(f"{error.strerror or error}")
+            return False
+        if not is_open:
+            self.close("the other end closed the connection")
+        try:
+            while not self.closed and (found := self._reader.next()) is not None:
+                message, fds = found
+                if fds:
+                    close_all(self.fds)
+                    self.fds = fds
+                self.on_message(self, message)
+        except RecordError as error:
+            self.close(str(error))
+        return True

@@ -1,0 +1,263 @@
+"""Read and change the records of a run from outside.
+
+An observer never creates a store and never keeps one alive: its connection declares the role "observer" when it opens.
+
+If there is no store, no such run, or a foreign service at the endpoint, the error is ``NoSuchRun``.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from types import TracebackType
+from typing import Protocol
+from urllib.parse import unquote
+
+from lmres.errors import (
+    ExitCode,
+    LmresError,
+    RecordError,
+    StoreLost,
+    StoreProtocolError,
+    StoreRefused,
+    StoreUnavailable,
+)
+from lmres.observer.live import Heartbeats
+from lmres.observer.run import LeaseEntry, RunSnapshot
+from lmres.observer.status import LeaseAge, RunStatus, status_of
+from lmres.policy.messages import listed, shown
+from lmres.rendezvous.options import encode_run_id, parse_store
+from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.joining import run_is_over
+from lmres.rendezvous.protocol.records import ROOT, Keys, Lease, RunConfig
+from lmres.rendezvous.protocol.view import View
+from lmres.store.address import StoreAddress
+from lmres.store.api import Compare, Get, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.open import open_store
+
+TIMEOUT_MS = 5_000
+MAX_TRIES = 8
+
+INTERVALS = 2.5
+"""Watch heartbeats for this many intervals. After as many the protocol calls a lease silent."""
+MIN_WATCH_S = 0.5
+MAX_WATCH_S = 5.0
+_READS_PER_INTERVAL = 5
+
+
+class NoSuchRun(LmresError):
+    """The run is not there: no store, a store without this run, or another service at the endpoint."""
+
+    exit_code = ExitCode.NO_SUCH_RUN
+
+
+class NoAnswer(NoSuchRun):
+    """The store did not answer in time. A write may or may not have happened."""
+
+
+class NothingListens(NoAnswer):
+    """No process listens at the store's endpoint."""
+
+
+class StoreAccess(Protocol):
+    """The part of a store that an observer uses."""
+
+    def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult: ...
+
+    def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class RunAddress:
+    """Where a run is, as it is given to torchrun: endpoint, run id and ``--rdzv-conf``, of which only the keys about
+    the store matter. Raises ConfigError if one is wrong."""
+
+    endpoint: str
+    run_id: str
+    conf: Mapping[str, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        _ = self.store
+
+    @property
+    def keys(self) -> Keys:
+        return Keys(run=encode_run_id(self.run_id))
+
+    @property
+    def store(self) -> StoreAddress:
+        return parse_store(self.endpoint, self.run_id, self.conf)
+
+
+class Observer:
+    """Reads a run and writes the records of an operator. For one thread. Each request takes at most ``TIMEOUT_MS``."""
+
+    def __init__(self, run: RunAddress, store: StoreAccess | None = None) -> None:
+        """``store`` replaces the run's store, for tests."""
+        self.run = run
+        self.keys = run.keys
+        self._revision = 0
+        client_id = f"observer-{uuid.uuid4().hex[:16]}"
+        self._store = store or open_store(run.store, client_id=client_id, role="observer")
+
+    def __enter__(self) -> Observer:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._store.close()
+
+    def read(self) -> RunSnapshot:
+        """Read all records of the run. Raises NoSuchRun."""
+        result = self._transact(Txn(success=tuple(Range(prefix=p) for p in self._prefixes)))
+        control, register, leases = result.reads
+        if not control and not register:
+            raise NoSuchRun(self._no_run_message())
+        view = View(keys=self.keys)
+        view.apply((*control, *register), result.revision)
+        return RunSnapshot(view=view, leases=self._by_node(leases))
+
+    def read_changes(self, before: RunSnapshot) -> RunSnapshot:
+        """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun.
+
+        Records that were deleted meanwhile stay in the snapshot.
+        """
+        view, config = before.view, self.keys.of(RunConfig)
+        # A later run with the same id has another configuration.
+        same_run = Compare(key=config, mod_revision=view.mod_revision(config))
+        changes = tuple(Range(prefix=p, min_mod_revision=view.revision + 1) for p in self._prefixes)
+        result = self._transact(Txn(compares=(same_run,), success=changes))
+        if not result.succeeded or result.revision < view.revision:
+            return self.read()
+        control, register, leases = result.reads
+        view.apply((*control, *register), result.revision)
+        return RunSnapshot(view=view, leases={**before.leases, **self._by_node(leases)})
+
+    def wait(self, prefixes: tuple[str, ...], timeout_ms: int) -> bool:
+        """Wait for a change of a record with one of these prefixes, since the last read. Return whether there was one
+        in time. Raises NoSuchRun."""
+        with self._explained():
+            return self._store.wait(prefixes, after_revision=self._revision, timeout_ms=timeout_ms)
+
+    def get(self, key: str) -> StoreEntry | None:
+        """Read one record of any kind."""
+        (found,) = self._transact(Txn(success=(Get(key=key),))).reads
+        return found[0] if found else None
+
+    def replace(self, entry: StoreEntry, value: str) -> bool:
+        """Write a record, unless it was changed since it was read. Return whether it was written."""
+        compare = Compare(key=entry.key, mod_revision=entry.mod_revision)
+        return self._transact(Txn(compares=(compare,), success=(Put(key=entry.key, value=value),))).succeeded
+
+    def read_leases(self) -> dict[str, LeaseEntry]:
+        """Read only the leases, by node id."""
+        result = self._transact(Txn(success=(Range(prefix=self.keys.leases),)))
+        return self._by_node(result.reads[0])
+
+    def status(self) -> RunStatus:
+        """Watch the heartbeats of the live nodes, then read all records."""
+        snapshot = self.read()
+        view = snapshot.view
+        live = [m.node_id for m in view.live_members()]
+        if run_is_over(view) or not live:
+            return status_of(snapshot, {})
+        interval_ms = view.config.heartbeat_interval_ms if view.config is not None else 500
+        heartbeats = watch_heartbeats(self.read_leases, nodes=live, interval_s=min(60_000, max(0, interval_ms)) / 1000)
+        return status_of(self.read(), heartbeats)
+
+    def update(
+        self, change: Callable[[RunSnapshot], tuple[Put, tuple[Compare, ...]] | None]
+    ) -> tuple[RunSnapshot, bool]:
+        """Read the records, let ``change`` compute what to write, and write it. Retry if another writer was faster.
+
+        ``change`` returns None if nothing has to be written. It is called again after a write with an unknown outcome.
+        Returns the records, the change included, and whether this call wrote it. Raises NoSuchRun.
+        """
+        written = False
+        for _ in range(MAX_TRIES):
+            snapshot = self.read()
+            wanted = change(snapshot)
+            if wanted is None:
+                return snapshot, written
+            put, compares = wanted
+            try:
+                result = self._transact(Txn(compares=compares, success=(put,)))
+            except NoAnswer:
+                written = True  # unknown: if the next read shows the change, it was most likely ours
+                continue
+            written = False
+            if result.succeeded:
+                revision = result.revision
+                entry = StoreEntry(key=put.key, value=put.value, create_revision=revision, mod_revision=revision)
+                snapshot.view.apply((entry,), revision)
+                return snapshot, True
+        raise NoAnswer(f"could not change run {shown(self.run.run_id)} in {MAX_TRIES} attempts; try again")
+
+    @property
+    def _prefixes(self) -> tuple[str, str, str]:
+        return self.keys.ctl, self.keys.reg, self.keys.leases
+
+    def _by_node(self, entries: tuple[StoreEntry, ...]) -> dict[str, LeaseEntry]:
+        leases = {}
+        for entry in entries:
+            lease = None
+            with suppress(RecordError):
+                lease = decode(Lease, entry.value)
+            leases[entry.key[len(self.keys.leases) :]] = LeaseEntry(lease=lease, revision=entry.mod_revision)
+        return leases
+
+    def _transact(self, txn: Txn) -> TxnResult:
+        with self._explained():
+            result = self._store.transact(txn, timeout_ms=TIMEOUT_MS)
+        self._revision = result.revision
+        return result
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        """Turn the errors of a store into NoSuchRun."""
+        where = f"no store at {shown(self.run.endpoint)}"
+        try:
+            yield
+        except StoreRefused as error:
+            why = "no process listens there; the run is over, has not started, or uses another endpoint"
+            raise NothingListens(f"{where}: {why} (for a run that is over, use lmres incidents --events)") from error
+        except StoreUnavailable as error:
+            raise NoAnswer(f"{where}: {error}") from error
+        except StoreLost as error:
+            raise NoSuchRun(f"the store at {shown(self.run.endpoint)} has ended: {error}") from error
+        except StoreProtocolError as error:
+            raise NoSuchRun(f"{where}: {error}") from error
+
+    def _no_run_message(self) -> str:
+        """Say that the run is not in the store, and name the runs that are."""
+        others: set[str] = set()
+        with suppress(LmresError):
+            result = self._transact(Txn(success=(Range(prefix=f"{ROOT}/"),)))
+            others = {entry.key[len(ROOT) + 1 :].partition("/")[0] for entry in result.reads[0]}
+        there = f"; runs there: {listed(sorted(map(unquote, others)))}" if others else ""
+        return f"no run {shown(self.run.run_id)} in the store at {shown(self.run.endpoint)} (--rdzv-id){there}"
+
+
+def watch_heartbeats(
+    read: Callable[[], dict[str, LeaseEntry]],
+    *,
+    nodes: Collection[str],
+    interval_s: float,
+    clock: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], None] = time.sleep,
+) -> dict[str, LeaseAge]:
+    """Measure the age of each node's heartbeat by watching the leases, until every node has sent one."""
+    start = clock()
+    heartbeats = Heartbeats()
+    heartbeats.observe(read(), start)
+    limit_s = min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
+    pause_s = min(0.5, max(0.02, interval_s / _READS_PER_INTERVAL))
+    while not heartbeats.moved(nodes) and clock() - start < limit_s:
+        sleep(pause_s)
+        heartbeats.observe(read(), clock(), time.time())
+    return heartbeats.ages(nodes, clock())

@@ -1,0 +1,10 @@
+"""The paths under which lmres 0.1 offered the observer, such as ``lmres.observer.edge.observer``. They still work."""
+
+import sys
+
+from lmres.observer import client as observer
+from lmres.observer import event_files, requests
+
+__all__ = ["event_files", "observer", "requests"]
+
+sys.modules.update({f"{__name__}.{name}": globals()[name] for name in __all__})

@@ -1,0 +1,59 @@
+"""Read the event files of agents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from lmres.errors import ConfigError, RecordError
+from lmres.observer.events import AgentEvent, parse_event
+from lmres.observer.run import Unreadable
+from lmres.policy.messages import shown
+
+FILE_NAME = "events.jsonl"
+MAX_LINE_BYTES = 1 << 20
+MAX_PROBLEMS = 100
+
+
+def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Unreadable, ...]]:
+    """Read event files, given directly or by their folder. Raises ConfigError for any other path.
+
+    Returns the events about incidents in order of time, and the unreadable lines, for example the last line of an agent
+    that was killed while it wrote.
+    """
+    events: list[AgentEvent] = []
+    problems: list[Unreadable] = []
+    for path in (file for given in paths for file in _files(given)):
+        try:
+            for number, line in enumerate(_lines(path), 1):
+                try:
+                    event = parse_event(line)
+                except RecordError as error:
+                    if len(problems) < MAX_PROBLEMS:
+                        problems.append(Unreadable(key=f"{path} line {number}", problem=str(error)))
+                    continue
+                if event.is_relevant:
+                    events.append(event)
+        except OSError as error:
+            raise ConfigError(f"--events {path}: can not be read ({error.strerror})") from error
+    return sorted(events, key=lambda e: e.time), tuple(problems)
+
+
+def _files(given: str | Path) -> list[Path]:
+    """Return the file, or those in the folder, the older one first."""
+    path = Path(given)
+    files = [path / f"{FILE_NAME}.1", path / FILE_NAME] if path.is_dir() else [path]
+    there = [file for file in files if file.is_file()]
+    if not there:
+        found = f"no {FILE_NAME} in the folder" if path.is_dir() else "no such file"
+        raise ConfigError(f"--events {shown(str(path))}: {found}; give an agent's state_dir or its {FILE_NAME}")
+    return there
+
+
+def _lines(path: Path) -> Iterator[bytes]:
+    """Yield the lines. One that is too long for an event is cut, because the path may be a checkpoint by mistake."""
+    with path.open("rb") as file:
+        while line := file.readline(MAX_LINE_BYTES):
+            yield line
+            while not line.endswith(b"\n") and (line := file.readline(MAX_LINE_BYTES)):
+                pass

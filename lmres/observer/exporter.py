@@ -1,0 +1,219 @@
+"""Serve the metrics of an agent to Prometheus, and send them to OpenTelemetry.
+
+The agent hands over its events and rounds. A thread of its own computes the values from them, and other threads answer
+requests. So neither a slow client nor a missing collector delays the agent, and a failure here ends only the metrics.
+
+The definitions are those of ``lmres.observer.metrics``, for both.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+import queue
+import socket
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from pkgutil import resolve_name
+from typing import Any
+
+from lmres import __version__
+from lmres.observer.metrics import COMMON_LABELS, METRICS, Figures, Metric, Values
+from lmres.rendezvous.agent.worker_group import now_ms
+from lmres.rendezvous.protocol.rounds import Inputs, Outcome
+from lmres.system.addresses import is_loopback
+from lmres.system.listen import ANY, Ports, listen_on
+
+log = logging.getLogger("lmres")
+
+MAX_QUEUED = 10_000
+CLOSE_S = 2.0
+CLIENT_S = 5.0
+"""How long to wait for a client that sends or reads nothing."""
+MORE_PORTS = 32
+"""How many ports after the one of the policy are tried, for further agents on this host."""
+
+
+class AgentMetrics:
+    """The metrics of one agent. ``add_event`` and ``add_round`` may be called from any thread, take microseconds and
+    never raise."""
+
+    def __init__(self, *, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> None:
+        """``port``: for Prometheus, 0 for none. ``address``: this host's own. ``ports``: those that the site opens."""
+        self._labels = dict(zip(COMMON_LABELS, (run_id, node_id), strict=True))
+        self._port, self._address, self._ports = port, address, ports
+        self._figures = Figures()
+        self._lock = threading.Lock()  # never held while anything is sent
+        self._queue: queue.Queue[Callable[[], None] | None] = queue.Queue(MAX_QUEUED)
+        self._server: Any = None
+        self._provider: Any = None
+        self._over = threading.Event()
+        try:
+            threading.Thread(target=self._run, name="lmres-metrics", daemon=True).start()
+        except RuntimeError as error:  # no more threads
+            log.warning("there are no metrics: %s; training continues", error)
+            self._over.set()
+
+    def add_event(self, event: Mapping[str, Any]) -> None:
+        self._put(partial(self._figures.add_event, event))
+
+    def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None:
+        self._put(partial(self._figures.add_round, outcome, inputs, slot))
+
+    def close(self) -> None:
+        """Send the last values and end. Takes a limited time."""
+        self._put(None)
+        self._over.wait(CLOSE_S)
+
+    def values(self) -> Values:
+        with self._lock:
+            return self._figures.values(now_ms())
+
+    def _put(self, change: Callable[[], None] | None) -> None:
+        if not self._over.is_set():
+            with contextlib.suppress(queue.Full):  # the metrics then lack something; the agent does not wait
+                self._queue.put_nowait(change)
+
+    def _run(self) -> None:
+        for begin in (self._serve, self._send):
+            try:
+                begin()
+            except Exception:  # one of the two may still work
+                log.warning("some metrics are missing; training continues", exc_info=True)
+        try:
+            while (self._server or self._provider) and (change := self._queue.get()) is not None:
+                with self._lock:
+                    change()
+        except Exception:
+            log.warning("the metrics have failed and are off; training continues", exc_info=True)
+        if self._provider is not None:
+            self._provider.shutdown(CLOSE_S * 1000)
+        self._over.set()
+        if self._server is not None:
+            self._server.shutdown()
+            self._server.server_close()
+
+    # -- Prometheus ---------------------------------------------------------------------------------------------------
+
+    def _serve(self) -> None:
+        """Answer requests for ``/metrics`` in another thread, one after the other."""
+        if not self._port:
+            return
+        try:
+            from prometheus_client import CollectorRegistry
+        except ImportError:
+            log.warning(
+                "observe.prometheus_port: there are no metrics, because prometheus-client is not installed. To have "
+                "them, run: pip install prometheus-client"
+            )
+            return
+        try:
+            listener = listen_for_prometheus(self._address, self._port, self._ports)
+        except OSError as error:
+            log.warning("observe.prometheus_port: there are no metrics, because no port can be used: %s", error)
+            return
+        registry = CollectorRegistry()
+        registry.register(self)
+        self._server = _server(listener, registry)
+        threading.Thread(target=self._server.serve_forever, name="lmres-prometheus", daemon=True).start()
+        port = listener.getsockname()[1]
+        why = f" ({self._port} is taken)" if port != self._port else ""
+        host = f"[{self._address}]" if ":" in self._address else self._address
+        log.info("metrics for Prometheus: http://%s:%d/metrics%s", host, port, why)
+
+    def collect(self) -> Iterator[Any]:
+        """Return the metrics as the library of Prometheus wants them."""
+        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+
+        values, common = self.values(), tuple(self._labels.values())
+        for metric in METRICS:
+            family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+            found = family(metric.name, metric.help, labels=(*COMMON_LABELS, *metric.labels))
+            for labels, value in values.get(metric.name, {}).items():
+                found.add_metric((*common, *labels), value)
+            if found.samples:
+                yield found
+
+    # -- OpenTelemetry ------------------------------------------------------------------------------------------------
+
+    def _send(self) -> None:
+        """Send the metrics from time to time, in a thread of the library. Its variables say where and how often."""
+        if not sends_to_collector():
+            return
+        protocol = _variable("PROTOCOL") or "http/protobuf"
+        package = "grpc" if protocol == "grpc" else "http"
+        try:
+            from opentelemetry.sdk.metrics import MeterProvider
+            from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
+
+            exporter = resolve_name(f"opentelemetry.exporter.otlp.proto.{package}.metric_exporter:OTLPMetricExporter")
+        except ImportError as error:
+            log.info("the metrics are not sent to the OTLP endpoint, because a package is not installed: %s", error)
+            return
+        logging.getLogger("opentelemetry").setLevel(logging.ERROR)  # else each try to reach a lost collector is logged
+        self._provider = MeterProvider([PeriodicExportingMetricReader(exporter())], shutdown_on_exit=False)
+        meter = self._provider.get_meter("lmres", __version__)
+        for metric in METRICS:
+            create = meter.create_observable_counter if metric.kind == "counter" else meter.create_observable_gauge
+            create(metric.name, [partial(self._observe, metric)], description=metric.help)
+        log.info("the metrics are sent to the OTLP endpoint")
+
+    def _observe(self, metric: Metric, _options: object) -> Iterable[Any]:
+        from opentelemetry.metrics import Observation
+
+        for labels, value in self.values().get(metric.name, {}).items():
+            yield Observation(value, {**self._labels, **dict(zip(metric.labels, labels, strict=True))})
+
+
+def sends_to_collector() -> bool:
+    """Return whether the variables of OpenTelemetry name a place for metrics."""
+    is_off = (
+        os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or os.environ.get("OTEL_METRICS_EXPORTER") == "none"
+    )
+    return bool(_variable("ENDPOINT")) and not is_off
+
+
+def _variable(name: str) -> str:
+    """Return a setting of the exporter. The one for metrics wins over the general one."""
+    return os.environ.get(f"OTEL_EXPORTER_OTLP_METRICS_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
+
+
+def listen_for_prometheus(address: str, port: int, ports: Ports) -> socket.socket:
+    """Listen on this port. If another agent has it, take the first free one of the site's ports, or else of the next
+    ones. Raises OSError.
+
+    Prometheus may use another network than the training, so the port is open on all addresses. A run that uses only the
+    loopback address stays there.
+    """
+    first, last = ports if ports != ANY else (port + 1, min(65535, port + MORE_PORTS))
+    place = address if is_loopback(address) else "::" if ":" in address else ""
+    for each in (port, *range(first, last + 1)):
+        try:
+            return listen_on(place, (each, each))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    raise OSError(errno.EADDRINUSE, f"{port} and {first} to {last} are taken")
+
+
+def _server(listener: socket.socket, registry: Any) -> Any:
+    """Return a server with one thread, so that many clients can not use up the memory of the agent."""
+    from http.server import HTTPServer
+
+    from prometheus_client import MetricsHandler
+
+    class Handler(MetricsHandler):
+        timeout = CLIENT_S
+
+    class Server(HTTPServer):
+        def handle_error(self, request: object, client: object) -> None:
+            log.debug("a request for metrics of %s has failed", client, exc_info=True)
+
+    Handler.registry = registry
+    server = Server(listener.getsockname()[:2], Handler, bind_and_activate=False)
+    server.socket.close()
+    server.socket = listener
+    return server

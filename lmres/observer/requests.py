@@ -1,0 +1,217 @@
+"""Ask a run for something: to drain or readmit a node, or to stop.
+
+A request is a record in the store, and the agents act on it. The answer also says what they will do, as computed by
+``decide`` from the same records. This is a forecast: another failure may come first.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from lmres.errors import ConfigError, ExitCode, LmresError
+from lmres.observer.client import NoSuchRun, Observer
+from lmres.observer.run import Role, RunSnapshot, all_members, next_decision, node_role, run_policy, run_state
+from lmres.policy.messages import listed, nearest_name, shown
+from lmres.policy.schema import Policy
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.joining import run_is_over
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.decide import Commit
+from lmres.rendezvous.protocol.records import Finished, Hold, Member, StopRequest
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import Compare, Put
+
+Kind = Literal["drain", "readmit"]
+_POLL_S = 0.25
+
+
+class NotEnded(LmresError):
+    """The run has not ended in time after the stop request. It may still end."""
+
+    exit_code = ExitCode.TRAINING_FAILED
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HoldResult:
+    """What happened to the node. ``replaced_by`` is the standby that will take its slot."""
+
+    node_id: str
+    kind: Kind
+    changed: bool
+    role: str
+    generation: int
+    message: str
+    replaced_by: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopResult:
+    """What happened to the run. ``agents``: those that had not ended when the request was written."""
+
+    run_id: str
+    changed: bool
+    over: bool
+    reason: str
+    agents: tuple[str, ...]
+    ended: bool
+    message: str
+    waited_s: float | None = None
+
+
+def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> HoldResult:
+    """Write the Hold record if it changes anything. Raises ConfigError (no such node) or NoSuchRun (run over)."""
+    keys = observer.keys
+
+    def change(snapshot: RunSnapshot) -> tuple[Put, tuple[Compare, ...]] | None:
+        view = snapshot.view
+        _member(view, node_id)  # raises ConfigError for an unknown node
+        if run_is_over(view):
+            raise NoSuchRun(f"the run {shown(observer.run.run_id)} is over: {run_state(view).reason}")
+        if _is_held(view, node_id, kind):
+            return None
+        generation = view.generation
+        hold = Hold(node_id=node_id, kind=kind, generation=generation, reason=reason)
+        # Fail if a new plan was committed meanwhile: a readmission must not undo a later quarantine.
+        fenced = (keys.of(Hold, node_id), keys.of(Finished), keys.of(Plan, generation + 1))
+        return Put(key=keys.of(Hold, node_id), value=encode(hold)), _unchanged(view, *fenced)
+
+    snapshot, changed = observer.update(change)
+    view = snapshot.view
+    role, successor = node_role(view, _member(view, node_id)), None
+    if kind == "readmit":
+        message = _readmitted(view, node_id, role, changed)
+    else:
+        successor = _successor(view, node_id, role)
+        message = _drained(view, node_id, role, successor)
+        if not changed:
+            message = f"{node_id} is already being drained: {message}"
+    return HoldResult(
+        node_id=node_id,
+        kind=kind,
+        changed=changed,
+        role=role.name,
+        generation=view.generation,
+        message=message,
+        replaced_by=successor,
+    )
+
+
+def _unchanged(view: View, *keys: str) -> tuple[Compare, ...]:
+    """Return the conditions that these records are still as they were read."""
+    return tuple(Compare(key=key, mod_revision=view.mod_revision(key)) for key in keys)
+
+
+def _member(view: View, node_id: str) -> Member:
+    member = view.member(node_id)
+    if member is None:
+        raise no_such_node(node_id, [m.node_id for m in all_members(view)])
+    return member
+
+
+def no_such_node(node_id: str, known: Sequence[str]) -> ConfigError:
+    """Return the error for a node id that the run does not have."""
+    near = nearest_name(node_id, known)
+    there = "" if near.startswith("valid here") else f" valid here: {listed(known)}"
+    return ConfigError(f"no node {shown(node_id)} in this run; {near}{there}")
+
+
+def _is_held(view: View, node_id: str, kind: Kind) -> bool:
+    hold = view.hold(node_id)
+    drained = hold is not None and hold.kind == "drain"
+    return drained if kind == "drain" else not drained and view.quarantine_reason(node_id) is None
+
+
+def _successor(view: View, node_id: str, role: Role) -> str | None:
+    """Return the standby that takes the slot of a drained node."""
+    decision = next_decision(view)
+    if role.name != "active" or not isinstance(decision, Commit):
+        return None
+    return next((n.node_id for n in decision.plan.active if n.slot == role.slot and n.node_id != node_id), None)
+
+
+def _drained(view: View, node_id: str, role: Role, successor: str | None) -> str:
+    """Say what happens to the drained node, and to its slot if it has one."""
+    parked = how_parked(node_id, run_policy(view.config))
+    if role.name == "active" and successor is not None:
+        return f"standby {successor} takes slot {role.slot} of {node_id} now; {parked}"
+    if role.name == "active":
+        return f"there is no standby: {node_id} keeps slot {role.slot} and trains until one joins; then {parked}"
+    if role.name == "gone":
+        return f"{node_id} has left the run; if it comes back, {parked}"
+    return f"{node_id} gets no slot from now on; {parked}"
+
+
+def how_parked(node_id: str, policy: Policy | None) -> str:
+    """Say what becomes of a drained node."""
+    if policy is not None and policy.recovery.quarantined == "exit":
+        return f"the agent of {node_id} then exits with code 69 (recovery.quarantined is exit)"
+    return f"{node_id} stays out of use until 'lmres readmit {node_id}'"
+
+
+def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
+    words = {"active": f"active in slot {role.slot}", "joined": "waiting for the run to start", "standby": "a standby"}
+    now = words.get(role.name, role.name)
+    if not changed:
+        return f"nothing to do: {node_id} is {now}, neither drained nor quarantined"
+    return {
+        "active": f"{node_id} keeps slot {role.slot} and is no longer drained",
+        "gone": f"{node_id} has left the run; it may join again when its agent is started",
+        "dismissed": f"{node_id} may be used again, but its agent is ending: {role.reason}",
+    }.get(role.name, f"{node_id} is {now} again")
+
+
+def stop_run(observer: Observer, reason: str) -> StopResult:
+    """Write a stop request, unless there is one already or the run is over."""
+    keys = observer.keys
+
+    def change(snapshot: RunSnapshot) -> tuple[Put, tuple[Compare, ...]] | None:
+        view = snapshot.view
+        if run_is_over(view) or view.stop_request() is not None:
+            return None
+        put = Put(key=keys.of(StopRequest), value=encode(StopRequest(reason=reason)))
+        return put, _unchanged(view, keys.of(StopRequest), keys.of(Finished))
+
+    snapshot, changed = observer.update(change)
+    view = snapshot.view
+    live, state, request = tuple(m.node_id for m in view.live_members()), run_state(view), view.stop_request()
+    why = request.reason if request is not None else state.reason
+    if run_is_over(view):
+        message = f"the run has already {state.name} ({state.reason})"
+    elif changed:
+        message = f"the run is being stopped: its {len(live)} agents stop their workers and exit with code 1"
+    else:
+        message = f"the run is already being stopped ({why})"
+    return StopResult(
+        run_id=observer.run.run_id,
+        changed=changed,
+        over=run_is_over(view),
+        reason=why,
+        agents=live,
+        ended=not live,
+        message=message,
+    )
+
+
+def wait_for_end(
+    observer: Observer,
+    timeout_s: float,
+    *,
+    clock: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], None] = time.sleep,
+) -> float:
+    """Wait until the last agent has left, and with it the store. Returns the seconds waited. Raises NotEnded."""
+    start = clock()
+    while True:
+        try:
+            left = [m.node_id for m in observer.read().view.live_members()]
+        except NoSuchRun:
+            left = []
+        waited = clock() - start
+        if not left:
+            return waited
+        if waited >= timeout_s:
+            raise NotEnded(f"the run has not ended within {timeout_s:g} s; agents still running: {listed(left)}")
+        sleep(min(_POLL_S, timeout_s - waited))

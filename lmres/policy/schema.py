@@ -1,0 +1,327 @@
+"""The policy: one immutable tree of settings that says how a run protects itself and reacts to failures.
+
+All agents of a run must have the same policy, or they would decide differently about the same evidence. So an agent
+reads its policy file once, at start, and compares the digest with that of the run. If they differ, a message names the
+fields. Unknown fields are errors: an ignored typo would silently switch a protection off.
+
+Each field is declared once, below: its type has its limits, and ``setting`` gives the default and the description.
+``lmres.policy.strict_yaml`` reads a file by these declarations, and msgspec derives the JSON Schema from them. Every
+number has limits, so none is infinite or NaN. Durations are measured with the local monotonic clock.
+"""
+
+# ruff: noqa: RUF009 - the calls in the defaults declare fields: they return dataclass fields.
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Annotated, Any, Final, Literal, TypeAlias, get_args
+
+import msgspec
+import yaml
+from msgspec import Meta
+
+from lmres.policy.messages import shown
+from lmres.policy.strict_yaml import Section, StrictDumper, read_section
+
+SCHEMA_VERSION: Final = 1
+MIN_HEARTBEATS_PER_TIMEOUT: Final = 3
+"""With fewer than three, one lost packet and one late thread together look like a dead node."""
+
+Auto: TypeAlias = Literal["auto"]
+AUTO: Final[Auto] = "auto"
+
+MAX_SECONDS: Final = 1e8
+Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
+Count: TypeAlias = Annotated[int, Meta(ge=1, le=2**31 - 1)]
+Fraction: TypeAlias = Annotated[float, Meta(gt=0, lt=1)]
+Line: TypeAlias = Annotated[str, Meta(min_length=1, max_length=4096, pattern=r"^(?![\s\S]*[\x00-\x1f\x7f])")]
+"""A text without control characters."""
+_DOTTED = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
+ClassPath: TypeAlias = Annotated[
+    str, Meta(max_length=4096, pattern=rf"^{_DOTTED}:{_DOTTED}$(?!\n)", examples=["package.module:Class"])
+]
+
+Reaction: TypeAlias = Literal["report", "replace"]
+HealthCheck: TypeAlias = Literal["memory", "disk", "cpu", "gpu", "network"]
+
+
+def setting(default: Any, text: str) -> Any:
+    """Declare the default and the description of a field. Returns Any, so that a type checker sees the field's type."""
+    return field(default=default, metadata={"description": text})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatPolicy(Section):
+    """How dead agents are noticed."""
+
+    interval_s: Annotated[float, Meta(ge=0.01, le=MAX_SECONDS)] = setting(
+        0.5, "Time between two heartbeats of an agent."
+    )
+    timeout_s: Annotated[float, Meta(ge=0.03, le=MAX_SECONDS)] = setting(
+        5.0, "An agent without a heartbeat for this long counts as lost; at least 3 * interval_s."
+    )
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        least = MIN_HEARTBEATS_PER_TIMEOUT * self.interval_s
+        # A little less is accepted: 3 * 0.1 is 0.30000000000000004, and a user who wrote 0.3 is right.
+        if self.timeout_s < least * (1 - 1e-9):
+            yield (
+                "timeout_s",
+                f"found {self.timeout_s:g} with interval_s {self.interval_s:g}; allowed: at least "
+                f"{MIN_HEARTBEATS_PER_TIMEOUT} * interval_s = {least:g}, so that one late heartbeat "
+                f"does not look like a dead node; raise timeout_s or lower interval_s",
+            )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workers(Section):
+    """Worker processes."""
+
+    stop_grace_s: Seconds = setting(
+        5.0, "Time from SIGTERM to SIGKILL when a worker and its child processes are stopped."
+    )
+    save_grace_s: Seconds = setting(
+        60.0, "How long a worker that is writing a checkpoint of the program may go on before it is stopped."
+    )
+    warm: bool = setting(
+        True, "Fork restarted workers from a process that has already imported what the program needs."
+    )
+    preload: bool = setting(
+        False, "Fork the first workers too. For programs that set no environment variables before they import torch."
+    )
+    resume: Literal["auto", "exact", "framework", "env", "fast_forward", "none"] = setting(
+        "auto", "How an unchanged program gets back to its step; exact: end the run if that is not possible."
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Durable(Section):
+    """Checkpoints in files."""
+
+    directory: Line | None = setting(
+        None, "Folder for durable checkpoints, on a file system that all hosts share; null: none."
+    )
+    interval_steps: Count = setting(100, "Optimizer steps between two durable checkpoints.")
+    keep: Count = setting(2, "Number of durable checkpoints to keep.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checkpoint(Section):
+    """Copies of the training state."""
+
+    enabled: bool = setting(True, "Keep copies of the training state in host memory.")
+    interval_steps: Count | Auto = setting(
+        AUTO, "Optimizer steps between two captures; auto: as few as overhead_budget allows, at most 5 s of steps."
+    )
+    overhead_budget: Fraction = setting(
+        0.01, "Share of the step time that protection should cost. It sets only how often the state is captured."
+    )
+    replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
+        2, "Copies of each state in host memory, in different failure domains; the host's own copy counts."
+    )
+    memory_limit_fraction: Fraction = setting(0.5, "Fraction of the host's available memory that the copies may use.")
+    durable: Durable = Durable()
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        every = self.interval_steps
+        if self.durable.directory is not None and every != AUTO and self.durable.interval_steps < every:
+            yield (
+                "durable.interval_steps",
+                f"found {self.durable.interval_steps}; allowed: at least checkpoint.interval_steps = "
+                f"{every}, because a durable checkpoint is written from a captured one",
+            )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Straggler(Section):
+    """Ranks that are slower than their peers."""
+
+    slowdown: Annotated[float, Meta(gt=1, le=1e6)] = setting(
+        1.5, "A rank that is this many times slower than its peers is a straggler."
+    )
+    windows: Count = setting(3, "Consecutive time windows in which it must be slow.")
+    action: Reaction = setting("report", "Report the rank only, or replace its node.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Corruption(Section):
+    """Wrong results or flipped bits that raise no error."""
+
+    interval_steps: Count = setting(10, "Optimizer steps between two replays. Every captured state is compared, too.")
+    replay: bool = setting(True, "Replay: compute parts of the model again, and compare the results between replicas.")
+    action: Reaction = setting("replace", "Report the rank only, or replace its node.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HealthPolicy(Section):
+    """Health checks of hosts."""
+
+    interval_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] = setting(
+        5.0, "Time between two health checks of a host."
+    )
+    checks: tuple[HealthCheck, ...] = setting(get_args(HealthCheck), "Built-in checks to run.")
+    command: Line | None = setting(
+        None, "A command of your own; an exit code other than 0 means that the host is unhealthy."
+    )
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        if len(set(self.checks)) < len(self.checks):
+            yield "checks", f"found {shown(list(self.checks))}; allowed: each check at most once"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Detection(Section):
+    """Detection of failures that do not crash."""
+
+    enabled: bool = setting(True, "Look for hangs, stragglers, corruption and unhealthy hosts.")
+    hang_timeout_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] | Auto = setting(
+        AUTO, "Time without progress that counts as a hang; auto: derived from the observed steps."
+    )
+    straggler: Straggler = Straggler()
+    corruption: Corruption = Corruption()
+    health: HealthPolicy = HealthPolicy()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recovery(Section):
+    """Decisions about failures."""
+
+    evidence_window_s: Seconds = setting(0.5, "How long to wait for more evidence before a decision.")
+    node_strikes: Count = setting(2, "Crashes and hangs of workers on one node before the node is replaced.")
+    strikes_window_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
+        3600.0, "Time after which a crash or hang no longer counts for node_strikes."
+    )
+    no_progress_limit: Count = setting(
+        3, "How often the same failure may happen without a new step; then the run ends."
+    )
+    on_no_standby: Literal["wait", "shrink", "fail"] = setting(
+        "wait", "What to do when a node is lost and there is no standby."
+    )
+    quarantined: Literal["park", "exit"] = setting("park", "What the agent of a quarantined node does: wait, or exit.")
+    leave_within_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
+        25.0, "Time from a signal to the end of the agent, state saved; less than the scheduler's grace period."
+    )
+    rehearse_at_step: Count | None = setting(
+        None, "Restart the workers once at this step, without a lost step, to prove the way back; null: never."
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quorum(Section):
+    """Settings of mode quorum."""
+
+    min_replicas: Count = setting(1, "With fewer replicas, training waits.")
+    replica_nodes: Count = setting(1, "Nodes in one replica.")
+    world: Literal["fixed", "dynamic"] = setting(
+        "fixed", "fixed: standbys fill up to MIN nodes; dynamic: any number of replicas."
+    )
+    algorithm: Literal["ddp", "local_sgd", "diloco"] = setting(
+        "ddp", "ddp: average the gradients of each step. Others: train apart, and average the parameters now and then."
+    )
+    sync_every: Count = setting(64, "Optimizer steps between two averages of local_sgd or diloco.")
+    backend: Literal["gloo", "nccl"] = setting(
+        "gloo", "What reduces the tensors of GPUs between replicas. nccl has not run on a GPU yet."
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observe(Section):
+    """Logs and metrics."""
+
+    prometheus_port: Annotated[int, Meta(ge=0, le=65535)] = setting(0, "Port for Prometheus metrics; 0: none.")
+    log_level: Literal["debug", "info", "warning", "error"] = setting(
+        "info", "Lowest level of messages that are logged."
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy(Section):
+    """The whole policy. Every field has a default, so a file that holds only the schema version is complete."""
+
+    schema_version: Literal[1] = setting(SCHEMA_VERSION, "Version of this file format.")
+    mode: Literal["restart", "quorum"] = setting(
+        "restart",
+        "restart: after a failure all workers start again; quorum: the other replicas go on.",
+    )
+    heartbeat: HeartbeatPolicy = HeartbeatPolicy()
+    workers: Workers = Workers()
+    checkpoint: Checkpoint = Checkpoint()
+    detection: Detection = Detection()
+    recovery: Recovery = Recovery()
+    quorum: Quorum = Quorum()
+    observe: Observe = Observe()
+    adapter: ClassPath | None = setting(
+        None, "Your adapter for a training framework that lmres does not know, as package.module:Class; null: none."
+    )
+
+
+def parse_policy(text: str, *, source: str) -> Policy:
+    """Parse a policy file. ``source`` names it in messages.
+
+    Raises ConfigError that lists the problems (20 at most), each with line, field, value and what is allowed.
+    """
+    return read_section(text, Policy, source=f"policy {source}", version="schema_version")
+
+
+def policy_to_dict(policy: Policy) -> dict[str, Any]:
+    """Convert the policy to plain data, in the order of declaration."""
+    plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(policy))
+    return plain
+
+
+def policy_to_yaml(policy: Policy) -> str:
+    """Convert the policy to YAML. ``parse_policy`` reads it back to an equal policy."""
+    return yaml.dump(policy_to_dict(policy), Dumper=StrictDumper, sort_keys=False, width=1 << 20)
+
+
+def policy_schema() -> dict[str, Any]:
+    """Return the JSON Schema (draft 2020-12) of a policy file, without the rules between fields."""
+    schema = msgspec.json.schema(Policy)
+    _describe(Policy(), schema["$defs"])
+    schema["$defs"]["Policy"]["required"] = ["schema_version"]
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": "lmres policy", **schema}
+
+
+def _describe(section: Section, definitions: dict[str, Any]) -> None:
+    """Complete the definition of a section: descriptions of its fields, and no other fields."""
+    definition = definitions[type(section).__name__]
+    definition["additionalProperties"] = False
+    for declared in fields(section):
+        definition["properties"][declared.name].update(declared.metadata)
+        if isinstance(declared.default, Section):
+            _describe(declared.default, definitions)
+
+
+def policy_digest(policy: Policy) -> str:
+    """Return the SHA-256 of the policy. Equal policies have equal digests on every host and Python."""
+    canonical = json.dumps(policy_to_dict(policy), sort_keys=True, separators=(",", ":"))
+    return hashlib.sha256(canonical.encode()).hexdigest()
+
+
+def diff_policies(
+    mine: Mapping[str, Any], theirs: Mapping[str, Any], sides: tuple[str, str] = ("mine", "theirs")
+) -> list[str]:
+    """List the fields that differ, sorted, each as ``dotted.field: mine X, theirs Y``, with ``sides`` as words.
+
+    ``theirs`` may come from another version. A field that one side does not have is shown as absent.
+    """
+    left, right = dict(_flatten(mine, "")), dict(_flatten(theirs, ""))
+    lines = []
+    for name in sorted(left.keys() | right.keys()):
+        ours = shown(left[name]) if name in left else "absent"
+        other = shown(right[name]) if name in right else "absent"
+        # Compare the types too: 1, 1.0 and True are equal in Python, but not in a policy.
+        if ours != other or left.get(name) != right.get(name):
+            lines.append(f"{name}: {sides[0]} {ours}, {sides[1]} {other}")
+    return lines
+
+
+def _flatten(tree: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, object]]:
+    for name, value in tree.items():
+        if isinstance(value, Mapping) and value:
+            yield from _flatten(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", value

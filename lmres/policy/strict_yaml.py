@@ -1,0 +1,228 @@
+"""Read declared settings from YAML strictly, and report every mistake with its line.
+
+Usual YAML loaders hide mistakes: the last of two equal keys wins silently, ``1:30`` is ninety, ``010`` is eight, ``no``
+is false, a merge key or an alias changes a distant field, and a few lines of aliases can fill the memory. The rules
+here:
+
+* Size, number of items and depth are limited. This is checked on the flat event stream, before any recursive code runs.
+* Anchors, aliases, explicit tags and merge keys are refused, because they make a policy hard to read.
+* Unquoted values mean what they mean in YAML 1.2: JSON's numbers, ``true``, ``false``, ``null``. All others are text.
+* One message lists all mistakes in the order of their lines, each with line, field, value and remedy.
+
+msgspec checks each value against the type of its field.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import MISSING, dataclass, field, fields
+from typing import Any, TypeVar, get_args, get_type_hints
+
+import msgspec
+import yaml
+
+from lmres.errors import ConfigError
+from lmres.policy.messages import allowed, nearest_name, shown
+
+MAX_CHARS = 256 * 1024
+MAX_EVENTS = 20_000
+MAX_DEPTH = 16
+MAX_REPORTED = 20
+
+_TAG = "tag:yaml.org,2002:"
+_FLOAT = re.compile(
+    r"^(?:[-+]?(?:(?:0|[1-9][0-9]*)(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN))$"
+)
+
+
+class _Loader(yaml.SafeLoader):
+    """A loader that gives unquoted values the meaning of YAML 1.2. The first pattern that matches decides."""
+
+
+_Loader.yaml_implicit_resolvers = {}
+_Loader.add_implicit_resolver(f"{_TAG}null", re.compile(r"^(?:~|null|Null|NULL|)$"), ["~", "n", "N", ""])
+_Loader.add_implicit_resolver(f"{_TAG}bool", re.compile(r"^(?:true|True|TRUE|false|False|FALSE)$"), list("tTfF"))
+_Loader.add_implicit_resolver(f"{_TAG}int", re.compile(r"^[-+]?(?:0|[1-9][0-9]*)$"), list("-+0123456789"))
+_Loader.add_implicit_resolver(f"{_TAG}float", _FLOAT, list("-+.0123456789"))
+
+
+class StrictDumper(yaml.SafeDumper):
+    """A writer whose output has the same meaning for this reader and for YAML 1.1 readers."""
+
+
+# PyYAML recognises a float by its dot, so it would write the text "1e3" without quotes.
+StrictDumper.add_implicit_resolver(f"{_TAG}float", _FLOAT, list("-+.0123456789"))
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """Base class of a group of settings, whose fields are values, other sections or lists of sections."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (field, problem) for each broken rule that no type expresses. Each field is valid by itself."""
+        return iter(())
+
+
+AnySection = TypeVar("AnySection", bound=Section)
+
+
+def read_section(text: str, section: type[AnySection], *, source: str, version: str) -> AnySection:
+    """Read the section from a text with one YAML document. Raises ConfigError with every problem found.
+
+    ``version`` names the field that must be there. If its value is wrong, nothing else is reported: a file of another
+    version has other fields.
+    """
+    reader = _Reader()
+    built: AnySection | None = None
+    try:
+        root = reader.compose(text)
+        if root is not None and reader.is_version(root, section, version):
+            built = reader.section(root, section, "")
+    except yaml.MarkedYAMLError as error:
+        reader.add(error.problem_mark or error.context_mark, f"not YAML: {error.problem or error.context}")
+    except yaml.reader.ReaderError as error:
+        line = len(f"{text[: max(error.position, 0)]}.".splitlines())
+        reader.problems.append((line, f"not YAML: {error.reason} (character U+{int(error.character):04X})"))
+    except (ValueError, OverflowError, IndexError) as error:
+        # PyYAML raises these itself, for example for "\UFFFFFFFF".
+        reader.add(None, f"not YAML: {error}")
+    if built is None or reader.problems:
+        raise ConfigError(reader.message(source))
+    return built
+
+
+@dataclass(slots=True)
+class _Reader:
+    """Builds sections from nodes, and collects the problems with their lines."""
+
+    problems: list[tuple[int, str]] = field(default_factory=list)
+
+    def add(self, mark: Any, text: str) -> None:
+        self.problems.append((mark.line + 1 if mark is not None else 1, text))
+
+    def message(self, source: str) -> str:
+        found = sorted(self.problems, key=lambda problem: problem[0])
+        head = f"{source}: {len(found)} problem{'s' if len(found) != 1 else ''}"
+        lines = [f"  line {line}: {text}" for line, text in found[:MAX_REPORTED]]
+        if len(found) > MAX_REPORTED:
+            lines.append(f"  and {len(found) - MAX_REPORTED} more; correct these first")
+        return "\n".join([head, *lines])
+
+    def compose(self, text: str) -> yaml.MappingNode | None:
+        """Return the root node of the only document, or None after adding a problem."""
+        if len(text) > MAX_CHARS:
+            self.add(None, f"found {len(text)} characters; allowed: at most {MAX_CHARS}")
+            return None
+        depth = 0
+        for number, event in enumerate(yaml.parse(text, Loader=_Loader)):
+            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+            if depth > MAX_DEPTH or number > MAX_EVENTS:
+                limit = f"deeper than {MAX_DEPTH} levels" if depth > MAX_DEPTH else f"more than {MAX_EVENTS} items"
+                self.add(event.start_mark, f"found {limit}; this file is a small tree: remove what does not belong")
+                return None
+            if isinstance(event, yaml.AliasEvent):
+                self._refuse(event, f"the alias *{event.anchor}", "write the value out")
+            elif isinstance(event, (yaml.ScalarEvent, yaml.CollectionStartEvent)):
+                if event.anchor is not None:
+                    self._refuse(event, f"the anchor &{event.anchor}", "remove it")
+                if event.tag is not None:
+                    self._refuse(event, f"the tag {shown(event.tag)}", "remove it")
+        if self.problems:
+            return None
+        root = yaml.compose(text, Loader=_Loader)
+        if isinstance(root, yaml.MappingNode):
+            return root
+        if root is None or root.tag == f"{_TAG}null":
+            self.add(None, "the document is empty; write at least 'schema_version: 1'")
+        else:
+            allowed_here = "a mapping of fields such as 'schema_version: 1'"
+            self.add(root.start_mark, f"found {_node_shown(root)}; allowed: {allowed_here}")
+        return None
+
+    def _refuse(self, event: yaml.Event, found: str, remedy: str) -> None:
+        self.add(event.start_mark, f"found {found}; allowed: plain values only, {remedy}")
+
+    def is_version(self, root: yaml.MappingNode, section: type[Section], name: str) -> bool:
+        """Return whether the document has the right version. If not, this is the only problem."""
+        kind = get_type_hints(section, include_extras=True)[name]
+        node = next((value for key, value in root.value if key.value == name), None)
+        if node is None:
+            self.add(root.start_mark, f"{name}: missing; add '{name}: {allowed(msgspec.json.schema(kind))}'")
+        else:
+            self._value(node, kind, name)
+        return not self.problems
+
+    def section(self, node: yaml.MappingNode, section: type[AnySection], prefix: str) -> AnySection | None:
+        """Build the section, or return None after adding problems."""
+        kinds = get_type_hints(section, include_extras=True)
+        values: dict[str, object] = {}
+        marks: dict[str, Any] = {}
+        before = len(self.problems)
+        for key, value in node.value:
+            if not isinstance(key, yaml.ScalarNode):
+                where = prefix or "the document"
+                self.add(
+                    key.start_mark, f"{where}: found {_node_shown(key)} as a field name; allowed: {', '.join(kinds)}"
+                )
+                continue
+            name: str = key.value
+            path = f"{prefix}{name if name.isidentifier() and len(name) <= 64 else shown(name)}"
+            if name in marks:
+                self.add(key.start_mark, f"{path}: given twice, first in line {marks[name].line + 1}; remove one")
+            elif name not in kinds:
+                hint = nearest_name(name, kinds)
+                self.add(key.start_mark, f"{path}: unknown field with value {_node_shown(value)}; {hint}")
+            else:
+                values[name] = self._field(value, kinds[name], path)
+            marks.setdefault(name, key.start_mark)
+        for each in fields(section):
+            if each.default is MISSING and each.name not in marks:
+                wanted = allowed(msgspec.json.schema(kinds[each.name]))
+                self.add(node.start_mark, f"{prefix}{each.name}: missing; allowed: {wanted}")
+        if len(self.problems) > before:
+            return None
+        built = section(**values)
+        for name, problem in built.problems():
+            self.add(marks.get(name.split(".")[0], node.start_mark), f"{prefix}{name}: {problem}")
+        return built
+
+    def _field(self, node: yaml.Node, kind: Any, path: str) -> object:
+        """Return the value of one field, or None after adding a problem."""
+        item = next(iter(get_args(kind)), None)
+        if isinstance(item, type) and issubclass(item, Section):  # tuple[item, ...]
+            if isinstance(node, yaml.SequenceNode):
+                return tuple(self._field(each, item, f"{path}[{n}]") for n, each in enumerate(node.value, 1))
+            wanted = f"a list of mappings of {', '.join(get_type_hints(item))}"
+            self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
+            return None
+        if not (isinstance(kind, type) and issubclass(kind, Section)):
+            return self._value(node, kind, path)
+        if isinstance(node, yaml.MappingNode):
+            return self.section(node, kind, f"{path}.")
+        names = ", ".join(get_type_hints(kind))
+        wanted = f"a mapping of {names}; remove the line for the defaults"
+        self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
+        return None
+
+    def _value(self, node: yaml.Node, kind: Any, path: str) -> object:
+        found = _node_shown(node)
+        try:
+            if not isinstance(node, yaml.MappingNode):
+                value = _Loader("").construct_object(node, deep=True)
+                found = shown(value)
+                return msgspec.convert(value, kind)
+        except (msgspec.ValidationError, yaml.constructor.ConstructorError, ValueError):
+            pass  # ValueError: thousands of digits
+        self.add(node.start_mark, f"{path}: found {found}; allowed: {allowed(msgspec.json.schema(kind))}")
+        return None
+
+
+def _node_shown(node: yaml.Node) -> str:
+    if isinstance(node, yaml.MappingNode):
+        return "a mapping"
+    if isinstance(node, yaml.SequenceNode):
+        return "a list"
+    text = shown(node.value)
+    is_plain = isinstance(node, yaml.ScalarNode) and node.style is None
+    return text[1:-1] if is_plain and node.value and text[1:-1] == node.value else text

@@ -1,0 +1,1 @@
+"""Collectives between replicas that survive the loss of a replica."""

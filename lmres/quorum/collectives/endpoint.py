@@ -1,0 +1,160 @@
+"""Connect a process to the other replicas, through the store of the run."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import sys
+import uuid
+from dataclasses import dataclass
+from datetime import timedelta
+
+import torch.distributed as dist
+
+from lmres.errors import ConfigError
+from lmres.quorum.collectives import gloo
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.epoch import Replica
+from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.membership import Membership
+from lmres.rendezvous.agent.connect import StoreConnection, connect
+from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
+from lmres.rendezvous.options import parse_options, split_conf
+from lmres.rendezvous.protocol.records import Keys
+from lmres.store.api import Store
+from lmres.system.auth import read_secret
+from lmres.system.listen import ANY, Ports
+
+log = logging.getLogger("lmres")
+
+ENDPOINT = "LMRES_QUORUM_ENDPOINT"
+CONF = "LMRES_QUORUM_CONF"
+"""As ``--rdzv-conf``: the keys about the store, such as ``store_type=etcd,secret_file=/etc/lmres``, and ``ports``."""
+RUN = "LMRES_QUORUM_RUN"
+ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
+"""As ``--local-addr``."""
+_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankPlace:
+    """Where this process is. ``slot``: the slot of its replica, -1 for any. ``rank`` and ``ranks``: its place in the
+    replica, and how many processes the replica has. ``meeting``: a store for these alone, new to this start of them;
+    None if there is only one."""
+
+    slot: int
+    rank: int
+    ranks: int
+    meeting: dist.Store | None
+
+
+def join_replicas(
+    place: RankPlace,
+    store: Store,
+    root: str,
+    address: str,
+    *,
+    size: int,
+    timeout_s: float,
+    takes_over: bool = False,
+    deletes: bool = False,
+    ports: Ports = ANY,
+    secret_file: str | None = None,
+    lost_after_s: float = math.inf,
+) -> tuple[Membership, Replicas]:
+    """Return this process's view of the members, and its place among them. It has not joined yet.
+
+    ``root``: the folder of the records. ``address``: this host's, for the other replicas. ``size``: the number of
+    slots. ``timeout_s``: how long a replica may be silent before the others continue without it. ``takes_over``: a
+    replica that still runs in this slot is replaced. ``deletes``: the last replica deletes the records when it leaves.
+    ``lost_after_s``: see ``Membership``.
+    """
+    gloo.local_address = address
+    life, pulse, local = uuid.uuid4().hex, Pulse(address, ports).address, None
+    pulses: tuple[str, ...] = (pulse,)
+    if place.meeting is not None:
+        life, pulses = _introduce(place, place.meeting, life, pulse)
+        local = GlooGroup(dist.PrefixStore("local", place.meeting), place.rank, place.ranks)
+    me = Replica(slot=place.slot, life=life, pulses=pulses)
+    groups = f"{root}groups/"
+    membership = Membership(
+        store.clone(),
+        f"{root}workers",
+        me,
+        rank=place.rank,
+        timeout_s=timeout_s,
+        takes_over=takes_over,
+        deletes=root if deletes else "",
+        groups=groups,
+        lost_after_s=lost_after_s,
+    )
+
+    def open_store(prefix: str) -> RunStore:
+        return RunStore(store.clone(), groups + prefix)
+
+    return membership, Replicas(
+        me, size, membership, open_store, rank=place.rank, local=local, secret=read_secret(secret_file)
+    )
+
+
+def endpoint() -> str:
+    """Return host and port of the store. Raises ConfigError if none is named."""
+    found = os.environ.get(ENDPOINT, "")
+    if not found:
+        raise ConfigError(
+            f"{ENDPOINT} is not set: give it host:port, the same for all replicas. The first replica on that host"
+            " starts the store there"
+        )
+    return found
+
+
+def connect_replica(place: RankPlace, *, timeout_s: float) -> tuple[Membership, Replicas, StoreConnection]:
+    """Join the replicas at the endpoint (see ``join_replicas``), and return its store too. Raises ConfigError and
+    StoreLost."""
+    run = os.environ.get(RUN, "quorum")
+    config = {"timeout": _TIMEOUT_S, **split_conf(os.environ.get(CONF, ""))}
+    options = parse_options(
+        endpoint=endpoint(), run_id=run, min_nodes=1, max_nodes=2, local_addr=os.environ.get(ADDRESS), config=config
+    )
+    folder = prepare_state_dir(default_state_dir(run_id=run, node_id="replicas"))
+    found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
+    if found.server is None and (found.upkeep is None or options.is_host is False):  # else the store writes there
+        with contextlib.suppress(OSError):
+            folder.rmdir()
+    membership, replicas = join_replicas(
+        place,
+        found.store,
+        Keys(run=options.run_key).quorum,
+        found.address,
+        size=1,
+        timeout_s=timeout_s,
+        deletes=options.store.type == "etcd" and options.is_host is not False,  # agents pass False, and delete them
+        ports=options.ports,
+        secret_file=options.store.secret_file,
+        lost_after_s=options.read_timeout_s,
+    )
+    return membership, replicas, found
+
+
+def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = False) -> None:
+    """End this process's part in the training. A program that ends with an error has not finished."""
+    error = sys.exc_info()[1]
+    is_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
+    has_finished = not has_failed and (error is None or is_exit) and not hasattr(sys, "last_type")
+    if has_finished:
+        replicas.finish()
+    membership.leave(has_finished=has_finished)
+    replicas.stop()
+
+
+def _introduce(place: RankPlace, store: dist.Store, life: str, pulse: str) -> tuple[str, tuple[str, ...]]:
+    """Return the life and the pulses of all ranks of this replica, which they tell each other."""
+    store.set_timeout(timedelta(seconds=_TIMEOUT_S))
+    store.set(f"pulse/{place.rank}", pulse)
+    if place.rank == 0:
+        store.set("life", life)
+    return store.get("life").decode(), tuple(store.get(f"pulse/{rank}").decode() for rank in range(place.ranks))

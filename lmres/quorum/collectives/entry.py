@@ -1,0 +1,97 @@
+"""The step after which all ranks enter a new epoch.
+
+The ranks of a replica depend on each other, so a newcomer must get the state of the same step from all of them. While
+the training goes on, the ranks agree on a step a little ahead, through the run's store. A rank that reaches this step
+before all have answered waits there.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable
+
+from lmres.quorum.collectives.torch_store import RunStore
+
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
+
+
+class Entry:
+    """``store`` must be new to this epoch. ``ranks``: the number of processes in all its replicas. ``step`` returns how
+    many steps this process has made, None if it does not train now. It changes only while ``changed`` is held. The step
+    is a multiple of ``every``."""
+
+    def __init__(
+        self, store: RunStore, ranks: int, changed: threading.Condition, step: Callable[[], int | None], every: int = 1
+    ) -> None:
+        self._store, self._ranks = store, ranks
+        self._changed, self._step, self._every = changed, step, every
+        self._promised = -1
+        self._is_agreed = False
+
+    def agree(self) -> None:
+        """Agree on a step with the others. Returns also when ``close`` is called before that. Raises RuntimeError if
+        the store fails. Then all ranks need a new epoch, because this one did not answer."""
+        store = self._store
+        try:
+            if store.add("connected", 1) == self._ranks:
+                store.set("all", "1")
+            store.get("all")  # a rank that can not connect must not delay the training
+            for attempt in itertools.count():
+                if self._attempt(f"{attempt}/", ahead=1 << attempt):
+                    return
+        except RuntimeError:
+            if not store.is_closed:
+                self.close()
+                raise
+
+    def _attempt(self, key: str, ahead: int) -> bool:
+        store, wanted = self._store, self._proposed(f"{key}step", ahead)
+        with self._changed:
+            step = self._step()
+            is_late = step is not None and step >= wanted
+            self._promised = -1 if is_late else wanted
+        if is_late:
+            store.set(f"{key}late", "1")
+        if store.add(f"{key}answers", 1) == self._ranks:
+            store.set(f"{key}result", "late" if store.check([f"{key}late"]) else "agreed")
+        is_agreed = store.get(f"{key}result") == b"agreed"
+        with self._changed:
+            self._is_agreed = is_agreed
+            if not is_agreed:
+                self._promised = -1
+            self._changed.notify_all()
+        return is_agreed
+
+    def _proposed(self, key: str, ahead: int) -> int:
+        """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
+        pause_s = _FIRST_PAUSE_S  # the others may stand still until this rank has answered
+        while (step := self._step()) is None:
+            if self._store.check([key]):
+                return int(self._store.get(key))
+            with self._changed:
+                self._changed.wait(pause_s)
+            pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
+        return int(self._store.compare_set(key, "", str(-(-(step + ahead) // self._every) * self._every)))
+
+    def is_after(self, step: int) -> bool:
+        """Return whether all ranks enter after this step, which this process has just completed."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_agreed or self._promised != step)
+            return self._promised == step
+
+    def was_missed(self, step: int) -> bool:
+        """Return once that the agreed step is before this one. A rank that was in a meeting has agreed to any step."""
+        with self._changed:
+            is_missed = self._is_agreed and 0 <= self._promised < step
+            if is_missed:
+                self._promised = -1
+            return is_missed
+
+    def close(self) -> None:
+        """End the agreement. No rank waits for it any more."""
+        self._store.close()
+        with self._changed:
+            if not self._is_agreed:
+                self._promised = -1
+            self._changed.notify_all()

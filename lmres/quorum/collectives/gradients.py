@@ -1,0 +1,127 @@
+"""DDP's gradients as one unit for each backward.
+
+DDP's reducer starts a collective for each bucket of gradients while the backward still computes. The program's group
+passes them on at once, but answers all of them together, in a callback at the end of the backward that runs before the
+reducer's own. Until then each parameter's ``grad`` still holds the local gradient. So if a replica dies, the buckets
+are filled again from there, without having kept a copy.
+
+This needs ``gradient_as_bucket_view=False``, because otherwise ``grad`` lies in the bucket.
+
+Reentrant activation checkpointing runs backwards within the backward, each with its own callbacks. The reducer queues
+its callback with the last bucket, so the group does that too.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import torch
+from torch._C._distributed_c10d import Work
+from torch.distributed import distributed_c10d
+
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.program_group import ProgramGroup, in_backward
+from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
+
+
+class GradientGroup(ProgramGroup):
+    """The process group of one DDP module."""
+
+    has_equal_values = True
+
+    def __init__(self, *args: Any, **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self.ddp: Any = None
+        self._reductions = Reductions(self.replicas, self.units, has_all_ranks=self._local is not None)
+        self._buckets = 0
+        self._layout: list[list[torch.Tensor]] = []
+        self._first_backward = -1
+        self._elements = 0
+        """The size of all buckets. 0 if ``_fill`` can not fill them: then each is a unit, and is copied first."""
+        self._elements_left = 0
+        self._last_weight = self._kept_weight = 1.0
+
+    def serve(self, ddp: Any) -> None:
+        """Reduce the gradients of this module, which is complete now."""
+        self.ddp, self.keeps_own = ddp, self.replicas.trains_alone
+        parameters, are_sparse = ddp._build_params_for_reducer()
+        if not any(are_sparse) and not ddp._delay_all_reduce_params and all(map(_is_plain, parameters)):
+            self._elements = sum(parameter.numel() for parameter in parameters)
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+        is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.trains_alone
+        if not in_backward() or is_ordinary or self._uses_join() or self._is_delayed():
+            return super().allreduce(tensors, opts)
+        if not self._reductions:
+            self._buckets, self._layout, self._elements_left = 0, [], self._elements
+        (tensor,) = tensors
+        if tensor.is_floating_point():
+            restore, scale = functools.partial(self._fill, tensor, self._buckets), self._missing
+            self._buckets += 1
+            self._elements_left -= tensor.numel()
+            if self._elements_left <= 0:
+                torch.autograd.Variable._execution_engine.queue_callback(self._reductions.finish)
+        else:  # the map of used parameters
+            restore, scale = functools.partial(tensor.copy_, tensor.clone()), lambda living: 1.0
+        return self._reductions.start(
+            Reduction(
+                tensor=tensor, options=opts, restore=restore, scale=scale, answer=LaterWork(tensors), value=tensors
+            )
+        )
+
+    def _uses_join(self) -> bool:
+        """Return whether ``join()`` has been used, where a rank without data answers each bucket by itself."""
+        return bool(self.ddp._join_config.enable)
+
+    def keep_weight(self) -> None:
+        """Count this member in the next backward as in the last sum, because the reducer divides by that sum."""
+        self._kept_weight = self._last_weight
+
+    def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
+        if in_backward() and self._uses_join() and not self.ddp._divide_by_initial_world_size:
+            return self._kept_weight
+        self._last_weight = super()._weight(group, tensor)
+        return self._last_weight
+
+    def _is_delayed(self) -> bool:
+        """Return whether the reducer waits for each bucket in its own callback, so that it must be answered at once.
+        With ``static_graph`` it does that in the first backward."""
+        if self.ddp.static_graph and self._first_backward < 0:
+            self._first_backward = torch._C._current_graph_task_id()
+        return bool(self._first_backward == torch._C._current_graph_task_id())
+
+    def _missing(self, living: int) -> float:
+        """Return what makes a mean over the living replicas of a sum that was divided by the number of all."""
+        return self._slots / living
+
+    def _fill(self, flat: torch.Tensor, index: int) -> None:
+        """Fill a bucket as the reducer did."""
+        if not self._layout:  # once for each repeat, because torch allocates all gradients
+            self._layout = [bucket.parameters() for bucket in self.ddp.reducer._get_zeros_like_grad_buckets()]
+        offset = 0
+        for parameter in self._layout[index]:
+            part = flat.as_strided(parameter.shape, parameter.stride(), offset)
+            if parameter.grad is None:
+                part.zero_()
+            else:
+                torch.mul(parameter.grad, 1.0 / self.size(), out=part)
+            offset += parameter.numel()
+
+
+def make_refillable(settings: dict[str, Any]) -> None:
+    """Change the arguments of a DDP module, so that its buckets can be filled again after a death."""
+    settings["gradient_as_bucket_view"] = False
+    settings.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
+
+
+def _is_plain(parameter: torch.Tensor) -> bool:
+    """Return whether a bucket holds the gradient with the parameter's own type and strides."""
+    return not parameter.is_complex() and torch.empty_like(parameter, device="meta").stride() == parameter.stride()
+
+
+def ddp_modules() -> dict[int, Any]:
+    """Return the DDP modules that join replicas, by the number of their group. The program may never call them:
+    ``replicate()`` hides its one."""
+    groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup))
+    return {group.units.group: group.ddp for group in groups if group.ddp is not None}

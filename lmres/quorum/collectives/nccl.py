@@ -1,0 +1,221 @@
+"""A group of replicas that reduces the tensors of its GPUs with NCCL.
+
+NCCL may not notice a death, and an aborted collective ends as if it had succeeded. Its wrong values may even reach a
+member that has not aborted yet. So a gloo group of the same members carries everything else:
+
+* *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end.
+* *Gate.* The host waits until the kernels have ended, then for a barrier of gloo. A member aborts only after it has cut
+  its connections. So if the barrier ends, no member had aborted, and the optimizer may use the result.
+* *New start.* Each epoch has new communicators. If one member can not create its own, all members use gloo.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from lmres.errors import LmresError
+from lmres.quorum.collectives.gloo import FOREVER, GlooGroup, GroupBroken, reducing
+
+log = logging.getLogger("lmres")
+
+START_S = 120.0
+"""How long NCCL may take to create a communicator."""
+ABORT_S = 60.0
+_LAUNCH_S = 1.0
+_POLL_S = 0.0001
+_WATCHDOG = (
+    "ASYNC_ERROR_HANDLING",
+    "BLOCKING_WAIT",
+    "DUMP_ON_TIMEOUT",
+    "ENABLE_MONITORING",
+    "PROPAGATE_ERROR",
+    "DESYNC_DEBUG",
+    "WAIT_TIMEOUT_DUMP_MILSEC",
+)
+
+
+@contextlib.contextmanager
+def _only_reporting() -> Iterator[None]:
+    """Let torch's watchdog only report the errors of a group that is created now, and neither sleep nor end the
+    process."""
+    names = [f"TORCH_NCCL_{name}" for name in _WATCHDOG]
+    before = {name: os.environ[name] for name in names if name in os.environ}
+    os.environ.update(dict.fromkeys(names, "0"))
+    level = dist.get_debug_level()
+    dist.set_debug_level(dist.DebugLevel.OFF)
+    try:
+        yield
+    finally:
+        dist.set_debug_level(level)
+        for name in names:
+            del os.environ[name]
+        os.environ.update(before)
+
+
+class Communicator:
+    """All calls of NCCL and CUDA, for one GPU. The first all-reduce connects, and waits for all members."""
+
+    def __init__(self, store: dist.Store, rank: int, size: int, device: torch.device) -> None:
+        options = dist.ProcessGroupNCCL.Options()
+        options._timeout = FOREVER
+        with _only_reporting():
+            self._group = dist.ProcessGroupNCCL(store, rank, size, options)
+        self._stream = torch.cuda.Stream(device)
+
+    @staticmethod
+    def accepts(tensor: torch.Tensor) -> bool:
+        return bool(tensor.is_cuda and tensor.is_floating_point() and not tensor.is_sparse and tensor.is_contiguous())
+
+    def all_reduce(self, tensor: torch.Tensor, operation: Any) -> Callable[[], bool]:
+        """Start an all-reduce. Return a function that says whether its kernel has ended."""
+        with torch.cuda.device(tensor.device):
+            work = self._group.allreduce([tensor], reducing(operation))
+            with torch.cuda.stream(self._stream):  # the program's stream must not wait, because it still computes
+                work.wait()
+        has_ended: Callable[[], bool] = self._stream.record_event().query
+        return has_ended
+
+    def has_failed(self) -> bool:
+        return bool(self._group.get_error().name != "SUCCESS")
+
+    def abort(self) -> None:
+        self._group.abort()
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Kernel:
+    has_ended: Callable[[], bool]
+
+
+class NcclUse:
+    """What all groups of one process share. Create it before the program uses NCCL."""
+
+    def __init__(self) -> None:
+        self.is_possible = True
+        """False after a start of NCCL has failed. Each further one could delay the training for ``START_S``."""
+        # Else NCCL connects within later collectives, and waits there for a dead member.
+        os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
+        # Else the program's own first group ends the process, minutes after an error of any other group.
+        os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
+
+
+class NcclGroup(GlooGroup):
+    """See ``GlooGroup``. ``in_thread`` runs a function in a thread with the given name."""
+
+    def __init__(
+        self,
+        store: dist.Store,
+        rank: int,
+        size: int,
+        connect_s: float,
+        *,
+        use: NcclUse,
+        in_thread: Callable[[Callable[[], None], str], None],
+    ) -> None:
+        super().__init__(store, rank, size, connect_s)
+        self._store, self._use, self._in_thread = dist.PrefixStore("nccl", store), use, in_thread
+        self._device: torch.device | None = None
+        self._communicator: Communicator | None = None
+        self._launching = threading.Lock()
+
+    def start(self, collective: str, *args: Any) -> Any:
+        communicator = self._communicator_for(args[0]) if collective == "allreduce" else None
+        if communicator is None:
+            return super().start(collective, *args)
+        (tensor,), options = args
+        with self._launching:
+            if self._cut.is_set():
+                raise GroupBroken("the group was cut")
+            try:
+                kernel = _Kernel(communicator.all_reduce(tensor, options.reduceOp))
+            except dist.DistBackendError as error:
+                self.cut()
+                raise GroupBroken(str(error)) from error
+        self._running.append(kernel)
+        return kernel
+
+    def wait(self, works: list[Any], end_s: float = math.inf, meanwhile: Callable[[], None] | None = None) -> None:
+        super().wait(works, end_s, meanwhile)
+        if any(isinstance(work, _Kernel) for work in works):
+            super().wait([self.start("barrier")], end_s, meanwhile)
+
+    def free(self) -> None:
+        super().free()
+        self._communicator = None
+
+    def _wait(self, work: Any, end_s: float, meanwhile: Callable[[], None] | None) -> None:
+        if not isinstance(work, _Kernel):
+            super()._wait(work, end_s, meanwhile)
+            return
+        while not work.has_ended() and not self._cut.wait(_POLL_S):
+            if self._communicator is None or self._communicator.has_failed():
+                self.cut()
+            self._while_waiting(end_s, meanwhile)
+        deadline = time.monotonic() + ABORT_S
+        while not work.has_ended():  # it could overwrite the tensor after that is filled again
+            if time.monotonic() > deadline:
+                raise LmresError(f"NCCL still runs {ABORT_S:g} s after its abort. Check the GPU {self._device}")
+            time.sleep(_POLL_S)
+
+    def _communicator_for(self, tensors: list[torch.Tensor]) -> Communicator | None:
+        """Return the communicator that reduces these tensors, None if gloo must. The first use connects it."""
+        if len(tensors) != 1 or not Communicator.accepts(tensors[0]):
+            return None
+        if self._device is None:
+            self._device = tensors[0].device
+            self._communicator = self._open(self._device)
+        return self._communicator if tensors[0].device == self._device else None
+
+    def _open(self, device: torch.device) -> Communicator | None:
+        """Return a connected communicator, None if a member can not create one. Raises GroupBroken."""
+        if not self._is_true_for_all(self._use.is_possible):
+            return None
+        first: list[Callable[[], bool]] = []
+        errors: list[Exception] = []
+
+        def serve(communicator: Communicator) -> None:
+            """Connect, which blocks if a member dies. Abort here too: one abort may wait for that of another group."""
+            try:
+                first.append(communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM))
+            except Exception as error:
+                errors.append(error)
+            self._cut.wait()
+            if self._launching.acquire(timeout=_LAUNCH_S):  # a launch that is stuck needs the abort
+                self._launching.release()
+            communicator.abort()
+
+        try:
+            communicator = Communicator(self._store, self.rank, self.size, device)
+            self._in_thread(lambda: serve(communicator), "lmres-nccl")
+        except (AttributeError, RuntimeError, ValueError) as error:  # AttributeError: this torch has no NCCL
+            errors.append(error)
+        end_s = time.monotonic() + START_S
+        while not errors and not (first and first[0]()) and not self._cut.wait(_POLL_S):
+            self._while_waiting(math.inf, None)
+            if time.monotonic() > end_s:
+                errors.append(TimeoutError(f"no connection within {START_S:g} s"))
+        if self._is_true_for_all(not errors):
+            return communicator
+        log.warning(
+            "NCCL does not start between the replicas (%s). They use gloo, which is slower; NCCL_DEBUG=WARN shows more",
+            str(errors[0]) if errors else "it has failed on another one",  # the error would keep the group alive
+        )
+        self._use.is_possible = False
+        self.cut()  # the first kernel of a member may still run
+        raise GroupBroken("NCCL does not start")
+
+    def _is_true_for_all(self, is_true: bool) -> bool:
+        vote = torch.tensor(int(is_true))
+        self.wait([self.start("allreduce", [vote], reducing(dist.ReduceOp.MIN))])
+        return bool(vote)

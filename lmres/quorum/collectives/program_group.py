@@ -1,0 +1,283 @@
+"""What an unchanged program holds as its gloo process group: it outlives the replicas in it.
+
+For the program, ranks and sizes never change. While a slot is missing, the next living replica *plays* it, so every
+answer is one that a complete group could have given:
+
+==================  ==================================================================
+``all_reduce``      a sum counts the player twice; minimum, maximum and product: the living
+``all_gather``      the player's entry stands in the missing place
+``broadcast``       a value that only the missing source has can not be played: all replicas
+                    begin again from their newest stored state, with a new source
+``scatter``         as ``broadcast``; the part of a missing rank is dropped
+``barrier``         the living
+gradients of DDP    the mean over the living members (``gradients.py``)
+==================  ==================================================================
+
+Each collective is one unit (``replicas.Units``). It is complete when the call returns, also with ``async_op=True``.
+
+If replicas have several ranks, a group has either all ranks, or those with the same place in each replica. The first
+kind combines the ranks of this replica in a second collective, which needs no repetition: if one of them dies, so does
+the replica. It must come last. If another replica dies, its part may be in the result of one place and not in that of
+another, and all ranks here must get the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import Work
+
+from lmres.adapters.runtime.any_source import may_come_from_any
+from lmres.quorum.collectives.gloo import GlooGroup, reducing
+from lmres.quorum.collectives.reductions import LaterWork
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.units import Units, overwrite, writable
+from lmres.quorum.epoch import players
+
+_LIVING_ONLY = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
+
+
+def in_backward() -> bool:
+    return bool(torch._C._current_graph_task_id() != -1)
+
+
+REFUSED = (
+    "all_gather_single_coalesced",
+    "all_to_all_single",
+    "allgather_coalesced",
+    "allgather_into_tensor_coalesced",
+    "allreduce_coalesced",
+    "alltoall",
+    "alltoall_base",
+    "reduce_scatter",
+    "reduce_scatter_single",
+    "reduce_scatter_single_coalesced",
+    "reduce_scatter_tensor_coalesced",
+    "_reduce_scatter_base",
+    "send",
+    "recv",
+    "recv_anysource",
+)
+
+
+class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
+    """Takes the place of ``ProcessGroupGloo`` and ``ProcessGroupNCCL``, with their arguments. ``replicas`` is set for
+    the class before torch makes the first group, or given."""
+
+    replicas: Replicas
+    Options: Any = None
+    """Those of ``ProcessGroupNCCL``, which torch makes. They have no effect."""
+    has_equal_values = False
+    """Whether any replica can take the place of a missing source."""
+    keeps_own = False
+    """Whether each replica keeps its own values in a broadcast."""
+
+    def __init__(
+        self,
+        store: dist.Store | None,
+        rank: int,
+        size: int,
+        options: object = None,
+        *,
+        timeout: timedelta | None = None,
+        replicas: Replicas | None = None,
+    ) -> None:
+        super().__init__(rank, size)
+        if replicas is not None:
+            self.replicas = replicas
+        self._slots = self.replicas.size
+        self._local = self.replicas.local if size != self._slots else None
+        self._ranks = self._local.size if self._local is not None else 1
+        self._needs_all: str | None = None
+        self.units: Units = self.replicas.new_group()
+        # torch asks which backend serves a device. No collective reaches this one.
+        placeholder = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout=timedelta(days=1))
+        for device in ("cpu", "cuda") if torch.cuda.is_available() else ("cpu",):
+            self._register_backend(torch.device(device), dist.ProcessGroup.BackendType.GLOO, placeholder)
+        self._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
+        self.options = placeholder.options
+
+    def getBackendName(self) -> str:
+        return "gloo"
+
+    def _set_sequence_number_for_group(self) -> None:
+        """Do nothing: units are counted instead."""
+
+    @contextmanager
+    def needing_all(self, why: str) -> Iterator[None]:
+        """Play no missing slot within this block: all replicas begin again instead."""
+        before, self._needs_all = self._needs_all, why
+        try:
+            yield
+        finally:
+            self._needs_all = before
+
+    # -- collectives --------------------------------------------------------------------------------------------------
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+        tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors  # torch's own method accepts both
+        opts = opts if isinstance(opts, dist.AllreduceOptions) else reducing(opts or dist.ReduceOp.SUM)
+        if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not have it
+            self.allreduce(tensors)
+            for tensor in tensors:
+                with writable(tensor) as memory:
+                    memory.div_(self.size())
+            return _done(tensors)
+        if self.replicas.trains_alone and in_backward():
+            self._in_replica("allreduce", tensors, opts)
+            for tensor in tensors:
+                with writable(tensor) as memory:
+                    memory.mul_(self._slots)  # the sum if all replicas had this gradient
+            return _done(tensors)
+        mine = [t.detach().clone() for t in tensors]
+
+        def attempt(group: GlooGroup) -> None:
+            is_of_living = any(opts.reduceOp == each for each in _LIVING_ONLY)  # ``in`` never finds a reduceOp
+            for tensor, own in zip(tensors, mine, strict=True):
+                weight = 1.0 if is_of_living else self._weight(group, own)
+                overwrite(tensor, own * weight if weight != 1.0 else own)
+            group.wait([group.start("allreduce", tensors, opts)])
+
+        self._run(attempt, tensors)
+        self._in_replica("allreduce", tensors, opts)
+        return _done(tensors)
+
+    def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any = None) -> Work:
+        (own,) = inputs
+        of_slots = torch.empty((self._slots, *own.shape), dtype=own.dtype, device=own.device)
+
+        def attempt(group: GlooGroup) -> None:
+            living = [torch.empty_like(own) for _ in range(group.size)]
+            group.wait([group.start("allgather", [living], inputs)])
+            for output, player in zip(of_slots, self._played(group), strict=True):
+                output.copy_(living[player])
+
+        self._run(attempt, [of_slots])
+        of_ranks = [torch.empty_like(of_slots) for _ in range(self._ranks)]
+        if self._local is None:
+            of_ranks = [of_slots]
+        else:
+            self._in_replica("allgather", [of_ranks], [of_slots])
+        for i, output in enumerate(outputs[0]):
+            overwrite(output, of_ranks[i % self._ranks][i // self._ranks])
+        return _done(outputs, outputs[0])
+
+    def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
+        return self.allgather([list(output.view(self.size(), *own.shape).unbind())], [own])
+
+    def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
+        """Do the same as ``_allgather_base``. Newer versions of torch call this."""
+        return self._allgather_base(output, own)
+
+    def broadcast(self, tensors: list[torch.Tensor], opts: Any) -> Work:
+        slot, rank = divmod(opts.rootRank, self._ranks)
+        options = dist.BroadcastOptions()
+        options.rootTensor = opts.rootTensor
+        if self.replicas.first_results is not None and slot == self.replicas.slot and not self.has_equal_values:
+            self.replicas.first_results.was_source = True
+
+        def attempt(group: GlooGroup) -> None:
+            if not (self.has_equal_values or may_come_from_any()) and self.replicas.is_missing(slot):
+                self._begin_again(group, f"the program broadcasts from rank {opts.rootRank}, which is missing")
+            options.rootRank = self._played(group)[slot]
+            group.wait([group.start("broadcast", tensors, options)])
+            group.wait([group.start("barrier")])  # else the source could run ahead by more than one unit
+
+        if not self.keeps_own and (self._local is None or self._local.rank == rank):
+            self._run(attempt, tensors)
+        options.rootRank = rank
+        self._in_replica("broadcast", tensors, options)
+        return _done(tensors)
+
+    def scatter(self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], opts: Any) -> Work:
+        """Send all parts to all ranks, so that any replica can hand on the result."""
+        (own,) = outputs
+        parts = torch.stack(inputs[0]) if inputs else own.new_zeros((self.size(), *own.shape))
+        options = dist.BroadcastOptions()
+        options.rootRank = opts.rootRank
+        self.broadcast([parts], options)
+        overwrite(own, parts[self.rank()])
+        return _done(outputs)
+
+    def reduce(self, tensors: list[torch.Tensor], opts: Any) -> Work:
+        """Send the result to all ranks, so that any replica can hand it on."""
+        is_destination = opts.rootRank == self.rank()
+        self.allreduce(tensors if is_destination else [t.detach().clone() for t in tensors], reducing(opts.reduceOp))
+        return _done(tensors)
+
+    def gather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any) -> Work:
+        places = outputs if outputs else [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
+        return self.allgather(places, inputs)
+
+    def barrier(self, opts: Any = None) -> Work:
+        self._in_replica("barrier")
+        self._run(lambda group: group.wait([group.start("barrier")]), [])
+        return _done([])
+
+    def monitored_barrier(self, *args: Any, **settings: Any) -> Work:
+        return self.barrier()
+
+    def _in_replica(self, collective: str, *args: Any) -> None:
+        """Run a collective of the ranks of this replica, if the group has them."""
+        if self._local is not None:
+            self.replicas.run_within(collective, args)
+
+    def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
+        """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all
+        members count alike."""
+        if in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
+            return self._slots / group.size
+        return max(1, self._played(group).count(group.rank))  # with the API, most members have no slot to play
+
+    def _played(self, group: GlooGroup) -> tuple[int, ...]:
+        return players(self.replicas.slots, self._slots)
+
+    def _begin_again(self, group: GlooGroup, why: str) -> None:
+        group.wait([group.start("barrier")])  # end together, so that none gets the state of another one
+        self.replicas.begin_again(why)
+
+    def _connected(self) -> GlooGroup:
+        """Return the group of the living replicas, if they are enough for what the program does."""
+        group = self.replicas.connected(self.units)
+        if self._needs_all is not None and group.size < self._slots:
+            missing = next(filter(self.replicas.is_missing, range(self._slots)), None)
+            if missing is None:
+                raise RuntimeError(
+                    f"{self._needs_all} in its set-up, which a new replica runs without the others. Do that after the"
+                    " first step, or use mode: restart"
+                )
+            self._begin_again(group, f"{self._needs_all}, but slot {missing} is missing")
+        return group
+
+    def _run(self, attempt: Callable[[GlooGroup], None], writes: list[torch.Tensor]) -> None:
+        units, first = self.units, self.replicas.first_results
+        units.await_inputs(writes)
+        units.begin(writes)
+        if first is not None and first.take(units.group, units.begun, writes):
+            units.finished = units.begun
+        units.finish(lambda: attempt(self._connected()))
+        if first is not None:
+            first.note(units.group, units.begun, writes)
+
+
+def _done(result: Any, tensors: Sequence[torch.Tensor] | None = None) -> Work:
+    """Return a finished work. ``tensors``: those in its result, if that is not a list of them."""
+    work = LaterWork(result if tensors is None else tensors)
+    work.future.set_result(result)
+    return work
+
+
+def _refuse(name: str) -> Callable[..., None]:
+    def refuse(self: ProgramGroup, *args: Any, **settings: Any) -> None:
+        raise RuntimeError(f"mode: quorum does not support the collective {name!r} yet; use mode: restart")
+
+    return refuse
+
+
+for _name in REFUSED:  # else torch would run them in the placeholder
+    setattr(ProgramGroup, _name, _refuse(_name))

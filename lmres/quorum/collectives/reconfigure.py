@@ -1,0 +1,87 @@
+"""A connected epoch: the groups that its members share, and what they report to each other there."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.epoch import Epoch, Holds, PreCopy, Standing
+
+MAX_GROUPS = 64
+"""Process groups of the program."""
+
+
+@dataclass(slots=True)
+class Meeting:
+    """``control`` joins all members. ``present``: the members that take part in collectives, by index. The program's
+    groups are connected when they are first used."""
+
+    epoch: Epoch
+    store: dist.Store
+    """Python must keep it alive, because gloo holds only its C++ part."""
+    control: GlooGroup
+    present: tuple[int, ...]
+    groups: dict[int, GlooGroup] = field(default_factory=dict)
+    takes_part: bool = True
+    """Whether this process is present. If not, the others need its connections nevertheless."""
+    entry: Entry | None = None
+
+    def cut(self) -> None:
+        self.close_entry()
+        for group in [self.control, *self.groups.values()]:
+            group.cut()
+
+    def close_entry(self) -> None:
+        if self.entry is not None:
+            self.entry.close()
+
+    def leave(self) -> None:
+        self.cut()
+        for group in [self.control, *self.groups.values()]:
+            group.leave()
+
+    def free(self) -> None:
+        """See ``GlooGroup.free``."""
+        for group in [self.control, *self.groups.values()]:
+            group.free()
+        if isinstance(self.store, RunStore):
+            self.store.close()
+
+
+@dataclass(frozen=True, slots=True)
+class MeetingResult:
+    """How a meeting has ended for this process. ``has_joined``: it takes part, or has got what brings it nearer.
+    ``place``: the standing of the member whose state it continues from."""
+
+    has_joined: bool
+    received: Any = None
+    place: Standing | None = None
+
+
+def exchange(control: GlooGroup, mine: Standing) -> tuple[Standing, ...]:
+    """Return the standings of all members. Raises GroupBroken."""
+    counts = [*mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
+    row = torch.tensor(
+        [mine.holds, mine.can_give, mine.step, mine.log_bytes, mine.needs_step, mine.precopy, *counts],
+        dtype=torch.int64,
+    )
+    everyone = [torch.zeros_like(row) for _ in range(control.size)]
+    control.wait([control.start("allgather", [everyone], [row])])
+    return tuple(
+        Standing(
+            holds=Holds(holds),
+            can_give=bool(can_give),
+            step=step,
+            log_bytes=log_bytes,
+            needs_step=bool(needs_step),
+            precopy=PreCopy(precopy),
+            finished=tuple(finished),
+        )
+        for holds, can_give, step, log_bytes, needs_step, precopy, *finished in (t.tolist() for t in everyone)
+    )

@@ -1,0 +1,120 @@
+"""All-reduces that are started one by one, and finished together as one unit.
+
+If a replica dies meanwhile, all tensors are restored from the local values and sent again. The results are scaled by
+the number of living replicas at the end. So all of them get the same, whenever a replica dies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch._C._distributed_c10d import Work
+
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.units import Units
+
+
+def local_part(parameter: torch.Tensor) -> torch.Tensor:
+    """Return the memory of a parameter, of the local shard if it is a DTensor."""
+    return parameter.to_local().detach() if hasattr(parameter, "to_local") else parameter.detach()
+
+
+class LaterWork(Work):
+    """A work that is complete when its unit is finished. ``result``: the tensors that its future will have. ``finish``
+    finishes the unit, None if another call does."""
+
+    def __init__(self, result: Iterable[torch.Tensor] = (), finish: Callable[[], None] | None = None) -> None:
+        super().__init__()
+        devices = {tensor.device for tensor in result if tensor.is_cuda}
+        self.future: torch.futures.Future[Any] = torch.futures.Future(devices=list(devices))
+        self._finish = finish
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        if self._finish is not None and not self.future.done():
+            self._finish()
+        self.future.wait()
+        return True
+
+    def is_completed(self) -> bool:
+        return bool(self.future.done())
+
+    def result(self) -> Any:
+        return self.future.value()
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        return self.future
+
+
+@dataclass(slots=True, kw_only=True)
+class Reduction:
+    """``tensor``: reduced in place, and the result of ``answer`` is ``value``. ``restore`` puts the local value into it
+    again. ``scale``: by what the result is multiplied, given the number of living replicas."""
+
+    tensor: torch.Tensor
+    options: Any
+    restore: Callable[[], None]
+    scale: Callable[[int], float]
+    answer: LaterWork
+    value: Any
+    group: GlooGroup | None = None
+    """In which group it was started, None if it must be started again."""
+    started: Any = None
+
+
+class Reductions:
+    """The all-reduces of one process group that are not finished yet. ``has_all_ranks``: they join the ranks of this
+    replica too."""
+
+    def __init__(self, replicas: Replicas, units: Units, *, has_all_ranks: bool = False) -> None:
+        self._replicas, self._units, self._has_all_ranks = replicas, units, has_all_ranks
+        self._open: list[Reduction] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._open)
+
+    def start(self, reduction: Reduction) -> LaterWork:
+        """Start to reduce a tensor at once."""
+        self._units.await_inputs([reduction.tensor])
+        if not self._open:
+            self._units.begin([])
+        self._units.writes.append(reduction.tensor)
+        before = self._open[-1:]
+        self._open.append(reduction)
+        with self._replicas.presence, contextlib.suppress(GroupBroken):  # done again in ``finish``
+            group = self._replicas.connected(self._units)
+            if all(each.group is group for each in before):  # else the order would not be that of the other replicas
+                self._start(reduction, group)
+        return reduction.answer
+
+    def _start(self, reduction: Reduction, group: GlooGroup) -> None:
+        reduction.started = group.start("allreduce", [reduction.tensor], reduction.options)
+        reduction.group = group
+
+    def finish(self) -> None:
+        """Finish all of them. Afterwards the tensors have the same values on all replicas."""
+        reductions, self._open = self._open, []
+
+        def attempt() -> None:
+            group = self._replicas.connected(self._units)
+            for each in reductions:
+                if each.group is not group:
+                    each.restore()
+                    self._start(each, group)
+            group.wait([each.started for each in reductions])
+            for each in reductions:
+                factor = each.scale(group.size)
+                if factor != 1.0:
+                    each.tensor.mul_(factor)
+
+        if reductions:
+            self._units.finish(attempt)
+        if self._has_all_ranks:  # last, see ``program_group.py``
+            self._replicas.run_within("allreduce", *(([each.tensor], each.options) for each in reductions))
+        for each in reductions:
+            each.answer.future.set_result(each.value)

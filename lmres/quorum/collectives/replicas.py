@@ -1,0 +1,472 @@
+"""This process among its replicas: it follows the committed epochs and carries each unit through a change of them.
+
+A thread connects each new epoch beside the training. Members enter it when a step is over, or at once if a member was
+lost. Then they meet: they compare how many units they have finished, hand on what some of them lack, and do the rest
+again. If the program waits elsewhere, a thread does that in its place. Newcomers get their state in a meeting. Until
+then a process is the only member of an epoch of its own, in which its program runs as usual.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+
+from lmres.quorum.collectives import gloo, transport
+from lmres.quorum.collectives.connections import LAST_S, NOT_FIT, POLL_S, Connections, EpochSource
+from lmres.quorum.collectives.first_results import FirstResults
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.presence import Presence
+from lmres.quorum.collectives.reconfigure import MAX_GROUPS, Meeting, MeetingResult, exchange
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.collectives.units import Contributors, Units, overwrite
+from lmres.quorum.epoch import Agreement, Holds, PreCopy, Replica, Standing, StateLost, agree, is_divided
+from lmres.system.auth import Secret
+
+log = logging.getLogger("lmres")
+
+STAND_IN_S = 1.0
+"""How long the program may take to enter a new epoch by itself, once the last one is over."""
+SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
+_MAXIMUM = gloo.reducing(dist.ReduceOp.MAX)
+
+
+class Replicas(Connections):
+    """``me``: this replica. ``rank``: the place of this process within it. ``local``: a group of its processes, None if
+    it has only one. ``size``: the number of slots.
+
+    Collectives join only ranks with the same place in their replicas.
+
+    ``open_store`` returns a store for the groups of an epoch, in which all keys begin with a prefix. ``state``: returns
+    what a newcomer needs, given its standing and whether it is still far behind. ``secret``: that of the run.
+    """
+
+    def __init__(
+        self,
+        me: Replica,
+        size: int,
+        epochs: EpochSource,
+        open_store: Callable[[str], RunStore],
+        *,
+        rank: int = 0,
+        local: GlooGroup | None = None,
+        state: Callable[[Standing, bool], object] = lambda newcomer, far: None,
+        secret: Secret | None = None,
+    ) -> None:
+        super().__init__(me, epochs, open_store, rank=rank, local=local)
+        self.secret = secret
+        self.size = size
+        self.units: list[Units] = []
+        self.contributors = Contributors()
+        self.state = state
+        self.step = 0
+        self.log_bytes = -1
+        """See ``Standing``. If it is not negative, this process takes part only after ``take_part``."""
+        self.needs_step = False
+        """See ``Standing``."""
+        self.precopy = PreCopy.NONE
+        """What this process asks for as a newcomer (see ``Standing``)."""
+        self.digests: dict[str, str] = {}
+        """See ``Standing``."""
+        self.expected_after: int | None = None
+        """Set while the members of any newer epoch than this one wait for this newcomer (see ``announce``)."""
+        self.on_link: Callable[[GlooGroup], None] | None = None
+        """Begins to send a pre-copy over this link. None: this program sends none."""
+        self.on_meeting: Callable[[int], None] = lambda epoch: None
+        """Called with the number of an epoch before this process waits for its members."""
+        self.on_begin_again: Callable[[], None] = lambda: None
+        """Called before all replicas begin again."""
+        self.memory: torch.Tensor | None = None
+        """Where to receive the state of another member, if it fits there."""
+        self.trains_alone = False
+        """Whether gradients are not averaged. Then newcomers enter only when the parameters are."""
+        self.can_give = False
+        """Whether the state is still that of the step after which all enter the epoch: newcomers can start from it."""
+        self.first_results: FirstResults | None = None
+        """Set during the program's set-up."""
+        self.presence = Presence()
+        self._watched: list[Meeting] = []
+        """Epochs in which this process was not present."""
+        self._place: Standing | None = None
+        self._is_meeting = False
+        self._owes_step = False
+        """See ``Agreement``."""
+
+    @property
+    def slots(self) -> tuple[int, ...]:
+        """The slots of the replicas that take part now."""
+        return tuple(self._now.epoch.slots[i] for i in self._now.present)
+
+    @property
+    def is_late(self) -> bool:
+        """Whether this process has got its state from one that trained already."""
+        return self._place is not None and self._place.holds is Holds.TRAINED
+
+    @property
+    def epoch(self) -> int:
+        return self._now.epoch.number
+
+    def is_missing(self, slot: int) -> bool:
+        """Return whether the others train without a replica in this slot. A newcomer has none of them yet."""
+        return self._now.takes_part and slot not in self.slots
+
+    def begin_again(self, why: str) -> NoReturn:
+        """End this process. All replicas must do that at the same collective. They come back when all slots are
+        filled."""
+        log.error("%s. All replicas begin again from their newest state, once all slots are filled", why)
+        self.on_begin_again()
+        os._exit(NOT_FIT)
+
+    # -- the start and the end -----------------------------------------------------------------------------------------
+
+    def enter(self, joined_in: int, holds: Holds, *, least: int) -> Any:
+        """Take part in the training as soon as there are ``least`` members. ``joined_in``: the first epoch with this
+        replica. Return what another member hands on, None if this process has the state already."""
+        self._seen, self._holds, self.least, self.can_give = joined_in - 1, holds, least, True
+        self._epochs.is_new = True
+        with self.presence:
+            threading.Thread(target=self._follow, name="lmres-enter", daemon=True).start()
+            received = self.meet()
+        self.contributors.slots = self.slots
+        return received
+
+    def catch_up(self, step: int, log_bytes: int, *, needs_step: bool) -> Any:
+        """Ask the others for what has happened since the last time. The program has repeated ``step`` steps."""
+        with self.presence:
+            self.step, self.log_bytes, self.needs_step = step, log_bytes, needs_step
+            after = self.expected_after if self.expected_after is not None else self.announce()
+            received = self.meet(after)
+            self.expected_after = None
+            return received
+
+    def announce(self) -> int:
+        """Ask for a new epoch, and return the number of the last one. The members will wait for this newcomer there, so
+        it must call ``catch_up`` soon. All ranks of this replica must call this."""
+        with self._changed:
+            after = self.expected_after = self._met.epoch.number
+        # Some ranks may have stayed away from an epoch that others have not seen.
+        newest = torch.tensor(after)
+        if self.local is not None:
+            self.local.wait([self.local.start("allreduce", [newest], _MAXIMUM)])
+        after = self.expected_after = int(newest)
+        self._epochs.renew(after)
+        return after
+
+    def for_all_ranks(self, *facts: bool) -> list[bool]:
+        """Return which facts are true on all ranks of this new replica. All must call this. A rank where none is true
+        knows the answer, and does not wait for the others."""
+        are_false = torch.tensor([not fact for fact in facts], dtype=torch.int64)
+        works = [self.local.start("allreduce", [are_false], _MAXIMUM)] if self.local is not None else []
+        if not any(facts):
+            return list(facts)
+        if self.local is not None:
+            self.local.wait(works)
+        return [not is_false for is_false in are_false.tolist()]
+
+    def has_lost_state(self) -> None:
+        """Note that this process can not continue from its stored state any more."""
+        self._holds = Holds.NOTHING
+
+    def take_part(self) -> None:
+        """Use the groups of the others from now on. This process has their state."""
+        assert self._place is not None
+        self._now, self.log_bytes = self._met, -1
+        for meeting in self._watched:
+            self._leave(meeting)
+        self._watched.clear()
+        for units in self.units:
+            units.begun = units.finished = self._place.finished[units.group]
+
+    def finish(self) -> None:
+        """Wait until the other members have ended too, at most ``LAST_S``: they may need a result from here."""
+        if self._leaving.is_set():
+            return
+        self._until_s = time.monotonic() + LAST_S
+        self._cut_link()
+        with self.presence, contextlib.suppress(TimeoutError):
+            while True:
+                try:
+                    control = self._met.control
+                    control.wait([control.start("barrier")], self._until_s)
+                    break
+                except GroupBroken:  # a member has died, and others may repeat their last unit
+                    if time.monotonic() > self._until_s:
+                        break
+                    self.meet()
+        if self.local is not None:  # this replica leaves as soon as one of its ranks does
+            with contextlib.suppress(GroupBroken):
+                self.local.wait([self.local.start("barrier")], self._until_s)
+
+    # -- groups of the program -----------------------------------------------------------------------------------------
+
+    def new_group(self) -> Units:
+        """Count the units of one more process group. All replicas must create their groups in the same order."""
+        if len(self.units) == MAX_GROUPS:
+            raise RuntimeError(
+                f"quorum mode supports {MAX_GROUPS} process groups of all replicas, the program wants more"
+            )
+        self.units.append(Units(self, len(self.units)))
+        return self.units[-1]
+
+    def run_within(self, collective: str, *calls: tuple[Any, ...]) -> None:
+        """Run collectives of the ranks of this replica, one for each of ``calls``, which are the arguments. Another
+        rank may come late because it needs a result from its partner in another replica, whose own ranks wait for a
+        result from here. So meet the others meanwhile."""
+        assert self.local is not None
+        with self.presence:
+            works = [self.local.start(collective, *arguments) for arguments in calls]
+            self.local.wait(works, meanwhile=lambda: self.meet_within_step() if self._is_over(self._now) else None)
+
+    # -- a change of the epoch -----------------------------------------------------------------------------------------
+
+    def at_boundary(self, step: int) -> None:
+        """Enter a new epoch if all do that now. Call it when ``step`` steps are over, before anything changes the
+        state."""
+        with self._changed:
+            self.step, met, newest = step, self._met, self._newest
+        entry = newest.entry if newest is not met else None
+        is_due = entry is not None and entry.is_after(step)
+        if entry is not None and entry.was_missed(step):  # else a newcomer would wait there for ever
+            self.start_thread(lambda: self._epochs.renew(newest.epoch.number), "lmres-renew")
+        with self.presence:
+            self.can_give, self._owes_step = is_due and self._met is met, False
+            if self.can_give:
+                self.meet()
+            self._leave_if_asked(have_met=self.can_give)
+            while self._are_too_few(step):
+                log.info("waiting for other replicas; training needs %d", self.least)
+                self.can_give = True
+                self._cut_link()  # a pre-copy needs steps
+                self.meet()
+            self.contributors.slots = self.slots
+
+    def _are_too_few(self, step: int) -> bool:
+        """Return whether training must wait for a new replica. The ranks of this one agree on that, because one may
+        know of a death before another."""
+        if self.least == 1 or step % self.enters_every:
+            return False
+        are_few = self._now.takes_part and len(self.slots) < self.least
+        is_waiting = torch.tensor(int(are_few and not self._is_last and not self._owes_step))
+        if self.local is not None:
+            self.run_within("allreduce", ([is_waiting], _MAXIMUM))
+        return bool(is_waiting)
+
+    def _stand_in(self, met: Meeting) -> None:
+        """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
+        own for another rank of this replica, which needs a result from its partner in another replica, whose own ranks
+        wait for a result from here.
+
+        The program of a newcomer may repeat its loop for minutes, so it stays away."""
+        while self._met is met:
+            is_new = self._holds < Holds.TRAINED
+            if self._leaving.wait(POLL_S if is_new else STAND_IN_S):
+                return
+            with self.presence.replaced() as is_absent:
+                if not is_absent or self._met is not met:  # the program has entered a newer one meanwhile
+                    continue
+                takes_part = self._now is met and met.takes_part and self._until_s == math.inf
+                if self._holds < Holds.TRAINED:
+                    self._stay_away()
+                elif self.local is not None and takes_part and self._is_over(met):
+                    with contextlib.suppress(TimeoutError):  # the program has ended meanwhile
+                        self.meet_within_step()
+
+    def _stay_away(self) -> None:
+        """Let the others enter the newest epoch without this newcomer."""
+        with self._changed:
+            if self.expected_after is not None:
+                return
+            self._watched.append(self._met)
+            self._met = self._newest
+        self._met.takes_part = False
+        with contextlib.suppress(GroupBroken):
+            self._standings(self._met.control, Holds.AWAY)
+
+    def _training_step(self) -> int | None:
+        return None if self._is_meeting or self._holds is not Holds.TRAINED else self.step
+
+    def meet(self, after: int = 0) -> Any:
+        """Enter the newest epoch: hand on finished units and receive those that this process lacks. A newcomer gets
+        what another member hands on. ``after``: an epoch that is too old."""
+        self._is_meeting = True
+        after = max(after, self._met.epoch.number)
+        while True:
+            if self._met.takes_part:
+                self._leave(self._met)
+            else:
+                self._watched.append(self._met)
+            self._enter_newer(after)
+            try:
+                result = self._exchange(self._met)
+            except GroupBroken as error:
+                log.debug("epoch %d ended while its members met: %s", self._met.epoch.number, error)
+                result = None
+            after = self._met.epoch.number
+            has_joined = result is not None and result.has_joined
+            if result is not None and not has_joined:
+                # This newcomer must wait until all are at the same step. Its other ranks may still wait in this epoch.
+                self._epochs.renew(after)
+            if self._holds is not Holds.TRAINED and self.local is not None:
+                has_joined, after = self._compare(self.local, result)
+            if has_joined:
+                break
+        assert result is not None
+        self._met.close_entry()
+        if result.place is not None:
+            self._place, self.step = result.place, result.place.step
+            if self.log_bytes < 0:
+                self.take_part()
+        elif self._met.takes_part:
+            before, self._now = self.slots, self._met
+            for slot in self.slots if self._holds is Holds.TRAINED else ():
+                if slot not in before:
+                    log.info("replica %d takes part again after step %d", slot, self.step)
+        if self._met.takes_part:
+            self._holds, self._epochs.is_new = Holds.TRAINED, False
+        self._is_meeting = False
+        return result.received
+
+    def meet_within_step(self) -> None:
+        """Enter a newer epoch, because the last one is over. Newcomers that need the state of several ranks must wait:
+        other ranks of this replica may be at another step."""
+        self.can_give = self.can_give and self.local is None
+        self.meet()
+
+    def _compare(self, local: GlooGroup, result: MeetingResult | None) -> tuple[bool, int]:
+        """Return whether all ranks of this new replica have the same result, and the newest epoch that one of them has
+        seen. If not, they try again together."""
+        has_joined = result is not None and result.has_joined
+        step = result.place.step if result is not None and result.place is not None else -1
+        mine = torch.tensor([self._met.epoch.number, int(has_joined), step])
+        everyone = [torch.zeros_like(mine) for _ in range(local.size)]
+        local.wait([local.start("allgather", [everyone], [mine])])
+        found = {tuple(each.tolist()) for each in everyone}
+        return len(found) == 1 and has_joined, max(epoch for epoch, _, _ in found)
+
+    def _enter_newer(self, after: int) -> None:
+        said_s = time.monotonic() + SAY_AFTER_S
+        while True:
+            with self._changed:
+                if self._changed.wait_for(lambda: self._newest.epoch.number > after, timeout=1.0):
+                    self._met = self._newest
+                    return
+            if gloo.on_wait is not None:
+                gloo.on_wait()
+            if time.monotonic() > self._until_s or (self._is_last and self._until_s < math.inf):
+                raise TimeoutError("the other replicas have ended")
+            if self._has_left:
+                self._end_unfit()
+            if self._is_last and self._holds < Holds.STORED:
+                self._end_with_others()
+            if self._seen <= after:
+                self._epochs.renew(after)
+            if time.monotonic() > said_s:
+                said_s = time.monotonic() + SAY_EVERY_S
+                log.warning("waiting for other replicas; training needs %d", self.least)
+
+    def _exchange(self, now: Meeting) -> MeetingResult:
+        """Do what the members agree on."""
+        control = now.control
+        self.on_meeting(now.epoch.number)
+        if self._holds is not Holds.TRAINED and self.link is not None:  # of a meeting that another rank has missed
+            self.end_link(self.link)
+        standings = self._standings(control, self._holds)
+        if now.epoch.is_last and all(standing.holds < Holds.STORED for standing in standings):
+            self._end_with_others()
+            raise GroupBroken("the other replicas have not finished")
+        if is_divided(standings):
+            if self.log_bytes >= 0:
+                raise StateLost("the other replicas begin the program again, so this one does too")
+            raise GroupBroken("a member has to begin its program again")
+        agreed = agree(standings)
+        for order in agreed.hand_overs:
+            units = self.units[order.group]
+            if order.giver == control.rank:
+                for receiver in order.receivers:
+                    with self._serving(now, receiver):
+                        transport.send(control, receiver, list(units.result), self.secret)
+            elif control.rank in order.receivers:
+                results = transport.receive(control, order.giver, self.secret)
+                for written, result in zip(units.writes, results, strict=True):
+                    overwrite(written, result)
+                units.end()
+                units.keep()
+        now.present, self._owes_step = agreed.present, agreed.owes_step
+        now.takes_part = control.rank in agreed.present
+        if control.rank == agreed.giver:
+            self._give(now, agreed, standings)
+        if control.rank in (*agreed.receivers, *agreed.far):
+            assert agreed.giver is not None
+            if control.rank == agreed.linked:
+                self._open_link(now, (agreed.giver, control.rank))
+            if control.rank in agreed.with_digests:
+                transport.send(control, agreed.giver, self.digests, self.secret)
+            what = "the rest of the state" if control.rank in agreed.with_digests else "the state"
+            what = "" if control.rank in agreed.far else what
+            received = transport.receive(control, agreed.giver, self.secret, self.memory, what=what)
+            place = standings[agreed.giver] if control.rank in agreed.receivers else None
+            return MeetingResult(has_joined=True, received=received, place=place)
+        place = standings[control.rank] if self._holds is Holds.STORED and now.takes_part else None
+        return MeetingResult(has_joined=now.takes_part, place=place)
+
+    def _give(self, now: Meeting, agreed: Agreement, standings: Sequence[Standing]) -> None:
+        """Send the newcomers what they need. The states come last: they take long, and all else has a time limit."""
+        control, found = now.control, list(standings)
+        if agreed.linked is not None:
+            assert self.on_link is not None
+            self.on_link(self._open_link(now, (control.rank, agreed.linked)))
+        for i in agreed.with_digests:
+            with self._serving(now, i):
+                found[i] = replace(
+                    found[i], digests=transport.receive(control, i, self.secret, within_s=transport.PART_S)
+                )
+        for i in (*agreed.receivers, *agreed.far):
+            with self._serving(now, i):
+                transport.send(control, i, self.state(found[i], i in agreed.far), self.secret)
+
+    @contextlib.contextmanager
+    def _serving(self, now: Meeting, receiver: int) -> Iterator[None]:
+        """Continue without this member if the block, which sends it something, fails."""
+        try:
+            yield
+        except Exception as error:  # for example, the program has something that can not be pickled
+            if isinstance(error, GroupBroken) and not isinstance(error, transport.TooSlow):
+                raise  # a member has died
+            self._epochs.remove(now.epoch.members[receiver], f"it can not get what it needs: {error!r}")
+            raise GroupBroken(str(error)) from error
+
+    def _end_with_others(self) -> None:
+        """End this process if the others have really finished. One that has failed with an exit code looks like that
+        until its agent starts it again."""
+        with self._changed:
+            if self._changed.wait_for(lambda: not self._is_last, timeout=LAST_S):
+                return
+        log.warning("the other replicas have finished the training, so this one ends")
+        self._leaving.set()
+        raise SystemExit(0)
+
+    def _offer(self) -> PreCopy:
+        if self.on_link is None or len(self.slots) < self.least:  # the members wait anyway
+            return PreCopy.NONE
+        return PreCopy.READY if self.link is None else PreCopy.SENDING
+
+    def _standings(self, control: GlooGroup, holds: Holds) -> tuple[Standing, ...]:
+        mine = Standing(
+            holds=holds,
+            can_give=self.can_give,
+            step=self.step,
+            log_bytes=self.log_bytes,
+            needs_step=self.needs_step,
+            precopy=self._offer() if holds is Holds.TRAINED else self.precopy,
+            finished=tuple(units.finished for units in self.units),
+        )
+        return exchange(control, mine)

@@ -1,0 +1,277 @@
+"""Send any Python object from one member of a group to another.
+
+Its tensors are not pickled. Their bytes follow one another, large ones directly from the memory that they have.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import hmac
+import io
+import itertools
+import logging
+import math
+import mmap
+import pickle
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeAlias
+
+import torch
+
+from lmres.adapters.capture.tensors import as_bytes, bytes_of, quiet
+from lmres.errors import NotTrusted
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.system.auth import Secret
+
+log = logging.getLogger("lmres")
+
+ALIGNMENT = 64
+SMALL_BYTES = 1 << 20
+"""Smaller tensors are joined: each transfer costs about as much as so many bytes."""
+LARGE_BYTES = 1 << 26
+"""Larger tensors are sent in parts, each with its own time limit."""
+PART_S = 30.0
+"""How long one part may take."""
+PARTS_AHEAD = 4
+
+_Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
+"""Where a tensor begins, its shape and its type."""
+
+
+class TooSlow(GroupBroken):
+    """The receiver does not get what is sent, although its process is alive. Some links lose only large packets."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Joined:
+    """Tensors whose bytes arrive as one tensor."""
+
+    tensors: Sequence[torch.Tensor]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Packed:
+    """An object that is ready to be sent. ``pieces``: the bytes of its tensors, in the memory that they have."""
+
+    body: bytes
+    places: Sequence[_Place]
+    pieces: Sequence[torch.Tensor]
+
+    @property
+    def size(self) -> int:
+        """That of the tensors, in bytes."""
+        return sum(piece.numel() for piece in self.pieces)
+
+    def copied(self, memory: torch.Tensor) -> Packed:
+        """Return the same with a copy of the tensors, in ``memory`` if they fit there. Then they may change."""
+        sizes = [piece.numel() for piece in self.pieces]
+        with quiet():
+            memory = _fitting(memory, self.size)
+            for part, piece in zip(memory.split(sizes), self.pieces, strict=True):
+                part.copy_(piece)
+        return replace(self, pieces=[memory] if sizes else [])
+
+
+class _Packer(pickle.Pickler):
+    """Pickles an object without its tensors, whose bytes it collects."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self.pieces: list[torch.Tensor] = []
+        self.places: list[_Place] = []
+        self.size = 0
+        self._known: dict[int, int] = {}
+
+    def persistent_id(self, found: object) -> int | None:
+        if type(found) not in (torch.Tensor, torch.nn.Parameter, Joined):
+            return None
+        if isinstance(found, torch.Tensor) and found.is_sparse:  # torch pickles it as two dense tensors
+            return None
+        if id(found) not in self._known:
+            self._known[id(found)] = len(self.places)
+            self._add(found)
+        return self._known[id(found)]
+
+    def _add(self, found: Any) -> None:
+        start = self.size
+        for tensor in found.tensors if isinstance(found, Joined) else [found]:
+            self._append(bytes_of(tensor.detach()))
+        shape, dtype = ((self.size - start,), torch.uint8) if isinstance(found, Joined) else (found.shape, found.dtype)
+        self.places.append((start, shape, dtype))
+        self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8))
+
+    def _append(self, piece: torch.Tensor) -> None:
+        if piece.numel():
+            self.pieces.append(piece)
+            self.size += piece.numel()
+
+
+class _Unpacker(pickle.Unpickler):
+    def __init__(self, file: io.BytesIO, tensors: list[torch.Tensor]) -> None:
+        super().__init__(file)
+        self._tensors = tensors
+
+    def persistent_load(self, index: Any) -> torch.Tensor:
+        return self._tensors[index]
+
+
+def _blocks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Group small pieces that follow one another, and divide large ones."""
+    small: list[torch.Tensor] = []
+    for piece in pieces:
+        if piece.numel() < SMALL_BYTES:
+            small.append(piece)
+            continue
+        if small:
+            yield small
+        small = []
+        yield from ([part] for part in piece.split(LARGE_BYTES))
+    if small:
+        yield small
+
+
+def _digest(secret: Secret | None, head: bytes) -> bytes:
+    return b"" if secret is None else secret.digest(b"parcel", head)
+
+
+def allocate(size: int) -> torch.Tensor:
+    """Return so many bytes. Their pages exist already, because to create them takes longer than to fill them."""
+    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+    with contextlib.suppress(OSError):  # not every kernel has them
+        memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
+    tensor = torch.frombuffer(memory, dtype=torch.uint8)
+    ctypes.memset(tensor.data_ptr(), 0, size)  # ``populate`` would make other threads wait when they allocate memory
+    return tensor
+
+
+def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
+    if memory is not None and memory.numel() >= size:
+        return memory[:size]
+    return torch.empty(size, dtype=torch.uint8, device="cpu")
+
+
+def _wait(group: GlooGroup, work: Any, end_s: float) -> None:
+    began_s = time.monotonic()
+    try:
+        group.wait([work], end_s)
+    except GroupBroken as error:
+        if time.monotonic() < end_s:
+            raise
+        raise TooSlow(f"a part of the state has not arrived within {end_s - began_s:.1f} s") from error
+
+
+def pack(parcel: object) -> Packed:
+    """Pickle an object without its tensors."""
+    file = io.BytesIO()
+    packer = _Packer(file)
+    with quiet():
+        packer.dump(parcel)
+    return Packed(file.getvalue(), packer.places, packer.pieces)
+
+
+def send(group: GlooGroup, receiver: int, parcel: object, secret: Secret | None = None) -> None:
+    """Send ``parcel`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
+    Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
+
+    def transfer(direction: str, tensor: torch.Tensor) -> None:
+        _wait(group, group.start(direction, [tensor], receiver, 0), time.monotonic() + PART_S)
+
+    packed = parcel if isinstance(parcel, Packed) else pack(parcel)
+    with quiet():
+        blocks = list(_blocks(packed.pieces))
+        sizes = [sum(piece.numel() for piece in block) for block in blocks]
+        head = pickle.dumps((packed.body, packed.places, sizes))
+        head = _digest(secret, head) + head
+        first = torch.tensor([len(head)]), torch.frombuffer(bytearray(head), dtype=torch.uint8)
+        for block in (*([each] for each in first), *blocks):
+            joined = block[0] if len(block) == 1 else torch.cat([piece.cpu() for piece in block])
+            transfer("send", joined.cpu())
+        transfer("recv", torch.zeros(1))  # sent data may still be on its way
+
+
+class IncomingParcel:
+    """What the member with index ``giver`` sends, while its tensors arrive. They are on the CPU, in ``memory`` if they
+    fit there. All calls raise GroupBroken, and TooSlow after ``within_s`` or if a part does not come.
+
+    Raises NotTrusted if the sender does not know the secret: gloo accepts any connection, and unpickling runs what was
+    sent."""
+
+    def __init__(
+        self,
+        group: GlooGroup,
+        giver: int,
+        secret: Secret | None = None,
+        memory: torch.Tensor | None = None,
+        within_s: float = math.inf,
+    ) -> None:
+        self._group, self._giver, self._end_s = group, giver, time.monotonic() + within_s
+        size = torch.zeros(1, dtype=torch.int64)
+        _wait(group, group.start("recv", [size], giver, 0), self._end_s)
+        head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8)))
+        digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
+        if not hmac.compare_digest(digest, _digest(secret, head)):
+            raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
+        self._body, self._places, sizes = pickle.loads(head)
+        self.size: int = sum(sizes)
+        self._memory = _fitting(memory, self.size)
+        self._parts: deque[torch.Tensor] = deque(self._memory.split(sizes))
+        self._works: deque[Any] = deque()
+        self._is_complete = False
+
+    def content(self, *, copied_below: int = 0) -> Any:
+        """Return the object. Its tensors have their values only after ``wait``. Those of fewer bytes than
+        ``copied_below`` are copied now."""
+        tensors = (_tensor(self._memory, *place) for place in self._places)
+        return _Unpacker(io.BytesIO(self._body), [t.clone() if t.nbytes < copied_below else t for t in tensors]).load()
+
+    def wait(self, tensors: Iterable[torch.Tensor] | None = None) -> None:
+        """Wait for these tensors of ``content``, by default for all. The next ones arrive meanwhile."""
+        end = math.inf if tensors is None else max((each.data_ptr() + each.nbytes for each in tensors), default=0)
+        ahead = 1 if tensors is None else PARTS_AHEAD
+        while self._parts:
+            for part in itertools.islice(self._parts, len(self._works), max(ahead, len(self._works))):
+                self._works.append(self._group.start("recv", [part], self._giver, 0))
+            if self._parts[0].data_ptr() >= end:
+                return
+            self._wait(self._works.popleft())
+            self._parts.popleft()
+        if not self._is_complete:
+            self._is_complete = True
+            self._transfer("send", torch.zeros(1))
+
+    def _transfer(self, direction: str, tensor: torch.Tensor) -> torch.Tensor:
+        self._wait(self._group.start(direction, [tensor], self._giver, 0))
+        return tensor
+
+    def _wait(self, work: Any) -> None:
+        """Wait longer than the sender does, so that the sender finds out whom it can not reach."""
+        _wait(self._group, work, min(self._end_s, time.monotonic() + 2 * PART_S))
+
+
+def receive(
+    group: GlooGroup,
+    giver: int,
+    secret: Secret | None = None,
+    memory: torch.Tensor | None = None,
+    *,
+    within_s: float = math.inf,
+    what: str = "",
+) -> Any:
+    """Return what another member sends, once it is complete. ``what`` names it in the log. See ``IncomingParcel``."""
+    incoming = IncomingParcel(group, giver, secret, memory, within_s)
+    began_s = time.monotonic()
+    incoming.wait()
+    if what:
+        log.info(
+            "received %d bytes from another replica in %.2f s: %s", incoming.size, time.monotonic() - began_s, what
+        )
+    return incoming.content(copied_below=SMALL_BYTES)  # programs keep small ones, but not all the memory
+
+
+def _tensor(memory: torch.Tensor, start: int, shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
+    count = torch.Size(shape).numel()
+    return memory[start : start + count * dtype.itemsize].view(dtype).view(shape)

@@ -1,0 +1,111 @@
+"""The units of one process group of the program: each is finished by all living replicas, or repeated."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import torch
+
+from lmres.quorum.collectives.gloo import GroupBroken
+
+if TYPE_CHECKING:
+    from lmres.quorum.collectives.replicas import Replicas
+
+log = logging.getLogger("lmres")
+
+
+@contextmanager
+def writable(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield the tensor's memory. Autograd does not see what is written there, as in torch's own collectives."""
+    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+        yield tensor if tensor.is_sparse else tensor.data
+
+
+def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    """Copy values into a tensor, which may require a gradient or come from ``inference_mode``."""
+    with writable(tensor) as memory:
+        memory.copy_(values)
+
+
+class Contributors:
+    """The replicas that have taken part in the units of a step.
+
+    All replicas note the same ones for a unit, although they notice a death at different places of their program.
+    ``slots``: those of the last unit. ``changes``: since which unit of the step which slots have taken part.
+    """
+
+    def __init__(self) -> None:
+        self.slots: tuple[int, ...] = ()
+        self.changes: list[tuple[int, tuple[int, ...]]] = []
+        self._units = 0
+
+    def begin_step(self) -> None:
+        """Forget the units of the last step."""
+        self.changes.clear()
+        self._units = 0
+
+    def note(self, slots: tuple[int, ...]) -> None:
+        """Note who has taken part in a unit that is finished now."""
+        if not self.changes or slots != self.slots:
+            self.changes.append((self._units, slots))
+        self.slots = slots
+        self._units += 1
+
+
+class Units:
+    """The units of one process group of the program. ``writes``: the tensors that the present unit fills."""
+
+    def __init__(self, replicas: Replicas, group: int) -> None:
+        self.replicas = replicas
+        self.group = group
+        self.begun = 0
+        self.finished = 0
+        self.writes: list[torch.Tensor] = []
+        self.result: list[torch.Tensor] = []
+
+    def await_inputs(self, tensors: list[torch.Tensor]) -> None:
+        """Wait until the GPU has computed these tensors, if it may need another rank of this replica for that.
+
+        NCCL can not abort a kernel that has not begun. While this process waits here, a thread can meet the others."""
+        if tensors and tensors[0].is_cuda and self.replicas.nccl is not None and self.replicas.local is not None:
+            torch.cuda.current_stream(tensors[0].device).synchronize()
+
+    def begin(self, writes: list[torch.Tensor]) -> None:
+        self.begun += 1
+        self.writes = writes
+
+    def finish(self, attempt: Callable[[], None]) -> None:
+        """Finish the unit that has begun. ``attempt`` computes it, and raises GroupBroken if it was interrupted. It may
+        be called again, so it must restore its inputs. It is not called if another replica has handed on the result."""
+        with self.replicas.presence:
+            while self.finished < self.begun:
+                try:
+                    attempt()
+                    self.end()
+                except GroupBroken as error:
+                    log.debug("unit %d of group %d was interrupted: %s", self.begun, self.group, error)
+                    self.replicas.meet_within_step()
+                except Exception:  # gloo refuses the collective, on all replicas alike
+                    self.begun = self.finished
+                    raise
+            self.keep()
+
+    def end(self) -> None:
+        """Note that the unit that has begun is finished."""
+        self.finished += 1
+        self.replicas.can_give = False  # a newcomer would begin with an earlier unit than the others
+        self.replicas.contributors.note(self.replicas.slots)
+
+    def keep(self) -> None:
+        """Copy the result: a replica that lacks it may ask for it until the next unit is finished.
+
+        The copy is in the host's memory. A GPU may wait for another rank of this replica, which waits for that one."""
+        if [(t.shape, t.dtype, t.layout) for t in self.result] != [(t.shape, t.dtype, t.layout) for t in self.writes]:
+            self.result = [
+                torch.empty_like(t, device="cpu", pin_memory=t.is_cuda and not t.is_sparse) for t in self.writes
+            ]
+        for kept, written in zip(self.result, self.writes, strict=True):
+            overwrite(kept, written)

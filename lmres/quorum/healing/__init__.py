@@ -1,0 +1,1 @@
+"""Bring a new replica to the state of the others."""

@@ -1,0 +1,277 @@
+"""Send a large state to a newcomer beside the training, as a live migration does ("pre-copy").
+
+The newcomer follows one replica step by step, over a link of their own::
+
+    replica that trains                     newcomer
+    before an optimizer steps   Update  ──▶ makes the same step (``updates.py``)
+    after the step              Logged  ──▶ its program repeats this step
+    ...                                     once it has all parameters, it asks for a new epoch
+    when the members meet       Meets   ──▶ comes too, and gets only the tensors that differ (``digests.py``)
+
+The results never depend on a pre-copy. If it ends early or predicts wrongly, more tensors differ, and the others wait
+while those are sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.capture.tensors import memory_of
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.gemini.client.populate import forget
+from lmres.gemini.memory import host_room
+from lmres.quorum.collectives import transport
+from lmres.quorum.collectives.connections import POLL_S
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.epoch import PreCopy
+from lmres.quorum.healing.digests import digests, large_tensors
+from lmres.quorum.healing.updates import (
+    Update,
+    UpdateSource,
+    UpdateTarget,
+    is_repeatable,
+    largest_update,
+    repeatable_bytes,
+)
+
+log = logging.getLogger("lmres")
+
+LEAST_STATE_BYTES = 1 << 25
+"""A smaller state is sent at once: that takes only some hundredths of a second."""
+PATIENCE_S, PATIENCE_BYTES_PER_S = 0.5, 1e9
+"""Training waits for a slow newcomer as long as a fast network needs for the whole state, at least ``PATIENCE_S``."""
+MAX_WAITING = 1000
+"""Messages that the newcomer has not taken."""
+MAX_STEPS = 50
+"""After so many steps the newcomer enters with what it has: an optimizer may have stopped stepping."""
+
+
+class Logged(NamedTuple):
+    """A step is over. ``log``: what the program has read in it. ``is_complete``: all parameters have been sent.
+    ``has_gradients``: the program has not dropped them."""
+
+    step: int
+    log: bytes
+    is_complete: bool
+    has_gradients: bool
+
+
+class Meets(NamedTuple):
+    """The sender enters this epoch now."""
+
+    epoch: int
+
+
+def _has_room(size: int) -> bool:
+    """Return whether all workers of this host can take so many more bytes, and half of the free memory is left."""
+    return 2 * size * int(os.environ.get("LOCAL_WORLD_SIZE", "1")) <= host_room(0, 1.0).available
+
+
+def _release(memory: torch.Tensor | None) -> None:
+    """Give the pages back to the system. gloo may keep the tensor of an interrupted transfer for ever."""
+    if memory is not None:
+        forget(memory_of(memory))
+
+
+class PreCopySender:
+    """Sends the steps of this replica over ``link``, from the present boundary on. Nothing here raises into the
+    program: a failure ends the pre-copy."""
+
+    def __init__(self, engine: ResumeEngine, replicas: Replicas, link: GlooGroup) -> None:
+        self._engine, self._replicas, self._link = engine, replicas, link
+        self._step, self._logged = replicas.step, engine.journal.length if engine.journal is not None else 0
+        self._source = UpdateSource()
+        self._waiting: queue.Queue[object] = queue.Queue()
+        self._memory: torch.Tensor | None = None
+        self._is_free = threading.Event()
+        """Set while the memory can take an update. At first also the newcomer must have caught up."""
+        self._updated_steps = 0
+        """The number of steps whose updates are sent, with the present one."""
+        self.is_over = self.is_complete = False
+        size, self._patience_s = 0, PATIENCE_S
+        with self.guarded():
+            size = largest_update(engine.optimizers)
+            self._patience_s = max(PATIENCE_S, repeatable_bytes(engine.optimizers) / PATIENCE_BYTES_PER_S)
+        replicas.start_thread(lambda: self._run(size), "lmres-precopy")
+
+    def _run(self, size: int) -> None:
+        """Send until the link is closed."""
+        try:
+            if not _has_room(size):
+                raise MemoryError(f"this host has too little free memory for {size} bytes")
+            self._memory = transport.allocate(size)
+            while not self._link.is_broken:
+                with contextlib.suppress(queue.Empty):
+                    self._send(self._waiting.get(timeout=POLL_S))
+        except Exception as error:
+            self._end(error)
+        finally:
+            self.is_over, memory, self._memory = True, self._memory, None
+            _release(memory)
+            self._is_free.set()
+            self._replicas.end_link(self._link)
+
+    def _send(self, message: object) -> None:
+        transport.send(self._link, 1 - self._link.rank, message, self._replicas.secret)
+        if isinstance(message, transport.Packed) or (not self._updated_steps and self._waiting.empty()):
+            self._is_free.set()
+
+    def at_boundary(self, step: int) -> None:
+        """Send what the program has read since the last step."""
+        journal, keeper = self._engine.journal, self._engine.keeper
+        if self.is_over or step == self._step:
+            return
+        with self.guarded():
+            if journal is None or keeper is None:
+                raise RuntimeError("the protection of this worker has ended")
+            if self._waiting.qsize() > MAX_WAITING:
+                raise TimeoutError(f"the new replica is more than {MAX_WAITING} steps behind")
+            keeper.log_late(0)
+            start = journal.start_of(self._step, self._logged)
+            self._step, self._logged = step, journal.length
+            parameters = (each for one in self._engine.optimizers for g in one.param_groups for each in g["params"])
+            has_gradients = any(each.grad is not None for each in parameters)
+            self.is_complete = self._updated_steps > (0 if self._source.is_complete else MAX_STEPS)
+            read = bytes(journal.memory[start : self._logged])
+            self._waiting.put_nowait(Logged(step, read, self.is_complete, has_gradients))
+            if self._updated_steps or self._is_free.is_set():
+                self._updated_steps += 1
+
+    def before_step(self, optimizer: Any) -> None:
+        """Send the step that this optimizer makes next."""
+        if self.is_over or not self._updated_steps or not is_repeatable(optimizer):
+            return
+        with self.guarded(), self._engine.ours:
+            began_s = time.monotonic()
+            if not self._is_free.wait(self._patience_s):
+                raise TimeoutError("the new replica, or the network to it, is slower than the training")
+            self._patience_s -= time.monotonic() - began_s
+            memory = self._memory
+            if memory is not None:
+                self._is_free.clear()
+                number = self._engine.optimizers.use(optimizer, self._engine.steps)
+                self._waiting.put_nowait(transport.pack(self._source.update(number, optimizer)).copied(memory))
+
+    def at_meeting(self, epoch: int) -> None:
+        """Report that this replica enters an epoch. Call it within ``guarded``."""
+        self._waiting.put_nowait(Meets(epoch))
+
+    @contextlib.contextmanager
+    def guarded(self) -> Iterator[None]:
+        """End the pre-copy if the block fails."""
+        try:
+            yield
+        except Exception as error:
+            pass_on(error)
+            self._end(error)
+
+    def _end(self, error: Exception) -> None:
+        if not self.is_over:
+            self.is_over = True
+            level = logging.DEBUG if isinstance(error, GroupBroken) else logging.WARNING  # the newcomer reports that
+            log.log(level, "the state can not be sent beside the training, so a new replica gets it at once: %r", error)
+        self._link.cut()
+
+
+class PreCopyReceiver:
+    """A newcomer's side of the pre-copy. All ranks of its replica must make the same calls. They get one pre-copy at
+    most. ``tensors``: those whose digests the next meeting compares."""
+
+    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
+        self._engine, self._replicas = engine, replicas
+        self._link: GlooGroup | None = None
+        self._target: UpdateTarget | None = None
+        self._memory: torch.Tensor | None = None
+        self._has_gradients = self._has_decided = False
+        self._steps = 0
+        self.tensors: dict[str, torch.Tensor] = {}
+
+    @property
+    def is_running(self) -> bool:
+        return self._link is not None
+
+    def before_meeting(self) -> None:
+        """Decide what to ask of the others. Call it once the optimizers have their state."""
+        replicas, optimizers = self._replicas, self._engine.optimizers
+        if not self._has_decided:
+            self._has_decided = True
+            size = largest_update(optimizers)
+            is_small = replicas.trains_alone or repeatable_bytes(optimizers) < LEAST_STATE_BYTES
+            are_small, have_room = replicas.for_all_ranks(is_small, _has_room(size))
+            if not are_small and have_room:
+                replicas.precopy, self._memory = PreCopy.READY, transport.allocate(size)
+            elif not are_small:
+                log.warning("too little memory is free to receive the state beside the training, so the others wait")
+        elif replicas.precopy is PreCopy.RECEIVED:
+            assert self._engine.keeper is not None
+            self.tensors = large_tensors(self._engine.keeper.snapshot())
+            replicas.digests = digests(self.tensors)
+
+    def after_meeting(self, *, has_state: bool) -> None:
+        """Follow the link that the meeting has made, if all ranks have one."""
+        replicas = self._replicas
+        if has_state or replicas.precopy is not PreCopy.READY:
+            self._end(PreCopy.NONE)
+            return
+        self._link, self._target = replicas.link, UpdateTarget(self._engine.optimizers)
+        all_have, none_has = replicas.for_all_ranks(self.is_running, not self.is_running)
+        if not all_have and not none_has:
+            self._end(PreCopy.NONE)
+
+    def next_step(self) -> Logged | None:
+        """Repeat the optimizer steps of the other replica until its step is over. Return None if the pre-copy has
+        ended instead: then this process must meet the others."""
+        assert self._target is not None
+        found = self._receive(self._target)
+        is_expected = self._replicas.expected_after is not None
+        # The ranks repeat the same steps, because these may have collectives. A rank that must meet does not wait here.
+        all_go_on, are_complete = self._replicas.for_all_ranks(found is not None, bool(found and found.is_complete))
+        if found is None or not all_go_on:
+            if self._has_gradients and is_expected:
+                self._target.show_gradients()
+            self._end(PreCopy.RECEIVED if is_expected else PreCopy.NONE)
+            return None
+        if are_complete and not is_expected:
+            self._replicas.announce()
+        self._has_gradients, self._steps = found.has_gradients, self._steps + 1
+        return found
+
+    def _receive(self, target: UpdateTarget) -> Logged | None:
+        link = self._link
+        assert link is not None
+        try:
+            while True:
+                incoming = transport.IncomingParcel(link, 1 - link.rank, self._replicas.secret, self._memory)
+                message, after = incoming.content(), self._replicas.expected_after
+                if isinstance(message, Update):
+                    target.apply(message, incoming.wait)
+                incoming.wait()
+                if isinstance(message, Logged):
+                    return message
+                if isinstance(message, Meets) and after is not None and message.epoch > after:
+                    log.info("received the state beside the training, in %d steps", self._steps)
+                    return None
+        except Exception as error:
+            pass_on(error)
+            why = "the link to its sender was closed" if isinstance(error, GroupBroken) else repr(error)
+            log.warning("the state can not be received beside the training, so all of it is asked for: %s", why)
+            self._has_gradients = False  # a part of an update may still arrive in their memory
+            _release(self._memory)
+            return None
+
+    def _end(self, wish: PreCopy) -> None:
+        if self._link is not None:
+            self._replicas.end_link(self._link)
+        self._link = self._target = self._memory = None
+        self._replicas.precopy, self._replicas.digests, self.tensors = wish, {}, {}

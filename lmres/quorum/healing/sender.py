@@ -1,0 +1,127 @@
+"""Hand the log and the state of an unchanged program to new replicas (``follower.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.capture.image import in_pieces, plan_layout
+from lmres.adapters.capture.state import ProgramSnapshot
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.journal import Mark, Replay
+from lmres.adapters.resume.position import Counted
+from lmres.gemini.client.mapped import Restored
+from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.gradients import ddp_modules
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.transport import Joined
+from lmres.quorum.epoch import Standing
+from lmres.quorum.healing.digests import digests, large_tensors, without_items
+from lmres.quorum.healing.precopy import PreCopySender
+
+
+class ForNewcomer(NamedTuple):
+    """``mark``: the giver's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
+    is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
+    counters, in the first answer. ``equal``: the tensors that the image lacks, because the newcomer has them."""
+
+    mark: Mark
+    log: torch.Tensor
+    image: tuple[Any, ...] | None
+    unordered: list[int]
+    counted: Counted | None = None
+    equal: frozenset[str] = frozenset()
+
+
+def give(engine: ResumeEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
+    """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
+    giver = Giver(engine, replicas, before)
+    replicas.state, replicas.on_link, replicas.on_meeting = giver.state, giver.begin_precopy, giver.at_meeting
+    engine.on_boundary, engine.on_change, engine.is_followed = giver.at_boundary, giver.before_change, True
+
+
+class Giver:
+    """What a program that trains does for newcomers."""
+
+    def __init__(self, engine: ResumeEngine, replicas: Replicas, before: Sequence[Callable[[int], None]]) -> None:
+        self._engine, self._replicas, self._before = engine, replicas, before
+        self._arguments: tuple[Any, Any] = ((), {})
+        self._sender: PreCopySender | None = None
+        self._digested: tuple[ProgramSnapshot, dict[str, str]] | None = None
+        """The state in the present meeting, with its digests."""
+
+    def at_boundary(self, step: int, arguments: tuple[Any, Any]) -> None:
+        self._arguments, self._replicas.first_results = arguments, None
+        for call in self._before:
+            call(step)
+        if self._sender is not None:
+            self._sender.at_boundary(step)
+            if self._sender.is_over:  # it may hold an update
+                self._sender = None
+        if self._engine.keeper is not None:  # else this process can not give its state to newcomers
+            self._replicas.at_boundary(step)
+        self._digested = None
+
+    def before_change(self, optimizer: Any) -> None:
+        self._replicas.can_give, self._replicas.first_results, self._digested = False, None, None
+        if self._sender is not None and optimizer is not None:
+            self._sender.before_step(optimizer)
+
+    def begin_precopy(self, link: GlooGroup) -> None:
+        self._sender = PreCopySender(self._engine, self._replicas, link)
+
+    def at_meeting(self, epoch: int) -> None:
+        self._digested = None
+        sender = self._sender
+        if sender is not None:
+            with sender.guarded():
+                sender.at_meeting(epoch)
+                if sender.is_complete and self._replicas.can_give:  # while the newcomer makes its last optimizer step
+                    self.digests()
+
+    def digests(self) -> dict[str, str]:
+        """Return those of the state in the present meeting."""
+        if self._digested is None:
+            snapshot = self._snapshot()
+            self._digested = snapshot, digests(large_tensors(snapshot))
+        return self._digested[1]
+
+    def _snapshot(self) -> ProgramSnapshot:
+        assert self._engine.keeper is not None
+        return self._digested[0] if self._digested is not None else self._engine.keeper.snapshot(self._arguments)
+
+    def state(self, newcomer: Standing, far: bool) -> object:
+        """Return the log that a newcomer lacks, and unless it is ``far`` behind the state too."""
+        keeper, journal = self._engine.keeper, self._engine.journal
+        assert keeper is not None and journal is not None
+        start = journal.start
+        if newcomer.log_bytes > 0:  # it may have the first part from a replica that read values of other sizes
+            start = journal.start_of(newcomer.step, start + newcomer.log_bytes)
+        keeper.log_late(0)
+        mine = self.digests() if newcomer.digests else {}
+        image, equal = None, frozenset(name for name, _ in mine.items() & newcomer.digests.items())
+        if not far:
+            snapshot = without_items(self._snapshot(), equal)
+            image = tuple(map(Joined, in_pieces(snapshot, plan_layout(snapshot))))
+        return ForNewcomer(
+            mark=Mark(self._replicas.step, keeper.fingerprint(), self._engine.iterators, 0, 0),
+            log=_as_tensor(journal.memory[start : journal.length]),
+            image=image,
+            unordered=[group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets],
+            counted=keeper.counted() if newcomer.log_bytes == 0 else None,
+            equal=equal,
+        )
+
+
+def stored_state(stored: Restored, log: memoryview, newcomer: Standing, far: bool) -> object:
+    """Return what another replica needs to continue from a stored state."""
+    start = Replay(log, stored.log_length).start
+    text, own, shared = map(_as_tensor, (log[start : stored.log_length], stored.own, stored.shared))
+    return ForNewcomer(Mark(stored.step, 0, 0, 0, 0), text, (own, shared), [])
+
+
+def _as_tensor(memory: memoryview | bytes | bytearray) -> torch.Tensor:
+    """Return a copy of these bytes."""
+    return torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0)

@@ -1,0 +1,1 @@
+"""Who is a member of the current epoch, and who is alive."""

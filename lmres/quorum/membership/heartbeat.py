@@ -1,0 +1,108 @@
+"""Notice at once that another process has ended, and within a time limit that it is frozen.
+
+Each process has a small one beside it (``heartbeat_main.py``) that sends a byte to those that watch it, several times a
+second. If a process ends, this one ends too, and the kernel closes its connections.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from lmres.quorum.membership.heartbeat_main import INTERVAL_S, SIGN
+from lmres.system.daemon import signals_blocked
+from lmres.system.listen import ANY, Ports, listen_on
+from lmres.system.oom_score import VITAL, set_score
+
+_BACKLOG = 64
+_OWN_ERRORS = errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM
+_PROGRAM = Path(__file__).with_name("heartbeat_main.py")
+
+
+class Pulse:
+    """Shows to others that this process is alive. ``address`` is where they connect: ``host port``."""
+
+    def __init__(self, host: str, ports: Ports = ANY) -> None:
+        with listen_on(host, ports, backlog=_BACKLOG) as listener, signals_blocked():
+            self.address = f"{host} {listener.getsockname()[1]}"
+            number = str(listener.fileno())
+            self._process = subprocess.Popen(
+                [sys.executable, "-I", "-S", str(_PROGRAM), number, str(os.getpid())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                cwd="/",
+                pass_fds=(listener.fileno(),),
+            )
+        set_score(self._process.pid, VITAL)
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+def is_alive(address: str) -> bool:
+    """Return whether the process with this pulse runs now."""
+    host, _, port = address.partition(" ")
+    try:
+        with socket.create_connection((host, int(port)), 4 * INTERVAL_S) as connection:
+            return set(connection.recv(64)) == set(SIGN)  # another service may have the port by now
+    except OSError:
+        return False
+
+
+class PulseWatch:
+    """Watches one process and calls ``on_death`` with the reason if it ends or is silent for ``timeout_s``, or longer
+    if ``patience_s`` returns more. Errors of this host, such as too many open files, are no sign of its death."""
+
+    def __init__(
+        self,
+        address: str,
+        timeout_s: float,
+        on_death: Callable[[str], None],
+        patience_s: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        self.address = address
+        self._timeout_s, self._patience_s = timeout_s, patience_s
+        self._on_death = on_death
+        self._connection: socket.socket | None = None
+        self._is_over = False
+        threading.Thread(target=self._watch, name="lmres-watch", daemon=True).start()
+
+    def close(self) -> None:
+        self._is_over = True
+        if self._connection is not None:
+            with contextlib.suppress(OSError):
+                self._connection.shutdown(socket.SHUT_RDWR)
+
+    def _watch(self) -> None:
+        host, _, port = self.address.partition(" ")
+        heard_s, reason = time.monotonic(), ""
+        while not reason:
+            try:
+                with socket.create_connection((host, int(port)), self._timeout_s) as connection:
+                    self._connection = connection
+                    while connection.recv(64):
+                        heard_s = time.monotonic()
+                        if self._is_over:
+                            return
+                reason = "its process has ended"
+            except ConnectionError as error:
+                reason = f"its process has ended ({error.strerror or error})"
+            except OSError as error:
+                silent_s = time.monotonic() - heard_s
+                if silent_s >= max(self._timeout_s, self._patience_s()) and error.errno not in _OWN_ERRORS:
+                    reason = f"its process has not answered for {silent_s:.1f} s"
+                elif self._is_over:
+                    return
+                else:
+                    time.sleep(INTERVAL_S)
+        if not self._is_over:
+            self._on_death(reason)

@@ -1,0 +1,308 @@
+"""The epochs in the run's store. The replicas commit them themselves: no process leads.
+
+One key holds the newest epoch, and every change is a compare-and-set. A replica joins by committing an epoch that has
+it. Each member watches the next one in the ring, and commits an epoch without it when it has ended. So only one side of
+a divided network can go on: the one that reaches the store first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NoReturn
+
+from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
+from lmres.quorum.epoch import (
+    Epoch,
+    Replica,
+    asked_to_leave,
+    is_outdated,
+    joined,
+    moved,
+    renewed,
+    reopened,
+    set_aside,
+    watched_by,
+    without,
+)
+from lmres.quorum.membership.heartbeat import PulseWatch, is_alive
+from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
+
+log = logging.getLogger("lmres")
+
+_REQUEST_MS = 5_000
+_WAIT_MS = 10_000
+_RETRY_S = 0.5
+NEWCOMER_S = 45.0
+"""How long a newcomer waits for a silent member. If its own network fails, the others remove it before."""
+KEPT_EPOCHS = 16
+"""A member may still connect in an older epoch than the newest."""
+
+
+class Membership:
+    """One rank's view of the epochs. ``rank``: its place within the replica. ``key``: where the epochs are. ``leave``
+    closes the ``store``.
+
+    While the store does not answer, training continues, but the members can not change.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        key: str,
+        me: Replica,
+        *,
+        rank: int,
+        timeout_s: float,
+        takes_over: bool = False,
+        deletes: str = "",
+        groups: str = "",
+        lost_after_s: float = math.inf,
+    ) -> None:
+        """``takes_over``: a replica that still runs in this slot is replaced. ``deletes``: a folder of records that the
+        last member deletes when it leaves. Needed if the store outlives the run. ``groups``: a folder with one folder
+        for each epoch, of which only the newest are kept. ``lost_after_s``: how long a change of the members waits for
+        the store before it counts as lost. Needed if no agent ends this process then."""
+        self._store, self._key = store, key
+        self._me, self._rank = me, rank
+        self._timeout_s = timeout_s
+        self._takes_over = takes_over
+        self._deletes, self._groups = deletes, groups
+        self._lost_after_s = lost_after_s
+        self._is_alone = bool(groups) and lost_after_s < math.inf
+        """Whether this is a process that trains without an agent."""
+        self.is_new = False
+        """Whether this replica does not take part in the training yet."""
+        self._watch: PulseWatch | None = None
+        self._watched: Replica | None = None
+        self._changed = threading.Condition()
+        self._newest: Epoch | None = None
+        self._known: Epoch | None = None
+        """The newest epoch that was read or committed here, to restore it if others write there."""
+        self._over = threading.Event()
+        self._followed = store.clone()
+        threading.Thread(target=self._follow, args=(self._followed,), name="lmres-epochs", daemon=True).start()
+
+    def join(self) -> Epoch:
+        """Take part from the next epoch on. Return that epoch. Raises StoreLost, and ConfigError if another living
+        replica has the slot, or has another number of processes."""
+
+        def change(newest: Epoch | None) -> Epoch | None:
+            members = newest.members if newest is not None else ()
+            if any(member.life == self._me.life for member in members):  # by another rank of this replica
+                return None
+            holder = next((member for member in members if member.slot == self._me.slot), None)
+            if holder is not None and not self._takes_over and is_alive(holder.pulse(self._rank)):
+                raise ConfigError(
+                    f"slot {holder.slot} belongs to a replica that runs: give each replica another number at the end of"
+                    " its replica_id"
+                )
+            for other in members:
+                sizes = len(self._me.pulses), len(other.pulses)
+                if other is not holder and sizes[0] != sizes[1] and is_alive(other.pulse(self._rank)):
+                    raise ConfigError(
+                        f"number of processes: {sizes[0]} in this replica, but {sizes[1]} in replica {other.slot}."
+                        " Start all replicas with the same --nproc-per-node"
+                    )
+            return joined(newest, self._me)
+
+        epoch = self._commit_patiently(change)
+        assert epoch is not None
+        return epoch
+
+    def move(self, size: int) -> Epoch | None:
+        """Take a free slot below ``size``, if this is the first member without one. Return the new epoch, None if there
+        is no slot. Raises StoreLost."""
+        epoch = self._commit_patiently(lambda newest: newest and moved(newest, self._me.life, size))
+        index = epoch.index(self._me.life) if epoch is not None else None
+        return epoch if epoch is not None and index is not None and epoch.slots[index] < size else None
+
+    def set_aside(self, size: int) -> Epoch | None:
+        """Give up a slot below ``size``, but stay a member. Return the newest epoch. Raises StoreLost."""
+        return self._commit_patiently(lambda newest: newest and set_aside(newest, self._me.life, size))
+
+    def leave(self, *, has_finished: bool) -> None:
+        """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
+        Else the others continue without it."""
+        self._over.set()
+        if self._watch is not None:
+            self._watch.close()
+        with contextlib.suppress(StoreError):
+            self._commit(lambda newest: newest and without(newest, self._me.life, has_finished=has_finished))
+            epoch, revision = self._read(self._store) if self._deletes else (None, 0)
+            if epoch is not None and not epoch.members:
+                unchanged = (Compare(key=self._key, mod_revision=revision),)
+                txn = Txn(compares=unchanged, success=(DeletePrefix(prefix=self._deletes),))
+                self._store.transact(txn, timeout_ms=_REQUEST_MS)
+        self._followed.close()
+        self._store.close()
+
+    def newest(self) -> Epoch | None:
+        """Return the newest epoch in the store."""
+        return self._read(self._store)[0]
+
+    def next(self, after: int) -> Epoch:
+        """Wait for an epoch newer than ``after``, and return the newest."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._newest is not None and self._newest.number > after)
+            assert self._newest is not None
+            return self._newest
+
+    def renew(self, number: int) -> None:
+        """Commit a new epoch with the same members, unless there is one already. Waits for the store."""
+        self._commit_surely(lambda newest: newest and renewed(newest, number))
+
+    def remove(self, replica: Replica, reason: str) -> None:
+        """Continue without a replica. Waits for the store."""
+        log.warning("replica %d is lost: %s. The others continue without it", replica.slot, reason)
+        me = self._me.life
+        # If the others have removed this replica, it must not remove them.
+        self._commit_surely(
+            lambda newest: (
+                newest and (without(newest, replica.life, has_finished=False) if newest.index(me) is not None else None)
+            )
+        )
+
+    def reopen(self, slot: int) -> None:
+        """Note that the program in this slot starts again. Waits for the store."""
+        self._commit_surely(lambda newest: newest and reopened(newest, slot))
+
+    def ask_to_leave(self, slot: int, least: int) -> bool:
+        """Ask the replica in this slot to leave between two steps, if ``least`` others stay. Return whether it has been
+        asked, now or before. Raises StoreLost."""
+        epoch = self._commit_patiently(lambda newest: newest and asked_to_leave(newest, slot, least))
+        return epoch is not None and any(member.slot == slot and member.leaves for member in epoch.members)
+
+    # -- the store -----------------------------------------------------------------------------------------------------
+
+    def _commit(self, change: Callable[[Epoch | None], Epoch | None]) -> Epoch | None:
+        """Commit what ``change`` makes of the newest epoch, None for no change. Try again if another was faster."""
+        while True:
+            epoch, revision = self._read(self._store)
+            wanted = change(epoch)
+            if wanted is None:
+                return epoch
+            put = Put(key=self._key, value=encode(wanted))
+            begin = epoch.number if epoch is not None and self._groups else wanted.number
+            old = [DeletePrefix(prefix=f"{self._groups}{n - KEPT_EPOCHS}/") for n in range(begin, wanted.number)]
+            txn = Txn(compares=(Compare(key=self._key, mod_revision=revision),), success=(put, *old))
+            if self._store.transact(txn, timeout_ms=_REQUEST_MS).succeeded:
+                self._note(wanted)
+                return wanted
+
+    def _note(self, epoch: Epoch) -> None:
+        with self._changed:
+            if self._known is None or epoch.number > self._known.number:
+                self._known = epoch
+
+    def _read(self, store: Store) -> tuple[Epoch | None, int]:
+        """Return the newest epoch, and the revision of its key. If others have written there, or a member has restored
+        an older epoch, return the newest one that is known here, so that the next change restores it."""
+        result = self._ask(store)
+        known = self._known
+        try:
+            found = _epoch_in(result)
+        except RecordError as error:
+            if known is None:
+                raise StoreUnavailable(f"the members are not known, others have written there: {error}") from error
+            found = known
+        is_old = found is not None and known is not None and is_outdated(found, known)
+        return known if is_old else found, _revision_in(result)
+
+    def _ask(self, store: Store) -> TxnResult:
+        return store.transact(Txn(success=(Get(key=self._key),)), timeout_ms=_REQUEST_MS)
+
+    def _follow(self, store: Store) -> None:
+        pause = threading.Event()
+        while not self._over.is_set():
+            try:
+                known = self._known  # before the read: a commit of another thread must not make the answer look old
+                result = self._ask(store)
+                epoch = _epoch_in(result)
+                if self._over.is_set():
+                    return  # the newest epoch may be the one without this replica
+                if epoch is not None and known is not None and is_outdated(epoch, known):
+                    self.renew(known.number)
+                    continue
+                if epoch is not None and (self._newest is None or epoch.number > self._newest.number):
+                    self._learn(epoch)
+                # A wait from the revision of the key would end at once when the store has forgotten the changes since.
+                store.wait((self._key,), after_revision=result.revision, timeout_ms=_WAIT_MS)
+            except RecordError as error:
+                log.warning("others have written where the members of this run are noted: %s", error)
+                if self._known is not None:
+                    self.renew(self._known.number)
+                pause.wait(_RETRY_S)
+            except StoreError as error:
+                if isinstance(error, StoreLost) and self._is_alone:  # newcomers would begin a second training
+                    self._end(error)
+                log.debug("the epochs can not be read: %s", error)
+                pause.wait(_RETRY_S)
+
+    def _learn(self, epoch: Epoch) -> None:
+        self._note(epoch)
+        with self._changed:
+            self._newest = epoch
+            self._changed.notify_all()
+        neighbour = watched_by(epoch, self._me.life)
+        if neighbour == self._watched:
+            return
+        if self._watch is not None:
+            self._watch.close()
+        self._watch, self._watched = None, neighbour
+        if neighbour is not None:
+            on_death = partial(self.remove, neighbour)
+            self._watch = PulseWatch(neighbour.pulse(self._rank), self._timeout_s, on_death, self._patience_s)
+            if self._over.is_set():  # ``leave`` has not seen this watch
+                self._watch.close()
+
+    def _patience_s(self) -> float:
+        return NEWCOMER_S if self.is_new else 0.0
+
+    def _commit_surely(self, change: Callable[[Epoch | None], Epoch | None]) -> None:
+        """Commit a change as soon as the store answers. If it is lost, this process ends, because its replicas can not
+        agree any more."""
+        try:
+            self._commit_patiently(change)
+        except StoreLost as error:
+            self._end(error)
+
+    def _end(self, error: StoreLost) -> NoReturn:
+        log.error("the members can not change, so this process ends: %s", error)
+        os._exit(int(ExitCode.INFRASTRUCTURE_LOST))
+
+    def _commit_patiently(self, change: Callable[[Epoch | None], Epoch | None]) -> Epoch | None:
+        """Commit a change as soon as the store answers, and return the newest epoch. Raises StoreLost."""
+        pause, silent_since_s = threading.Event(), math.inf
+        while not self._over.is_set():
+            try:
+                return self._commit(change)
+            except StoreLost:
+                raise
+            except StoreError as error:
+                now_s = time.monotonic()
+                if silent_since_s == math.inf:
+                    silent_since_s = now_s
+                    log.warning("the members can not change yet, because the store does not answer: %s", error)
+                if now_s - silent_since_s >= self._lost_after_s:
+                    raise StoreLost(f"the store has not answered for {self._lost_after_s:g} s: {error}") from error
+                pause.wait(_RETRY_S)
+        return None
+
+
+def _epoch_in(result: TxnResult) -> Epoch | None:
+    """Return the epoch that was read. Raises RecordError if others have written there."""
+    (found,) = result.reads
+    return decode(Epoch, found[0].value) if found else None
+
+
+def _revision_in(result: TxnResult) -> int:
+    (found,) = result.reads
+    return found[0].mod_revision if found else 0

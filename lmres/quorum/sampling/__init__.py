@@ -1,0 +1,1 @@
+"""Assign samples to replicas, so that each is trained once."""

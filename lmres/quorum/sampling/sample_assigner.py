@@ -1,0 +1,137 @@
+"""Deals samples to this process, and counts with the gradients which samples have been used (see ``dealing.py``)."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from lmres.errors import ConfigError
+from lmres.quorum.collectives.reductions import LaterWork, Reduction
+from lmres.quorum.manager import Manager
+from lmres.quorum.sampling.assignment import Pool, after_step, dealt
+
+MAX_SLOTS = 1024
+_IDLE_SAMPLES = 2
+"""Batch normalization needs two."""
+
+
+class Dealer:
+    """``size``: the number of samples in the dataset.
+
+    A replica for which there is no sample is *idle*: it computes a step with any samples, and its gradients do not
+    count.
+    """
+
+    def __init__(self, manager: Manager, size: int) -> None:
+        if manager.replicas.local is not None:
+            raise ConfigError("DistributedSampler(manager=...) supports only replicas of one process")
+        self._manager = manager
+        self._pass = (-1, 0)
+        self._pool = Pool(size=size)
+        self._step = -1
+        self._drawn = 0
+        self.is_idle = False
+        self._tally = torch.zeros(MAX_SLOTS, dtype=torch.int64)
+        self._counted: LaterWork | None = None
+        manager.register_state_dict_fn("sampler", self._load, self._state)
+        manager.dealer = self
+
+    def _load(self, state: tuple[tuple[int, int], Pool]) -> None:
+        self._pass, self._pool = state
+
+    def _state(self) -> tuple[tuple[int, int], Pool]:
+        self._settle()
+        return self._pass, self._pool
+
+    # -- samples -------------------------------------------------------------------------------------------------------
+
+    def reset(self) -> None:
+        """Forget what was fetched and not used: a new pass begins."""
+        self._settle()
+        self._drawn = 0
+
+    def draw(self, number: tuple[int, int], batch_size: int | None) -> int | None:
+        """Return the place of the next sample in the order of this pass, None if the batch or the pass is over.
+
+        ``number``: that of the pass. It grows, and is the same on all replicas. Raises RuntimeError if a second batch
+        is fetched before the gradients of the first are averaged.
+        """
+        self._settle()
+        if not self._drawn:
+            self._begin_step()
+            if number > self._pass:
+                self._pass, self._pool = number, replace(self._pool, first=0, returned=())
+        if number < self._pass or not len(self._pool):  # a new replica also runs through passes that are over
+            return None
+        if self._drawn == batch_size:
+            raise RuntimeError(
+                "a batch was fetched before the gradients of the last one were averaged. With DistributedSampler("
+                "manager=...), each batch needs its own backward, in a lmres.quorum.DistributedDataParallel"
+            )
+        if not self._pool.members:
+            self._call_roll()
+        if not self._drawn:
+            self.is_idle = dealt(self._pool, self._manager.replicas.slot, 0) is None
+        if self.is_idle:
+            place = 0 if self._drawn < _IDLE_SAMPLES else None
+        else:
+            place = dealt(self._pool, self._manager.replicas.slot, self._drawn)
+        self._drawn += place is not None
+        return place
+
+    def _begin_step(self) -> None:
+        """Let new replicas join before the samples of a step are dealt."""
+        if self._manager.current_step() != self._step:
+            self._manager.start_quorum()
+            self._step = self._manager.current_step()
+            if self._manager.replicas.slot >= MAX_SLOTS:
+                raise ConfigError(f"DistributedSampler(manager=...) supports slots below {MAX_SLOTS}")
+
+    def _call_roll(self) -> None:
+        """Find out who begins the first step."""
+        present = torch.zeros(MAX_SLOTS, dtype=torch.int64)
+        present[self._manager.replicas.slot] = 1
+        self._manager.allreduce(present, reduce_op=dist.ReduceOp.SUM).wait()
+        self._pool = replace(self._pool, members=tuple(present.nonzero().flatten().tolist()))
+
+    # -- the tally -----------------------------------------------------------------------------------------------------
+
+    def count(self) -> Reduction:
+        """Return the sum that tells what each replica has used: 1 for an idle one, else 2 more than the number of its
+        samples. It must be a part of the gradients' unit."""
+        self._tally.zero_()
+        self._tally[self._manager.replicas.slot] = 1 if self.is_idle else 2 + self._drawn
+        self._counted = LaterWork()
+        options = dist.AllreduceOptions()
+        options.reduceOp = dist.ReduceOp.SUM
+        restore = functools.partial(self._tally.copy_, self._tally.clone())
+        value: Any = self._tally
+        return Reduction(
+            tensor=value, options=options, restore=restore, scale=lambda living: 1.0, answer=self._counted, value=value
+        )
+
+    def contributors(self) -> int:
+        """Return how many gradients are in the sum that has just been computed."""
+        return max(1, int((self._tally > 1).sum()))
+
+    def check_counted(self) -> None:
+        """Raise RuntimeError if a step ends whose samples are not in a tally."""
+        self._settle()
+        if self._drawn:
+            raise RuntimeError(
+                "it is not known which samples this step has used: DistributedSampler(manager=...) needs a model in"
+                " lmres.quorum.DistributedDataParallel without a communication hook, and without sparse, complex or"
+                " strided parameters"
+            )
+
+    def _settle(self) -> None:
+        """Take what the last step has used out of the pool."""
+        if self._counted is not None and self._counted.is_completed():
+            self._counted = None
+            counts = enumerate(self._tally.tolist())
+            self._pool = after_step(self._pool, {slot: max(0, count - 2) for slot, count in counts if count})
+            self._drawn = 0

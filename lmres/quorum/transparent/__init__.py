@@ -1,0 +1,1 @@
+"""Quorum mode for unchanged programs."""

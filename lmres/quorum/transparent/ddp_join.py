@@ -1,0 +1,107 @@
+"""DDP's ``join()``: ranks that have used their data answer the collectives of those that still train.
+
+The living replicas always continue. A new replica can join them only while all ranks have made the same steps, because
+the step of another rank does not show where its own loop would be.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.join import Join
+from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
+
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.quorum.collectives.gradients import GradientGroup
+from lmres.quorum.collectives.replicas import Replicas
+
+UNEVEN = (
+    "the ranks have made different numbers of steps within join(), so a lost replica can not come back; the others"
+    " continue without it. Give all ranks the same number of batches, for example with DistributedSampler"
+)
+
+
+class JoinBlock:
+    """The ``with model.join()`` blocks of this process. They are a part of the training state."""
+
+    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
+        self._engine, self._replicas = engine, replicas
+        self._begun_at: list[int] = []
+        """The steps after which a block began."""
+        self._idle = 0
+        """How many forwards of other ranks this one has only answered."""
+
+    def begin(self) -> None:
+        """Raises RuntimeError if the policy needs collectives between two steps, which idle ranks do not answer."""
+        replicas, keeper = self._replicas, self._engine.keeper
+        if replicas.trains_alone or (replicas.local is not None and replicas.least > 1):
+            raise RuntimeError(
+                "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or give"
+                " all ranks the same number of batches, for example with DistributedSampler"
+            )
+        self._idle = 0
+        if keeper is not None:
+            keeper.states["lmres.join"] = self
+            if self._engine.phase != "setup":
+                self._begun_at.append(self._engine.steps)
+
+    def note_uneven(self, *, is_idle: bool) -> None:
+        self._idle += is_idle
+        if self._engine.keeper is not None:
+            self._engine.give_up(UNEVEN)
+
+    def newest_rank(self, ddp: Any) -> int:
+        """Return the living rank that has trained longest. torch's own choice fails if the last one has died."""
+        group = ddp.process_group
+        order = torch.tensor([group.rank() - self._idle * group.size()])
+        dist.all_reduce(order, dist.ReduceOp.MAX, group)
+        with self._engine.ours:
+            return int(order) % int(group.size())
+
+    def state_dict(self) -> dict[str, list[int]]:
+        return {"begun_at": list(self._begun_at)}
+
+    def load_state_dict(self, state: dict[str, list[int]]) -> None:
+        """Raises ValueError if this rank's data has ended at other steps than that of the state's giver."""
+        start = self._engine.started_at or 0  # the program may have loaded a checkpoint of its own
+        if any(step > start for step in set(state["begun_at"]) ^ set(self._begun_at)):
+            raise ValueError(UNEVEN)
+        self._begun_at = list(state["begun_at"])
+
+
+def install(engine: ResumeEngine, replicas: Replicas) -> None:
+    """Adapt ``join()`` of those DDP modules that join replicas."""
+    block = JoinBlock(engine, replicas)
+    enter, notify = Join.__enter__, Join.notify_join_context
+    answer, find_rank = _DDPJoinHook.main_hook, DistributedDataParallel._find_common_rank
+
+    def begin(self: Any) -> Any:
+        if self._enable and isinstance(self._process_group, GradientGroup):
+            block.begin()
+        return enter(self)
+
+    def answer_others(self: Any) -> None:
+        if isinstance(self.ddp.process_group, GradientGroup):
+            block.note_uneven(is_idle=True)
+        answer(self)
+
+    def find_living(self: Any, rank: int, is_candidate: bool) -> Any:
+        is_ours = isinstance(self.process_group, GradientGroup)
+        return block.newest_rank(self) if is_ours else find_rank(self, rank, is_candidate)
+
+    def count_training(joinable: Any) -> Any:
+        work = notify(joinable)
+        if work is None or not isinstance(joinable.join_process_group, GradientGroup):
+            return work
+        joinable.join_process_group.keep_weight()
+        with engine.ours:
+            if int(work.result()[0]) < joinable.join_process_group.size():
+                block.note_uneven(is_idle=False)
+        # The reducer can not read the result of a work that is written in Python.
+        return torch._C._distributed_c10d._create_work_from_future(work.get_future())
+
+    Join.__enter__, _DDPJoinHook.main_hook = begin, answer_others
+    DistributedDataParallel._find_common_rank = find_living
+    Join.notify_join_context = staticmethod(count_training)

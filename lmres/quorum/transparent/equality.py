@@ -1,0 +1,75 @@
+"""Check that all replicas hold the same state after the first step.
+
+ZeRO and similar methods divide the optimizer's state among all ranks. If one of them is lost, nobody can continue
+without its part, and the parameters would silently be wrong.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+
+import msgspec
+import torch
+
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.errors import ConfigError
+from lmres.quorum.collectives.reductions import local_part
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
+
+MAX_SAMPLES = 100
+MAX_DIFFERENCE = 0.01
+"""Relative. Different processors round differently."""
+WAIT_S = 5.0
+
+
+class Equality:
+    """``program``: the store for what concerns the program of all replicas."""
+
+    def __init__(self, engine: ResumeEngine, replicas: Replicas, program: RunStore) -> None:
+        self._engine, self._replicas, self._program = engine, replicas, program
+        self._is_checked = False
+
+    def at_boundary(self, step: int) -> None:
+        """Compare the optimizers and their parameters once. Raises ConfigError if they differ."""
+        if self._is_checked or not self._engine.attempts:
+            return
+        self._is_checked = True
+        replicas, store = self._replicas, self._program
+        keys = [f"{replicas.epoch}/{replicas.rank}/{slot}" for slot in replicas.slots]
+        mine = self._samples()
+        try:
+            store.set(f"{replicas.epoch}/{replicas.rank}/{replicas.slot}", msgspec.msgpack.encode(mine))
+            store.wait(keys, timedelta(seconds=WAIT_S))
+            everyone = [msgspec.msgpack.decode(found, type=list[float]) for found in store.multi_get(keys)]
+        except RuntimeError:  # a replica was lost
+            return
+        if any(not _are_close(mine, other) for other in everyone):
+            raise ConfigError(
+                "the replicas hold different parts of the training state, so none could continue without the others."
+                " ZeRO and FSDP over all ranks do that. Use mode: restart, or divide the state only within a replica"
+            )
+
+    def _samples(self) -> list[float]:
+        """Return the size and the middle element of some of the optimizers' tensors."""
+        found = list(self._tensors())
+        some = found[:: -(-len(found) // MAX_SAMPLES) or 1]
+        middle = [each[tuple(size // 2 for size in each.shape)].float() for each in some]
+        return [float(each.numel()) for each in some] + [value.item() for value in middle]
+
+    def _tensors(self) -> Iterator[torch.Tensor]:
+        for optimizer in self._engine.optimizers:
+            for group in optimizer.param_groups:
+                for parameter in group["params"]:
+                    for tensor in (parameter, *optimizer.state.get(parameter, {}).values()):
+                        if isinstance(tensor, torch.Tensor):
+                            local = local_part(tensor)
+                            if local.numel():
+                                yield local
+
+
+def _are_close(some: list[float], others: list[float]) -> bool:
+    return len(some) == len(others) and torch.allclose(
+        torch.tensor(some), torch.tensor(others), rtol=MAX_DIFFERENCE, equal_nan=True
+    )

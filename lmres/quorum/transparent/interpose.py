@@ -1,0 +1,152 @@
+"""Give an unchanged program groups that outlive their replicas, wherever it asks torch for one."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import parse_qs, urlparse
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
+
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.runtime.untraced import untraced
+from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
+from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.reductions import LaterWork, Reductions
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.transparent import dcp, ddp_join
+
+rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.distributed hides it behind a function
+
+
+def _allow_copies() -> None:
+    """Let the program copy or pickle a DDP module of all ranks. torch gives the copy the default group."""
+    check = DistributedDataParallel._check_default_group
+
+    def check_ranks(self: Any) -> None:
+        if not isinstance(self.process_group, GradientGroup) or self.process_group.size() != dist.get_world_size():
+            check(self)
+
+    DistributedDataParallel._check_default_group = check_ranks
+
+
+def _replace_builtin_hooks() -> None:
+    """Use Python for DDP's built-in hooks. Those in C++ can not read the result of a work that is written in Python."""
+
+    def register(self: Any, kind: Any) -> None:
+        from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+        compresses = kind == dist.BuiltinCommHookType.FP16_COMPRESS
+        hook = default_hooks.fp16_compress_hook if compresses else default_hooks.allreduce_hook
+        self.register_comm_hook(self.process_group, hook)
+
+    DistributedDataParallel._register_builtin_comm_hook = register
+
+
+def _hide_from_compiler() -> None:
+    """Keep ``torch.compile`` out of the groups. A compiled DDP module calls them in its forward."""
+    for kind in (ProgramGroup, GradientGroup, Reductions, LaterWork):
+        for method in filter(inspect.isfunction, vars(kind).values()):
+            untraced(inspect.unwrap(method).__code__, all_below=True)
+
+
+def _use_store(store: dist.Store, rank: int, size: int) -> None:
+    """Lead each ``init_method`` for all ranks to this store. In another one a new replica would wait for the others."""
+    handlers = rendezvous._rendezvous_handlers
+
+    def connect(original: Callable[..., Any], url: str, **settings: Any) -> Any:
+        parts = urlparse(url)
+        is_for_all = parts.scheme == "env" or parse_qs(parts.query).get("world_size") == [str(size)]
+        return iter([(store, rank, size)]) if is_for_all else original(url, **settings)
+
+    for scheme in ("env", "tcp", "file"):
+        handlers[scheme] = functools.partial(connect, handlers[scheme])
+
+
+def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any, *args: Any, **settings: Any) -> Any:
+    """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
+    the bytes of its player, which may be more. A pickle marks its own end."""
+    return unpickle(data, data.numel(), *args, **settings)
+
+
+def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> None:
+    """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
+
+    Their backend is that of the policy. Groups within a replica are what the program wants."""
+    ordinary = {name: getattr(distributed_c10d, name, None) for name in ("ProcessGroupGloo", "ProcessGroupNCCL")}
+    ProgramGroup.Options = getattr(ordinary["ProcessGroupNCCL"], "Options", None)
+    _use_store(store, rank, size)
+    create_group = distributed_c10d._new_process_group_helper
+    create_ddp = DistributedDataParallel.__init__
+    elastic: type[ProgramGroup] = ProgramGroup
+    replicas = ProgramGroup.replicas
+
+    @functools.wraps(create_group)
+    def create_fitting(
+        size: int, rank: int, ranks: list[int], backend: Any, store: Any, *args: Any, **more: Any
+    ) -> Any:
+        is_within = is_within_replica(ranks, replicas)
+        if is_within:
+            store = dist.PrefixStore(replicas.me.life, store)
+        for name, kind in ordinary.items():
+            setattr(distributed_c10d, name, kind if is_within else elastic)
+        return create_group(size, rank, ranks, backend, store, *args, **more)
+
+    @functools.wraps(create_ddp)
+    def create_elastic(self: Any, *args: Any, **settings: Any) -> None:
+        nonlocal elastic
+        call = inspect.signature(create_ddp).bind(self, *args, **settings)
+        mesh = call.arguments.get("device_mesh")
+        wanted = mesh.get_group(0) if mesh is not None else call.arguments.get("process_group") or dist.group.WORLD
+        if not isinstance(wanted, ProgramGroup):  # its ranks are all in this replica
+            create_ddp(self, *args, **settings)
+            return
+        elastic = GradientGroup
+        try:
+            group = dist.new_group(dist.get_process_group_ranks(wanted), use_local_synchronization=True)
+        finally:
+            elastic = ProgramGroup
+        make_refillable(call.arguments)
+        if mesh is None:
+            call.arguments["process_group"] = group
+        else:
+            mesh.get_group = lambda mesh_dim=None: group  # DDP accepts no group beside a mesh
+        try:
+            create_ddp(*call.args, **call.kwargs)
+        finally:
+            if mesh is not None:
+                del mesh.get_group
+        group.serve(self)
+
+    distributed_c10d._new_process_group_helper = create_fitting
+    DistributedDataParallel.__init__ = create_elastic
+    distributed_c10d._tensor_to_object = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
+    _allow_copies()
+    _replace_builtin_hooks()
+    _hide_from_compiler()
+    dcp.install()
+    ddp_join.install(engine, replicas)
+
+
+def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
+    """Return whether a process group joins only ranks of one replica, given the program's ranks; none means all.
+
+    Raises RuntimeError if it joins some ranks of several replicas, and not those with the same place in each.
+    """
+    size = replicas.local.size if replicas.local is not None else 1
+    if not ranks or len(ranks) == size * replicas.size:
+        return False
+    if len({rank // size for rank in ranks}) == 1:
+        return True
+    if len(ranks) == replicas.size and len({rank % size for rank in ranks}) == 1:
+        return False
+    raise RuntimeError(
+        f"mode: quorum does not support a process group of the ranks {ranks}: groups have all ranks, or ranks of one"
+        f" node, or those with the same place on each node ({size} ranks a node)"
+    )

@@ -1,0 +1,144 @@
+"""``quorum.algorithm`` for unchanged programs: replicas train by themselves, and average now and then.
+
+DDP gets its own gradients back as if those of all replicas were equal. After every ``every`` steps, before the next
+forward, all replicas get the same parameters: the mean (LocalSGD), or a step of an outer optimizer along the mean of
+how far they have moved (DiLoCo, with the settings of its authors). In between they differ, so new ones enter only then.
+The first average of a model is the mean also with DiLoCo.
+
+Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Literal, TypeAlias
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions, local_part
+from lmres.quorum.collectives.replicas import Replicas
+
+Algorithm: TypeAlias = Literal["ddp", "local_sgd", "diloco"]
+OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
+MAX_MODELS = 32
+"""Older ones are not averaged any more."""
+STATE = "lmres.outer"
+"""The name of DiLoCo's state in that of the program."""
+
+
+class LocalSteps:
+    """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
+
+    def __init__(self, engine: ResumeEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
+        self._engine, self._replicas = engine, replicas
+        self._reductions = Reductions(replicas, replicas.new_group())
+        self._is_diloco, self._every = algorithm == "diloco", every
+        self._outer: Any = WeakTensorKeyDictionary()
+        """For each parameter its last common value, and its momentum."""
+        replicas.trains_alone, replicas.enters_every = True, every
+
+    def state_dict(self) -> dict[str, Any]:
+        parameters = _tensors("parameters", self._models())
+        return {place: list(self._outer[each]) for place, each in parameters.items() if each in self._outer}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for place, parameter in _tensors("parameters", self._models()).items():
+            if place in state:
+                self._outer[parameter] = tuple(state[place])
+
+    def at_boundary(self, step: int) -> None:
+        """Average if it is time to. ``step`` steps are over."""
+        with torch.no_grad():
+            self._at_boundary(step)
+
+    def _at_boundary(self, step: int) -> None:
+        if step == 0 or step % self._every:
+            return
+        models = self._trained()
+        parameters = list(_tensors("parameters", models).values())
+        buffers = [each for each in _tensors("buffers", models).values() if each.is_floating_point()]
+        self._average([local_part(each) for each in (*parameters, *buffers)])
+        self._join_ranks(models.values())
+        if self._is_diloco:
+            self._move(parameters)
+
+    def _models(self) -> dict[int, torch.nn.Module]:
+        """Return the models that the program has used, by their age: 0 for the newest. So a model has the same number
+        on all ranks, also if one of them has called another one before, for example to print a summary."""
+        roots = self._engine.roots
+        models = {roots.count - n: root for n, _, root in roots.all() if isinstance(root, torch.nn.Module)}
+        return {age: models[age] for age in sorted(models) if age < MAX_MODELS}
+
+    def _trained(self) -> dict[int, torch.nn.Module]:
+        """Return the models that have changed since the last average. All ranks agree on them, because Python frees a
+        model that the program has dropped at another time on each rank."""
+        models = self._models()
+        notes = [[age in models, age in models and self._is_common(models[age])] for age in range(MAX_MODELS)]
+        options = dist.AllreduceOptions()
+        options.reduceOp = dist.ReduceOp.MIN
+        (agreed,) = self._reduced([torch.tensor(notes, dtype=torch.int32)], options)
+        if self._replicas.local is not None:
+            self._replicas.run_within("allreduce", ([agreed], options))
+        return {age: model for age, model in models.items() if agreed[age].tolist() == [1, 0]}
+
+    def _is_common(self, model: torch.nn.Module) -> bool:
+        """Return whether this model is still what all replicas have in common."""
+        return all(p in self._outer and torch.equal(self._outer[p][0], local_part(p)) for p in model.parameters())
+
+    def _average(self, tensors: Sequence[torch.Tensor]) -> None:
+        means = self._reduced(tensors, dist.AllreduceOptions(), scale=lambda living: 1 / living)
+        for tensor, mean in zip(tensors, means, strict=True):
+            tensor.copy_(mean)
+
+    def _reduced(
+        self, tensors: Sequence[torch.Tensor], options: Any, scale: Callable[[int], float] = lambda living: 1.0
+    ) -> list[torch.Tensor]:
+        results = [tensor.clone() for tensor in tensors]
+        for tensor, result in zip(tensors, results, strict=True):
+            self._reductions.start(
+                Reduction(
+                    tensor=result,
+                    options=options,
+                    restore=functools.partial(result.copy_, tensor),
+                    scale=scale,
+                    answer=LaterWork(),
+                    value=None,
+                )
+            )
+        self._reductions.finish()
+        return results
+
+    def _join_ranks(self, models: Iterable[torch.nn.Module]) -> None:
+        """Give the ranks of this replica the same parameters, if they had the same before. A replica that has died
+        meanwhile may be in the mean of one rank and not in that of another."""
+        if self._replicas.local is not None:
+            copies = [part for model in models for part in model.modules() if isinstance(part, DistributedDataParallel)]
+            parameters = _tensors("parameters", dict(enumerate(copies))).values()
+            options = dist.BroadcastOptions()  # from rank 0
+            self._replicas.run_within("broadcast", *(([local_part(each)], options) for each in parameters))
+
+    def _move(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Step with Nesterov's momentum from the last common parameters towards the mean, which the parameters have. A
+        model begins with its first mean: what it had before may not have been the same on all ranks."""
+        for parameter in parameters:
+            mean = local_part(parameter)
+            if parameter not in self._outer:
+                self._outer[parameter] = mean.clone(), torch.zeros_like(mean)
+                continue
+            common, momentum = self._outer[parameter]
+            gradient = common - mean
+            momentum.mul_(OUTER_MOMENTUM).add_(gradient)
+            common.sub_(gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
+            mean.copy_(common)
+
+
+def _tensors(kind: str, models: Mapping[int, torch.nn.Module]) -> dict[str, torch.Tensor]:
+    """Return the parameters or buffers by their place. Each has only its first one."""
+    places = {f"{n}.{i}": each for n, model in models.items() for i, each in enumerate(getattr(model, kind)())}
+    first = {id(each): place for place, each in reversed(places.items())}
+    return {place: each for place, each in places.items() if first[id(each)] == place}

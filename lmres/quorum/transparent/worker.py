@@ -1,0 +1,191 @@
+"""Make an unchanged worker one of the replicas, before its program begins."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import uuid
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from lmres.adapters.bootstrap.assemble import build
+from lmres.adapters.bootstrap.protect import Reporter, end_worker, open_vault
+from lmres.adapters.resume.patches import loads
+from lmres.adapters.resume.settings import ResumeSettings, decode
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.steps import StepCounter
+from lmres.errors import LmresError, StateError
+from lmres.quorum.collectives import gloo
+from lmres.quorum.collectives.endpoint import RankPlace, join_replicas, leave
+from lmres.quorum.collectives.first_results import FirstResults
+from lmres.quorum.collectives.nccl import NcclUse
+from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.healing.loop_start import LoopStart
+from lmres.quorum.healing.receiver import Begun, Follower, LogMemory
+from lmres.quorum.healing.sender import give
+from lmres.quorum.transparent import interpose
+from lmres.quorum.transparent.equality import Equality
+from lmres.quorum.transparent.local_steps import STATE, Algorithm, LocalSteps
+from lmres.store.address import StoreAddress
+from lmres.store.open import open_store
+
+WITHOUT_VAULT = ResumeSettings(
+    vault="",
+    run_id="",
+    generation=1,
+    resume="fast_forward",
+    resume_step=0,
+    interval_steps=1 << 40,
+    overhead_budget=0.01,
+    topology="",
+)
+"""For a program whose states are not kept. It can only repeat its loop."""
+FIRST_INTERVAL, RARELY = 64, 10
+"""All replicas wait while one captures its state, and states are needed only if all are lost. So captures are rarer
+than in mode restart."""
+
+
+class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """What the agent tells its workers. ``start``: the same for all agents of this replica; with the generation it is
+    unique to this start of the workers. ``nodes``: those of a replica. ``address``: this host's, for the other
+    replicas. ``ports``: the range for a port there. ``root``: the folder of the records. ``least``: without so many
+    replicas training waits. ``sync_every``: the steps between two averages. ``timeout_s``: how long one may be
+    silent. ``adapter``: the user's own one for a framework."""
+
+    start: str
+    nodes: int
+    store: StoreAddress
+    address: str
+    ports: tuple[int, int]
+    root: str
+    least: int
+    algorithm: Algorithm
+    sync_every: int
+    backend: str
+    timeout_s: float
+    adapter: str | None
+    log_level: str
+
+    def encode(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+
+def attach(text: str, state: str | None, session: WorkerSession, counter: StepCounter) -> None:
+    """Take part in the training with the rank that torchrun has given. ``text``: the encoded ``ReplicaSettings``.
+    ``state``: the encoded ``ResumeSettings``, None if no states are kept."""
+    settings = msgspec.json.decode(text, type=ReplicaSettings)
+    log_handler = set_up_log(settings.log_level)
+    rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
+    ranks = local_ranks * settings.nodes
+    store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
+    start = f"{settings.root}starts/{settings.start}/{os.environ['LMRES_GENERATION']}/"
+    place = RankPlace(
+        slot=rank // ranks,
+        rank=rank % ranks,
+        ranks=ranks,
+        meeting=RunStore(store.clone(), start) if ranks > 1 else None,
+    )
+    membership, replicas = join_replicas(
+        place,
+        store,
+        settings.root,
+        settings.address,
+        size=size // ranks,
+        timeout_s=settings.timeout_s,
+        takes_over=True,
+        ports=settings.ports,
+        secret_file=settings.store.secret_file,
+    )
+    program = RunStore(store.clone(), f"{settings.root}program/")
+    begun = Begun(program)
+    is_new = bool(begun)
+    gloo.on_wait = session.mark_progress
+    reporter = Reporter(session)
+    resume, vault, stored = _open_vault(state, place.rank, session, reporter)
+    resume = replace(resume, adapter=settings.adapter)
+    counter.follow(0)
+
+    def on_step(step: int) -> None:
+        if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
+            with engine.ours:
+                made = attachment.keeper.step_of_optimizers() if engine.has_loaded else None
+            reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1, reason="")
+        counter.reached(step)
+
+    session.attachment = attachment = build(resume, vault, stored, reporter, on_step)
+    engine, log_handler.say = attachment.engine, attachment.effects.say
+    if stored is None:  # else it does so already
+        loads.watch(engine)
+    engine.on_failure = lambda error: end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
+    replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
+    loop_start = LoopStart(engine, program, rank, replicas.first_results)
+    before = [loop_start.at_boundary]
+    if settings.algorithm != "ddp":
+        steps = LocalSteps(engine, replicas, settings.algorithm, settings.sync_every)
+        before.append(steps.at_boundary)
+        if settings.algorithm == "diloco":
+            attachment.keeper.states[STATE] = steps
+    elif not is_new:
+        before.append(Equality(engine, replicas, program).at_boundary)
+    give(engine, replicas, *before)
+    follower = Follower(engine, replicas, membership, vault, begun, loop_start, stored)
+    if is_new:
+        follower.follow()
+    else:
+        follower.begin_together()
+    replicas.least = settings.least
+    replicas.nccl = NcclUse() if settings.backend == "nccl" else None
+    ProgramGroup.replicas = replicas
+    interpose.install(engine, program, rank, size)
+    atexit.register(leave, replicas, membership)
+
+
+class _SayingHandler(logging.Handler):
+    """Writes with ``say``, because the standard error is muted while the program repeats its loop."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.say: Callable[[str], None] = say
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.say(self.format(record))
+
+
+def set_up_log(level: str) -> _SayingHandler:
+    """Leave the root logger to the program: its ``basicConfig`` does nothing if there is a handler already."""
+    log, handler = logging.getLogger("lmres"), _SayingHandler()
+    handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
+    log.addHandler(handler)
+    log.setLevel(level.upper())
+    log.propagate = False
+    return handler
+
+
+def _open_vault(
+    state: str | None, rank: int, session: WorkerSession, reporter: Reporter
+) -> tuple[ResumeSettings, Any, Any]:
+    """Return the settings for this program, the memory for its log and its states, and the newest state there.
+    ``rank``: the place of this process within its replica. Ends this process if that state is damaged."""
+    if state is not None:
+        settings = decode(state)
+        try:
+            vault, stored = open_vault(settings, rank)
+            settings = replace(
+                settings,
+                resume="fast_forward",
+                steps_made=0,
+                overhead_budget=settings.overhead_budget / RARELY,
+                first_interval_steps=FIRST_INTERVAL,
+            )
+            return settings, vault, stored
+        except StateError as error:  # the next plan uses an older state
+            end_worker(session, "lmres.errors.StateError", str(error))
+        except LmresError as error:
+            reporter.off(str(error))
+    return WITHOUT_VAULT, LogMemory(), None

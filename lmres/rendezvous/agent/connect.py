@@ -1,0 +1,192 @@
+"""Connect this agent to the run's store, and start the store if this host is an endpoint.
+
+With ``tcp``, exactly one agent can bind the endpoint's port, and it starts the store process. All others connect, and
+wait until the store answers. With ``etcd``, the hosts of the endpoints start its members if there are none
+(``etcd_upkeep``). If another program answers at the endpoint, that is a configuration error.
+"""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import tenacity
+
+from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreUnavailable
+from lmres.rendezvous.options import AgentOptions
+from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.store.api import Get, Txn
+from lmres.store.client import StoreClient
+from lmres.store.etcd.client import EtcdStore
+from lmres.store.etcd.embedded.supervisor import MemberUpkeep
+from lmres.store.open import signed
+from lmres.store.signed import is_signed
+from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.system.addresses import (
+    SAY_AFTER_TRIES,
+    advertised_address,
+    is_local_endpoint,
+    is_loopback,
+    local_addresses,
+    resolve,
+)
+from lmres.system.auth import Secret, read_secret
+
+log = logging.getLogger("lmres")
+
+FIRST_TRY_MS = 5_000
+RETRY_MAX_S = 0.5
+
+SINGLE_HOST = (
+    "the run ends if this host is lost, because the store is here; three hosts can share it: "
+    '--rdzv-conf=store_type=etcd --rdzv-endpoint="HOST0;HOST1;HOST2"'
+)
+
+NO_MEMBER = (
+    ". Most of these members must run: start an agent on each of their hosts, which then starts its member, or name an "
+    "etcd cluster that runs"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoreConnection:
+    """``server``: the store process, if this agent started it. ``upkeep``: replaces lost members of etcd.
+    ``address``: this host's address for its peers. ``secret``: that of the run."""
+
+    store: StoreClient
+    address: str
+    secret: Secret | None = None
+    server: subprocess.Popen[bytes] | None = None
+    upkeep: MemberUpkeep | None = None
+
+
+def connect(
+    options: AgentOptions, *, client_id: str, state_dir: Path, heartbeat_timeout_s: float | None
+) -> StoreConnection:
+    """Connect to the store. ``heartbeat_timeout_s``: None if this process writes no heartbeats there. Raises
+    ConfigError, or StoreLost if the store does not answer in time."""
+    secret = read_secret(options.store.secret_file)  # a problem with it must be known before anything starts
+    if options.store.type == "etcd":
+        return _connect_etcd(options, client_id, state_dir, heartbeat_timeout_s, secret)
+    return _connect_tcp(options, client_id, state_dir, secret)
+
+
+def _connect_etcd(
+    options: AgentOptions, client_id: str, state_dir: Path, heartbeat_timeout_s: float | None, secret: Secret | None
+) -> StoreConnection:
+    store = EtcdStore(options.store, client_id=client_id, secret=secret)
+    upkeep = None
+    if options.store.etcd.user is None and not options.store.etcd.has_tls:  # these belong to a cluster that exists
+        upkeep = MemberUpkeep(
+            options,
+            store,
+            secret=secret,
+            state_dir=state_dir,
+            silent_s=10 + 2 * (heartbeat_timeout_s or 5.0),
+            has_heartbeats=heartbeat_timeout_s is not None,
+        )
+    _first_answer(
+        store, options, options.timeout_s, prepare=upkeep.look if upkeep is not None else None, hint=NO_MEMBER
+    )
+    if secret is None:
+        _check_unsigned(store, options.run_key)
+    address = _own_address(options, store)
+    if upkeep is not None:
+        upkeep.start(address)
+    return StoreConnection(store=signed(store, secret), address=address, secret=secret, upkeep=upkeep)
+
+
+def _check_unsigned(store: StoreClient, run: str) -> None:
+    """Raise ConfigError if the other agents of the run have a secret. They would ignore this one, and it them."""
+    read = Txn(success=(Get(key=Keys(run=run).of(RunConfig)),))
+    try:
+        (found,) = store.transact(read, timeout_ms=FIRST_TRY_MS).reads
+    except StoreUnavailable:
+        return  # the next request deals with that
+    if found and is_signed(found[0].value):
+        raise ConfigError("secret_file: missing; the other agents of this run have one. Give every agent the same file")
+
+
+def _own_address(options: AgentOptions, store: StoreClient, default: str = "") -> str:
+    """Return this host's address for its peers."""
+    return advertised_address(
+        local_addr=options.local_addr,
+        endpoint_host=options.host,
+        connected_address=store.local_address() or default,
+    )
+
+
+def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret: Secret | None) -> StoreConnection:
+    start = time.monotonic()
+    try:
+        addresses = resolve(options.host, timeout_s=min(options.timeout_s, options.join_timeout_s))
+    except StoreUnavailable as error:
+        raise StoreLost(str(error)) from error
+    server = None
+    own = is_local_endpoint(addresses, override=options.is_host)
+    if own:
+        listener = bind_endpoint(addresses, options.port)
+        if listener is not None:
+            secret_file = options.store.secret_file
+            server = start_server(listener, log_path=state_dir / "store.log", secret_file=secret_file)
+            log.info("this agent hosts the store at %s (pid %d)", options.endpoint, server.pid)
+            if options.max_nodes > 1 and not all(is_loopback(address) for address in addresses):
+                log.info(SINGLE_HOST)
+    store = TcpStore(options.store.endpoints[0], client_id=client_id, addresses=addresses, secret=secret)
+    left_s = max(1.0, options.timeout_s - (time.monotonic() - start))
+    _first_answer(store, options, left_s, hint="" if own else _not_host(addresses))
+    address = _own_address(options, store, addresses[0])
+    return StoreConnection(store=store, address=address, secret=secret, server=server)
+
+
+def _first_answer(
+    store: StoreClient,
+    options: AgentOptions,
+    timeout_s: float,
+    *,
+    prepare: Callable[[], None] | None = None,
+    hint: str = "",
+) -> None:
+    """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
+    may be wrong if it does not answer."""
+    end = time.monotonic() + timeout_s
+
+    def attempt() -> None:
+        if prepare is not None:
+            prepare()
+        left_ms = max(100, round((end - time.monotonic()) * 1000))
+        store.connect_probe(timeout_ms=min(FIRST_TRY_MS, left_ms))
+
+    def log_once(state: tenacity.RetryCallState) -> None:
+        if state.attempt_number == SAY_AFTER_TRIES:
+            error = state.outcome.exception() if state.outcome is not None else None
+            log.info("waiting for the store at %s, for up to %.0f s (%s)", options.endpoint, timeout_s, error)
+
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception(lambda e: isinstance(e, StoreUnavailable) and not isinstance(e, StoreDenied)),
+        wait=tenacity.wait_random_exponential(multiplier=0.05, max=RETRY_MAX_S),
+        stop=tenacity.stop_after_delay(timeout_s),
+        before_sleep=log_once,
+    )
+    try:
+        retrying(attempt)
+    except (StoreProtocolError, StoreDenied) as error:
+        raise ConfigError(f"--rdzv-endpoint={options.endpoint}: {error}") from error
+    except tenacity.RetryError as error:
+        store.close()
+        cause = error.last_attempt.exception()
+        message = f"no store answered at --rdzv-endpoint={options.endpoint} within {timeout_s:.0f} s: {cause}{hint}"
+        raise StoreLost(message) from error
+
+
+def _not_host(addresses: tuple[str, ...]) -> str:
+    ours = ", ".join(sorted(local_addresses()))
+    return (
+        f". The endpoint leads to {', '.join(addresses)}; this host's addresses are {ours}, so it does not host "
+        f"the store. If it should host it, give --rdzv-conf=is_host=true"
+    )

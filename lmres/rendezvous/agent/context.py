@@ -1,0 +1,66 @@
+"""What all parts of one agent share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lmres.policy.schema import Policy
+from lmres.rendezvous.agent.reporting.event_log import EventLog
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.workers.guardian import Guardian
+from lmres.system.listen import ANY, Ports
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaPart:
+    """In ``mode: quorum``, the place of a replica's run within the whole run. Users see the names of the whole run.
+
+    ``nodes``: those of this replica. ``world_nodes``: those that the program sees, None if it sees only its replica.
+    ``first_interval_steps``: the steps between two captures until their cost is measured.
+    """
+
+    run_id: str
+    number: int
+    nodes: int
+    world_nodes: int | None
+    first_interval_steps: int = 1
+
+    def slot(self, own: int) -> int:
+        """Return the slot in the whole run for one of this replica."""
+        return self.number * self.nodes + own
+
+    def by_slot(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values with the slots of the whole run as keys."""
+        return {str(self.slot(int(own))): value for own, value in values.items()}
+
+    def first_rank(self, local_world_size: int) -> int:
+        """Return the ``RANK`` of this replica's first worker."""
+        return self.slot(0) * local_world_size if self.world_nodes is not None else 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentContext:
+    """``attach``: the workers run with the bootstrap, because the user gave a policy. ``poke`` wakes the control
+    thread. ``agent`` is for that thread, except for ``me``."""
+
+    run_id: str
+    policy: Policy
+    attach: bool
+    agent: Agent
+    events: EventLog
+    guardian: Guardian
+    state_dir: Path
+    local_world_size: int
+    poke: Callable[[], None]
+    secret_file: str | None = None
+    ports: Ports = ANY
+    replica: ReplicaPart | None = None
+
+    @property
+    def me(self) -> Member:
+        """This agent's registration. Its incarnation changes when it registers again."""
+        return self.agent.me

@@ -1,0 +1,153 @@
+"""All parts of a node that find failures without a crash, and pass them on as evidence.
+
+- ``Scouting``: hangs and stragglers, from the workers' progress pages.
+- ``Fitness``: the health of the host.
+- The vaults: states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
+
+Without a policy, or with ``detection.enabled: false``, all methods do nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+from collections.abc import Mapping
+from typing import Any
+
+from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.detectors.hang_monitor import Scouting, in_place_of_slow
+from lmres.rendezvous.agent.detectors.health_monitor import Fitness
+from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner import corruption
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.rounds import Outcome
+from lmres.scout.hangs.report import RankPace
+from lmres.scout.hangs.timeout import History
+
+log = logging.getLogger("lmres")
+
+CLOSE_S = 2.0
+
+
+class Detectors:
+    def __init__(self, context: AgentContext, crew: Crew) -> None:
+        self._context = context
+        self._policy = context.policy
+        self._agent = context.agent
+        self._crew = crew
+        self._corruption: queue.SimpleQueue[tuple[int, Mapping[str, Any]]] = queue.SimpleQueue()
+        self._judge_works = True
+        self._on = context.attach and context.policy.detection.enabled
+        self._fitness = Fitness(context, crew) if self._on else None
+        self._scouting: Scouting | None = None
+        self._history = History()
+
+    def start(self) -> None:
+        """Start the health checks. Returns after the first check of the host, or after a limited time."""
+        if self._on and not Checkpointing.of(self._policy).enabled:
+            reason = "replicas are not compared, because no states are captured (see checkpoint, workers.resume)"
+            self._context.events.emit("protection_off", 0, adapter="corruption", parts=["corruption"], reason=reason)
+        if self._fitness is not None:
+            self._fitness.start()
+
+    def worker_env(self) -> dict[str, str]:
+        return {WATCH_VARIABLE: "1"} if self._on else {}
+
+    def begin(self, plan: Plan, slot: int) -> None:
+        """Watch the next workers, which belong to this plan."""
+        if not self._on:
+            return
+        if self._scouting is not None:
+            self._scouting.close()
+        ranks = len(plan.active) * self._context.local_world_size
+        restores = plan.recovery_step > 0 and self._context.replica is None  # a replica waits for the others
+        self._scouting = Scouting(
+            self._context, self._crew, plan.generation, slot=slot, ranks=ranks, history=self._history, restores=restores
+        )
+        self._scouting.start()
+
+    def follow(self, outcome: Outcome) -> None:
+        """Pass on the result of a round. Called by the control thread."""
+        self._judge_corruption()
+        plan, leases = outcome.plan, self._agent.ledger.leases
+        if self._fitness is not None and plan is not None:
+            self._fitness.follow(plan.generation)
+        scouting = self._scouting
+        if scouting is not None and plan is not None and outcome.slot == 0 and plan.generation == scouting.generation:
+            if scouting.in_place_of_slow is None:
+                scouting.in_place_of_slow = in_place_of_slow(self._agent.view.plans_after(0))
+            mine = {self._agent.me.node_id: scouting.paces}
+            scouting.all_paces = {n.node_id: leases.seen(n.node_id).lease.paces for n in plan.active} | mine
+
+    def report_corruption(self, found: Mapping[str, Any]) -> None:
+        """Accept a report of this node's vault that replicas differ. Called in the vault's thread.
+
+        The control thread judges it after the next round, because only that thread may use the records.
+        """
+        self._corruption.put((now_ms(), found))
+        self._context.poke()
+
+    def _judge_corruption(self) -> None:
+        while not self._corruption.empty():
+            at_ms, found = self._corruption.get()
+            try:
+                self._add_charges(found, at_ms)
+            except Exception as error:  # an unexpected report must not end the agent
+                log.warning("a corruption report of the vault could not be processed: %r", found, exc_info=True)
+                if self._judge_works:
+                    self._judge_works = False
+                    self._context.events.emit(
+                        "protection_off",
+                        self._crew.generation,
+                        adapter="corruption",
+                        parts=["corruption"],
+                        reason=f"a corruption report of the vault could not be processed: {error!r}",
+                    )
+
+    def _add_charges(self, found: Mapping[str, Any], at_ms: int) -> None:
+        view, crew = self._agent.view, self._crew
+        plan = view.head()
+        if plan is None or plan.generation != crew.generation or plan.origin != found["origin"]:
+            return  # the report belongs to an older generation
+        charges = corruption.charges(
+            found,
+            view=view,
+            plan=plan,
+            me=self._agent.me,
+            local_world_size=self._context.local_world_size,
+            replace=self._policy.detection.corruption.action == "replace",
+        )
+        for charge in charges:
+            crew.add_evidence(
+                charge.cause,
+                "primary",
+                at_ms,
+                reaction=charge.reaction,
+                evict=charge.evict,
+                trusted=charge.trusted,
+                attributed=charge.attributed,
+            )
+
+    def look(self, generation: int) -> None:
+        """Another agent asked for a report on our workers."""
+        if self._scouting is not None:
+            self._scouting.look(generation)
+
+    @property
+    def facts(self) -> tuple[object, ...]:
+        """Records for the other agents."""
+        health = self._fitness.record if self._fitness is not None else None
+        sighting = self._scouting.sighting if self._scouting is not None else None
+        return tuple(fact for fact in (health, sighting) if fact is not None)
+
+    @property
+    def paces(self) -> tuple[RankPace, ...]:
+        return self._scouting.paces if self._scouting is not None else ()
+
+    def close(self) -> None:
+        if self._scouting is not None:
+            self._scouting.close(CLOSE_S)
+        if self._fitness is not None:
+            self._fitness.close()

@@ -1,0 +1,331 @@
+"""Watch this node's workers from outside, to find hangs and stragglers.
+
+A thread reads the workers' progress pages and ``/proc``. After an alarm it also reads their stacks, for which a signal
+handler in C runs in the worker. Rules:
+
+1. Only this thread changes what is known about the workers. The control thread requests a report (``look``), passes on
+   the paces that other agents report (``all_paces``) and reads the results (``sighting``, ``paces``). It never waits.
+2. A worker raises an alarm when it makes no progress for longer than its timeout (``lmres.scout.hangs.timeout``). The
+   alarm is repeated after each further timeout and ends when the worker moves. Whether a rank hangs, and which one, is
+   decided from the reports of all nodes (``lmres.scout.hangs.localize``).
+3. A worker is not watched after it has ended or raised an exception, or while it is being stopped.
+4. Watching never harms the run. If it fails for one rank (a broken page, a program without torch), this is reported
+   once and the other ranks stay watched. If the thread itself fails, this is reported once and training continues. The
+   next generation gets a new thread.
+5. Only the node of slot 0 looks for stragglers, with the paces of all ranks from the leases. In two cases a straggler
+   is reported but never replaced, whatever the policy says. With two ranks it is unknown which of them is the slow one.
+   And if a slot is slow again on another node, the node was not the cause.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
+from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.workers.stacks import MAX_WAIT_S, read_stacks
+from lmres.scout.consensus import ranks
+from lmres.scout.hangs.report import MAX_RECENT, MAX_STACK_LINES, GroupSight, RankPace, Sighting, WorkerSight
+from lmres.scout.hangs.timeout import History, timeout_ms
+from lmres.scout.straggler import FoundStraggler, StragglerJudge
+
+log = logging.getLogger("lmres")
+
+ADAPTER = "scout"
+PARTS = ("hang", "straggler")
+AUTO_TURN_S = 0.5
+"""Time between two checks with the automatic timeout. It is at least a minute, so more checks would only cost processor
+time."""
+TURN_S = 0.25
+LEAST_TURN_S = 0.02
+ANSWER_MS = 500
+"""Requests that arrive within this time after a report are answered by that report."""
+STACKS_S = 1.0
+"""Time limit for reading the stacks of all workers of this node."""
+UNARMED_MS = 120_000
+"""A program that has not imported torch by then is taken for one without torch."""
+MAX_SIGHTING_BYTES = 256 << 10
+LEAST_SIGHTING_BYTES = 32 << 10
+MAX_ALARM_BYTES = 4 << 20
+"""The limit for the reports of all nodes together. Every agent reads all of them, so in a large run each one must be
+shorter. ``LEAST_SIGHTING_BYTES`` is enough for the process groups of eight workers."""
+
+
+class Scouting:
+    """The thread that watches the workers of one generation, and its data. Other threads may call ``look`` and
+    ``close`` and use the public attributes."""
+
+    def __init__(
+        self,
+        context: AgentContext,
+        crew: Crew,
+        generation: int,
+        *,
+        slot: int,
+        ranks: int,
+        history: History,
+        restores: bool = False,
+    ) -> None:
+        """``ranks``: number of ranks on all nodes. ``history``: of the program's pauses, kept for the next
+        generation. ``restores``: the workers begin with a captured state."""
+        self.generation = generation
+        self.sighting: Sighting | None = None
+        """The newest report; None if there was no alarm and no request."""
+        self.paces: tuple[RankPace, ...] = ()
+        """Paces of the ranks on this node, since their start."""
+        self.all_paces: dict[str, tuple[RankPace, ...]] | None = None
+        """The newest paces of all active nodes, by node id; None when they have been judged."""
+        self.in_place_of_slow: frozenset[str] | None = None
+        """Nodes that have taken the slot of a slow node. Set before ``all_paces``."""
+        self._context = context
+        self._detection = context.policy.detection
+        self._crew = crew
+        self._ranks = ranks
+        self._nodes = max(1, ranks // context.local_world_size)
+        self._history = history
+        self._restores = restores
+        straggler = self._detection.straggler
+        self._judge = (
+            StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows) if slot == 0 else None
+        )
+        self._seen: dict[int, WatchedWorker] = {}
+        self._reported_off: set[tuple[int, str]] = set()
+        self._number = 0
+        self._reported_ms = -ANSWER_MS
+        self._alarm: tuple[tuple[int, int], ...] = ()
+        self._learned = False
+        self._stacks: dict[int, tuple[str, ...]] | None = None
+        self._asked = threading.Event()
+        self._wake = threading.Event()
+        self._over = False
+        self._thread = threading.Thread(target=self._run, name="lmres-scout", daemon=True)
+
+    def start(self) -> None:
+        try:
+            self._thread.start()
+        except RuntimeError as error:  # no more threads
+            self.fail(error)
+
+    def look(self, generation: int) -> None:
+        """Request a report on the workers of this generation, because another agent has asked for it."""
+        if generation == self.generation:
+            self._asked.set()
+            self._wake.set()
+
+    def close(self, timeout_s: float = 0.0) -> None:
+        self._over = True
+        self._wake.set()
+        if self._thread.is_alive():
+            self._thread.join(timeout_s)
+
+    def fail(self, error: BaseException) -> None:
+        log.warning(
+            "hangs and stragglers are no longer detected in this generation: %r; training continues",
+            error,
+            exc_info=error,
+        )
+        self._emit("protection_off", parts=list(PARTS), reason=f"the watch has failed: {error!r}"[:500])
+
+    def _run(self) -> None:
+        try:
+            self._emit("protection_armed", parts=list(PARTS), reason="watching")
+            while not self._over:
+                self.turn(now_ms())
+                self._wake.wait(self._turn_s())
+                self._wake.clear()
+            self._learn_at_end()
+        except BaseException as error:
+            if not self._over:
+                self.fail(error)
+
+    def _turn_s(self) -> float:
+        setting = self._detection.hang_timeout_s
+        return AUTO_TURN_S if setting == "auto" else max(LEAST_TURN_S, min(TURN_S, setting / 10))
+
+    def turn(self, at_ms: int) -> None:
+        """Check all workers of this node once."""
+        crew = self._crew
+        if crew.stopping or crew.generation != self.generation:
+            self._learn_at_end()
+        if crew.generation != self.generation:
+            return
+        for worker in crew.monitor.workers(self.generation):
+            seen = self._seen.setdefault(
+                worker.pid, WatchedWorker(worker, at_ms, self._history, restores=self._restores)
+            )
+            self._look_at(seen, at_ms, excused=crew.stopping or worker.reported.failed or worker.reported.holding)
+        if crew.stopping:
+            return
+        self.paces = tuple(p for s in self._seen.values() if not s.ended and (p := s.pace) is not None)
+        self._update_alarm(at_ms)
+        self._judge_paces(at_ms)
+
+    def _learn_at_end(self) -> None:
+        """Learn from an alarm that lasts until the workers are stopped: they may have been slow, not stuck."""
+        if not self._learned:
+            self._learned = True
+            for seen in self._seen.values():
+                seen.learn_from_alarm()
+
+    def _look_at(self, seen: WatchedWorker, at_ms: int, *, excused: bool) -> None:
+        seen.look(at_ms, excused=excused)
+        seen.set_timeout(self._detection.hang_timeout_s)
+        if not excused:
+            seen.worker.is_overdue = seen.overdue
+        self._report_unwatched(seen, at_ms)
+
+    def _report_unwatched(self, seen: WatchedWorker, at_ms: int) -> None:
+        if seen.ended or seen.excused:
+            return
+        reported = seen.worker.reported
+        if seen.problem and reported.attached:
+            self._report_off_once(seen, "page", f"its progress page can not be used: {seen.problem}")
+        elif reported.unwatched:
+            self._report_off_once(seen, "watch", f"its progress can not be recorded: {reported.unwatched}")
+        elif reported.attached and reported.unwatched is None and at_ms - seen.began_ms > UNARMED_MS:
+            self._report_off_once(seen, "torch", "the program has not imported torch, so its progress is unknown")
+
+    def _report_off_once(self, seen: WatchedWorker, what: str, reason: str) -> None:
+        key = (seen.worker.pid, what)
+        if key in self._reported_off:
+            return
+        self._reported_off.add(key)
+        rank = seen.worker.place.rank
+        log.warning("rank %s is not watched for hangs: %s", rank, reason)
+        self._emit("protection_off", parts=list(PARTS), reason=reason, rank=rank)
+
+    def _emit(self, event: str, **fields: Any) -> None:
+        self._context.events.emit(event, self.generation, adapter=ADAPTER, **fields)
+
+    # -- sightings ----------------------------------------------------------------------------------------------------
+
+    def _update_alarm(self, at_ms: int) -> None:
+        """Publish a report if the alarm has changed or another agent has asked."""
+        # Each silent rank, and how many of its timeouts have passed: a change in either is published.
+        alarm = tuple(
+            (s.worker.place.rank, s.quiet.quiet_ms // max(1, s.timeout_ms)) for s in self._seen.values() if s.overdue
+        )
+        asked = self._asked.is_set() and at_ms - self._reported_ms >= ANSWER_MS
+        if not asked and alarm == self._alarm:
+            if not alarm and at_ms - self._reported_ms > 10 * ANSWER_MS:
+                self._stacks = None
+            return
+        if alarm and not self._alarm:
+            log.warning("no progress on %s; asking what all ranks are doing", ranks([rank for rank, _ in alarm]))
+        elif self._alarm and not alarm:
+            log.warning("the ranks on this node make progress again")
+        self._alarm = alarm
+        self._asked.clear()
+        self._publish(at_ms, alarm=bool(alarm))
+
+    def _publish(self, at_ms: int, *, alarm: bool) -> None:
+        if self._stacks is None:
+            self._stacks = self._take_stacks()
+        base_ms = timeout_ms(self._detection.hang_timeout_s, self._history)
+        overdue = [s.timeout_ms for s in self._seen.values() if s.overdue]
+        me = self._context.me
+        self._number += 1
+        sights = [s.sight(at_ms, self._stacks.get(pid, ())) for pid, s in self._seen.items()]
+        self.sighting = _fitting(
+            Sighting(
+                generation=self.generation,
+                node_id=me.node_id,
+                incarnation=me.incarnation,
+                number=self._number,
+                alarm=alarm,
+                timeout_ms=min(overdue, default=base_ms),
+                workers=tuple(sorted(sights, key=lambda w: w.rank)),
+                auto=self._detection.hang_timeout_s == "auto",
+            ),
+            max(LEAST_SIGHTING_BYTES, min(MAX_SIGHTING_BYTES, MAX_ALARM_BYTES // self._nodes)),
+        )
+        self._reported_ms = at_ms
+        self._context.poke()
+
+    def _take_stacks(self) -> dict[int, tuple[str, ...]]:
+        """Return the stacks of all workers that can write them, by pid, within ``STACKS_S``."""
+        end = time.monotonic() + STACKS_S
+        stacks = {}
+        for pid, seen in self._seen.items():
+            channel, left_s = seen.worker.reported.stacks, end - time.monotonic()
+            if channel is not None and not seen.ended and left_s > 0:
+                stacks[pid] = read_stacks(pid, *channel, min(left_s, MAX_WAIT_S))
+        return stacks
+
+    # -- stragglers ---------------------------------------------------------------------------------------------------
+
+    def _judge_paces(self, at_ms: int) -> None:
+        paces, self.all_paces = self.all_paces, None
+        if self._judge is None or paces is None:
+            return
+        for slow in self._judge.see(paces, at_ms):
+            self._report(slow, at_ms)
+
+    def _report(self, slow: FoundStraggler, at_ms: int) -> None:
+        member = self._context.agent.view.member(slow.node_id)
+        if member is None:
+            return
+        cause = Cause(
+            failure_class="straggler",
+            node_id=member.node_id,
+            incarnation=member.incarnation,
+            host=member.host,
+            detail=slow.detail,
+            rank=slow.rank,
+        )
+        wanted = self._detection.straggler.action == "replace" and self._ranks > 2
+        helps = wanted and slow.node_id not in (self.in_place_of_slow or ())
+        self._crew.add_evidence(cause, "primary", at_ms, reaction="replace" if helps else "report")
+
+
+def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
+    """Return the active nodes that have taken the slot of a slow node. ``plans``: all plans of the run, oldest
+    first."""
+    slots = set()
+    for before, plan in pairwise(plans):
+        if plan.failure_class == "straggler" and plan.action == "replace":
+            was = {n.slot: n.node_id for n in before.active}
+            slots |= {n.slot for n in plan.active if was.get(n.slot) != n.node_id}
+    return frozenset(n.node_id for n in plans[-1].active if n.slot in slots) if plans else frozenset()
+
+
+def _fitting(sighting: Sighting, most_bytes: int = MAX_SIGHTING_BYTES) -> Sighting:
+    """Shorten a report that is too large for a record.
+
+    The oldest operations and the outermost frames are removed first, then the ranks of groups, the groups, the stacks.
+    """
+    for cut in _cuts(sighting):
+        if len(encode(cut)) <= most_bytes:
+            break
+    return cut
+
+
+def _cuts(sighting: Sighting) -> Iterator[Sighting]:
+    """Yield the report in ever shorter versions."""
+
+    def cut(marks: int, lines: int, *, ranks: bool = True, groups: bool = True) -> Sighting:
+        def of_group(g: GroupSight) -> GroupSight:
+            return replace(g, recent=g.recent[-marks:], ranks=g.ranks if ranks else ())
+
+        def of_worker(w: WorkerSight) -> WorkerSight:
+            stack = tuple(line[:300] for line in w.stack[-lines:]) if lines else ()
+            return replace(w, groups=tuple(map(of_group, w.groups)) if groups else (), stack=stack)
+
+        return replace(sighting, workers=tuple(map(of_worker, sighting.workers)))
+
+    yield cut(MAX_RECENT, MAX_STACK_LINES)
+    yield cut(8, 20)
+    yield cut(8, 20, ranks=False)
+    yield cut(4, 8, ranks=False)
+    yield cut(1, 3, ranks=False)
+    yield cut(1, 3, groups=False)
+    yield cut(1, 0, groups=False)

@@ -1,0 +1,153 @@
+"""Watch this node's health: run the checks every ``interval_s``, log changes, and keep the record for the other agents.
+
+The agent waits for the first round, for a limited time, so that an unhealthy host is known before it gets a slot. If
+the watch itself fails, this is reported once, the last verdict stays, and the next generation starts the watch again.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from typing import Any
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.protocol.records import HostHealth
+from lmres.scout.health.probes.run import CheckedHost, Checks
+from lmres.scout.health.verdict import HealthVerdict, Judge, Reading, Said
+
+log = logging.getLogger("lmres")
+
+FIRST_S = 10.0
+CLOSE_S = 2.0
+
+
+class Fitness:
+    def __init__(self, context: AgentContext, crew: Crew) -> None:
+        self._context = context
+        self._crew = crew
+        self._settings = context.policy.detection.health
+        self._verdict = HealthVerdict()
+        self._was_unfit = False
+        self._generation = 0
+        self._host = CheckedHost(
+            folder=context.state_dir,
+            address=lambda: context.me.address,
+            environ={
+                "LMRES_RUN_ID": (context.replica or context).run_id,
+                "LMRES_NODE_ID": context.me.node_id,
+                "LMRES_STATE_DIR": str(context.state_dir),
+            },
+            on_spawn=context.guardian.register,
+            on_gone=context.guardian.unregister,
+            is_busy=lambda: crew.alive,
+        )
+        self._checks: Checks | None = None
+        self._first_round = threading.Event()
+        self._closing = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    @property
+    def record(self) -> HostHealth | None:
+        """The record for the other agents; None while the host has always been fit."""
+        if not self._was_unfit:
+            return None
+        me, verdict = self._context.me, self._verdict
+        return HostHealth(node_id=me.node_id, incarnation=me.incarnation, fit=verdict.fit, reason=verdict.reason)
+
+    def start(self) -> None:
+        """Start the checks. Returns after the first round, or after ``FIRST_S``; the host then counts as fit."""
+        self._begin()
+        self._first_round.wait(FIRST_S)
+
+    def follow(self, generation: int) -> None:
+        """Start a failed watch again, once in each new generation."""
+        if generation > self._generation:
+            self._generation = generation
+            if self._thread is None or not self._thread.is_alive():
+                self._begin()
+
+    def close(self) -> None:
+        self._closing.set()
+        if self._checks is not None:
+            self._checks.stop()
+        if self._thread is not None:
+            self._thread.join(CLOSE_S)
+
+    def _begin(self) -> None:
+        thread = threading.Thread(target=self._run, name="lmres-health", daemon=True)
+        try:
+            thread.start()
+            self._thread = thread
+        except RuntimeError as error:  # the system allows no more threads
+            self._fail(error)
+
+    # -- the thread ---------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        try:
+            self._checks = checks = Checks(self._settings, self._host)
+            try:
+                self._watch(checks)
+            finally:
+                checks.close()
+        except Exception as error:
+            self._fail(error)
+
+    def _watch(self, checks: Checks) -> None:
+        judge, interval_s = Judge(), self._settings.interval_s
+        due_s = time.monotonic() + interval_s
+        readings = checks.read(FIRST_S) if not self._closing.is_set() else []
+        if self._closing.is_set():
+            return
+        self._report_armed(readings)
+        self._judge(judge, readings, is_first=True)
+        self._first_round.set()
+        while not self._closing.wait(due_s - time.monotonic()):
+            due_s = time.monotonic() + interval_s
+            readings = checks.read(interval_s)
+            if not self._closing.is_set():
+                self._judge(judge, readings)
+
+    def _judge(self, judge: Judge, readings: list[Reading], *, is_first: bool = False) -> None:
+        """Judge readings. Checks skipped at first were reported already, except for the site's command."""
+        verdict, messages = judge.take(readings, now_ms())
+        for message in messages:
+            if not is_first or message.kind != "skipped" or message.check == "command":
+                self._report(message)
+        if verdict == self._verdict:
+            return
+        self._verdict = verdict
+        self._was_unfit = self._was_unfit or not verdict.fit
+        if verdict.fit:
+            log.info("this host is fit for training again")
+        else:
+            log.warning("this host is unfit for training: %s", verdict.reason)
+        self._context.poke()
+
+    def _report_armed(self, readings: list[Reading]) -> None:
+        checks = sorted(r.check for r in readings if r.status != "skipped")
+        without = [f"without {r.check} ({r.found})" for r in readings if r.status == "skipped"]
+        reason = ", ".join([f"every {self._settings.interval_s:g} s", *(["; ".join(without)] if without else [])])
+        self._emit("protection_armed", adapter="health", parts=checks, reason=reason)
+        log.info("health of this host: checking %s %s", ", ".join(checks), reason)
+
+    def _report(self, message: Said) -> None:
+        if message.kind == "warning":
+            log.warning("health of this host: %s", message.text)
+            self._emit("health_warning", check=message.check, detail=message.text)
+            return
+        is_off = message.kind == "skipped"
+        state = "is not checked" if is_off else "is checked again"
+        log.warning("health of this host: %s %s: %s", message.check, state, message.text)
+        event = "protection_off" if is_off else "protection_armed"
+        self._emit(event, adapter="health", parts=[message.check], reason=message.text)
+
+    def _fail(self, error: Exception) -> None:
+        log.warning("the health of this host is no longer checked: the watch failed", exc_info=error)
+        self._emit("protection_off", adapter="health", parts=["health"], reason=repr(error))
+        self._first_round.set()
+
+    def _emit(self, event: str, **fields: Any) -> None:
+        self._context.events.emit(event, self._crew.generation, **fields)

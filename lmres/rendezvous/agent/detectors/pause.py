@@ -1,0 +1,112 @@
+"""Asks this node's workers to stop at one step boundary, and collects their answers.
+
+The agents use it to save the state of all ranks at the same step. A worker reads the requested step from its progress
+page. It saves its state at that boundary and reports it, or it reports why it can not.
+"""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import Any
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.protocol.records import Paused
+from lmres.rendezvous.workers.monitor import WorkerMonitor
+from lmres.rendezvous.workers.process import WorkerProcess
+
+
+class Standstill:
+    """Owned by ``Crew``, which shares its lock."""
+
+    def __init__(self, context: AgentContext, *, lock: threading.Lock, monitor: WorkerMonitor) -> None:
+        self._context = context
+        self._lock = lock
+        self._monitor = monitor
+        self.paused: Paused | None = None
+        """The record for the other agents; None while the workers are not asked to stop."""
+        self.requested_step: int | None = None
+        self._appointed: int | None = None
+        """The requested step, if it was requested ahead."""
+        self._generation = 0
+        self._expected = 0
+        self._restored_step = 0
+
+    def begin(self, generation: int, *, expected: int, restored_step: int) -> None:
+        """Forget the last generation. The caller holds the lock."""
+        self.requested_step = self._appointed = self.paused = None
+        self._expected, self._restored_step = expected, restored_step
+        self._generation = generation
+
+    def request(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
+        """Ask the workers to stop at the boundary of ``step`` (1: the next boundary), or to continue (None).
+
+        Workers of an older generation are not released: they wait until they are stopped. ``Paused.reach`` is computed
+        from the progress that the workers show *after* the request is on their pages. With ``ahead`` there is no
+        record until a worker has come to that step, so a pause for another reason does not wait for it.
+        """
+        with self._lock:
+            is_known = step == self.requested_step and (ahead or step is None or self.paused is not None)
+            if is_known or generation != self._generation:
+                return
+            appointed = self._appointed
+            self.requested_step, self._appointed = step, step if ahead else None
+            workers = self._monitor.workers(self._generation)
+            for worker in workers:
+                worker.progress.pause(step or 0)
+            if step is None or ahead:
+                self.paused = None
+                for worker in workers:
+                    worker.reported.paused_at = None
+            elif self.paused is None:
+                done = max((w.progress.step for w in workers), default=0)
+                self.paused = self._record(done if done == appointed else max(done, self._restored_step, 1) + 1)
+        self._update()
+
+    def _record(self, reach: int) -> Paused:
+        me = self._context.me
+        return Paused(generation=self._generation, node_id=me.node_id, incarnation=me.incarnation, reach=reach)
+
+    def worker_answered(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        """Handle a worker's report that it has stopped and saved its state, that it can not, or that it continues."""
+        step, not_before, problem = message.get("step"), message.get("not_before"), message.get("problem")
+        if not isinstance(step, int):
+            return
+        with self._lock:
+            if worker.place.generation != self._generation:
+                return
+            if self.paused is None:
+                if self._appointed is None or step < self._appointed:
+                    return  # the request was withdrawn in the meantime
+                self.paused = self._record(self._appointed)
+            if message.get("kind") == "goes_on":
+                worker.reported.paused_at = None
+            elif problem:
+                self.paused = replace(self.paused, problem=f"rank {worker.place.rank}: {str(problem)[:200]}")
+            elif isinstance(not_before, int) and not_before > 0:
+                self.paused = replace(self.paused, reach=max(self.paused.reach, not_before))
+            else:
+                worker.reported.paused_at = step
+        self._update()
+
+    def protection_changed(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        """Handle a worker's report that its protection is on or off. A worker without it can not save its state."""
+        parts = message.get("parts")
+        concerns_state = not isinstance(parts, list) or "checkpoint" in parts
+        if message.get("armed") is not True and concerns_state:
+            worker.reported.unprotected = True
+        self._update()
+
+    def _update(self) -> None:
+        with self._lock:
+            if self.paused is None:
+                return
+            workers = self._monitor.workers(self._generation)
+            unable = [w for w in workers if w.reported.unprotected or w.exit_status() is not None]
+            if unable and not self.paused.problem:
+                problem = f"rank {unable[0].place.rank} has ended, or its state is not protected"
+                self.paused = replace(self.paused, problem=problem)
+            steps = {w.reported.paused_at for w in workers}
+            all_stopped = len(workers) == self._expected and steps == {self.requested_step}
+            self.paused = replace(self.paused, step=self.requested_step if all_stopped else None)
+        self._context.poke()

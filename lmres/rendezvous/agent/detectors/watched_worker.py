@@ -1,0 +1,170 @@
+"""One worker as the watch sees it: its state, its progress, and how long it has made none."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.proctree import read_process
+from lmres.rendezvous.workers.progress import PageView
+from lmres.scout.hangs.report import RankPace, WorkerSight
+from lmres.scout.hangs.timeout import History, Quiet, teaches, timeout_ms, way_back_ms
+
+_SURE_STATES = frozenset("TtZX")
+"""Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
+
+
+class WatchedWorker:
+    """What the watch knows about one worker."""
+
+    def __init__(self, worker: WorkerProcess, at_ms: int, history: History, *, restores: bool) -> None:
+        """``history`` learns from the worker's pauses. ``restores``: the worker begins with a captured state."""
+        self.worker = worker
+        self._history = history
+        self._restores = restores
+        self.began_ms = at_ms
+        self.quiet = Quiet()
+        self.view: PageView | None = None
+        self.problem = ""
+        self.state = ""
+        self.ended = False
+        self.excused = False
+        self.timeout_ms = 0
+        self._raw_state = ""
+        self._first: PageView | None = None
+        self._was_stopped = False
+        """Whether the worker was stopped (SIGSTOP) during the current pause."""
+
+    def look(self, at_ms: int, *, excused: bool) -> None:
+        """Read the worker's page and state, and learn from a pause that has just ended.
+
+        ``excused``: the worker has failed or is being stopped, so it is not watched.
+        """
+        worker = self.worker
+        self.ended = self.ended or worker.exit_status() is not None
+        self.excused = excused
+        self._look_at_process()
+        view = worker.progress.look(worker.pid)
+        if view is None:
+            self.problem = worker.progress.blind or "its page can not be read"
+            if self.is_stopped:
+                self.quiet.saw(-1, at_ms, at_ms)
+            return
+        self.problem = ""
+        moved = self.view is None or _count(view) != _count(self.view)
+        self._learn(self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms))
+        self.view = view
+        self._was_stopped = self.is_stopped or (self._was_stopped and not moved)
+        if self._first is None and view.first_ns:
+            self._first = view
+            self._history.has_stepped = True
+
+    def learn_from_alarm(self) -> None:
+        """Learn from the current pause if it has raised an alarm."""
+        if self.overdue:
+            self._learn(self.quiet.quiet_ms)
+
+    def _learn(self, pause_ms: int) -> None:
+        view = self.view
+        if view is None:
+            return
+        if self._first is not None:
+            if teaches(view.phase, stopped=self._was_stopped):
+                self._history.note(pause_ms)
+        elif not self._was_stopped:
+            self._history.note_start(pause_ms, phase=view.phase, in_loop=view.in_loop)
+
+    def set_timeout(self, setting_s: float | Literal["auto"]) -> None:
+        """Set ``timeout_ms`` for what the worker is doing now."""
+        view, history, short_ms = self.view, self._history, None
+        if view is not None and self.on_way_back and not self.is_stopped:
+            short_ms = way_back_ms(setting_s, history, phase=view.phase, in_loop=view.in_loop)
+        self.timeout_ms = short_ms or timeout_ms(
+            setting_s,
+            history,
+            phase=view.phase if view is not None else "start",
+            steps=self.steps,
+            stopped=self.is_stopped,
+            first_batch=view is not None and view.first_batch,
+        )
+
+    @property
+    def on_way_back(self) -> bool:
+        """Whether the worker restores a state and has not completed a new step yet."""
+        return self._restores and self._first is None
+
+    @property
+    def steps(self) -> int:
+        """Number of steps seen in this generation."""
+        if self._first is None or self.view is None:
+            return 0
+        return max(1, self.view.step - self._first.step + 1)
+
+    def _look_at_process(self) -> None:
+        process = read_process(self.worker.pid)
+        raw = "Z" if self.ended else process.state if process is not None else ""
+        if raw in _SURE_STATES or raw == self._raw_state:
+            self.state = raw
+        elif not self.state or self.state in _SURE_STATES:
+            self.state = "S"
+        self._raw_state = raw
+
+    @property
+    def watched(self) -> bool:
+        """Whether a lack of progress would count as a hang."""
+        if self.ended or self.excused:
+            return False
+        return self.is_stopped or (self.view is not None and self.view.armed and not self.problem)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the process is stopped (SIGSTOP). This is known even without a usable page."""
+        return self.state in ("T", "t")
+
+    @property
+    def overdue(self) -> bool:
+        """Whether the worker has made no progress for longer than its timeout."""
+        return self.watched and self.quiet.quiet_ms >= self.timeout_ms
+
+    @property
+    def pace(self) -> RankPace | None:
+        """Steps and times since the first step; None before it or without a usable page."""
+        first, now = self._first, self.view
+        if first is None or now is None or not now.armed:
+            return None
+        waiting = now.collective_ns - first.collective_ns
+        data = now.loader_ns - first.loader_ns
+        files = now.io_ns - first.io_ns
+        busy = now.event_ns - first.event_ns - waiting - data - files
+        return RankPace(
+            rank=self.worker.place.rank,
+            steps=now.step - first.step,
+            busy_us=max(0, busy) // 1000,
+            input_us=max(0, data) // 1000,
+            waiting_us=max(0, waiting) // 1000,
+        )
+
+    def sight(self, at_ms: int, stack: tuple[str, ...]) -> WorkerSight:
+        """Return this worker's part of the node's report."""
+        place, view = self.worker.place, self.view
+        blind = self.problem if view is None or self.problem else "" if view.armed else "its page has no entries"
+        return WorkerSight(
+            rank=place.rank,
+            local_rank=place.local_rank,
+            pid=self.worker.pid,
+            step=view.step if view is not None else 0,
+            phase=view.phase if view is not None else "start",
+            phase_ms=max(0, at_ms - view.phase_ns // 1_000_000) if view is not None and view.phase_ns else 0,
+            quiet_ms=self.quiet.quiet_ms,
+            state=self.state,
+            groups=view.groups if view is not None and not blind else (),
+            stack=stack,
+            blind=blind[:200],
+            timeout_ms=self.timeout_ms,
+            on_way_back=self.on_way_back,
+        )
+
+
+def _count(view: PageView) -> int:
+    """Return a number that grows with every entry on the page. Steps outside the main thread add no event."""
+    return view.event_count + view.step

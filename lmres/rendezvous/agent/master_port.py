@@ -1,0 +1,44 @@
+"""Reserve a free port for the store that the workers of rank 0 create.
+
+The port stays bound until the next group forms, so that no other program gets it. The socket does not listen and gets
+SO_REUSEADDR after it was bound, so the store of rank 0 can still bind the port.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+
+from lmres.errors import ConfigError
+from lmres.system.listen import ANY, Ports, bind_free
+
+
+class MasterPort:
+    """``number`` may be read by any thread. It is 0 before the first ``reserve``."""
+
+    def __init__(self, ports: Ports = ANY) -> None:
+        self._ports = ports
+        self.number = 0
+        self._socket: socket.socket | None = None
+
+    def reserve(self, address: str) -> None:
+        """Bind a new port of the address's family and release the old one. Raises ConfigError if the user's range has
+        no free port."""
+        self.free()
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        taken = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            bind_free(taken, "", self._ports)
+        except OSError as error:
+            taken.close()
+            if self._ports == ANY or error.errno != errno.EADDRINUSE:
+                raise
+            raise ConfigError(
+                f"{error.strerror}: give a larger range, with four ports for each agent of this host"
+            ) from error
+        self._socket, self.number = taken, taken.getsockname()[1]
+
+    def free(self) -> None:
+        taken, self._socket = self._socket, None
+        if taken is not None:
+            taken.close()

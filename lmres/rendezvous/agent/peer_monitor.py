@@ -1,0 +1,439 @@
+"""Keep connections to the neighbours in the ring, to learn at once that an agent has died (``parting.py``).
+
+Each side greets the other with its run, node and incarnation. The caller adds the incarnation that it expects. After
+that the connection is silent until one side sends ``bye``, which says that its end is no failure.
+
+If a connection breaks without a goodbye, the peer is called again. If it answers, it is alive and the new connection
+replaces the old one. If it does not, the next round publishes ``Parted``, and withdraws it when the peer is heard
+again. So only a peer that was connected before can be reported: an address that was never reached proves nothing.
+
+Each connection has its own task, in one thread. Without a listener, or if this thread fails, the agent continues, and
+dead agents are noticed when their leases expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import functools
+import logging
+import socket
+import threading
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from lmres.errors import NotTrusted, RecordError
+from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
+from lmres.rendezvous.protocol.records import Member, Parted
+from lmres.system.auth import ANSWER_BYTES, CHALLENGE_BYTES, NEIGHBOUR, PROOF_BYTES, Challenge, ChallengeAnswer, Secret
+from lmres.system.listen import ANY, Ports, listen_on
+
+log = logging.getLogger("lmres")
+
+MAX_LINE = 4096
+BYE = b"bye\n"
+CALL_S = 0.5
+"""How long the peer's kernel may take to answer a call."""
+GREET_S = 5.0
+AGAIN_FIRST_S, AGAIN_MAX_S = 0.25, 15.0
+CUT_SHORT_TRIES = 3
+"""Number of calls that may be accepted and closed without a word. The listener may be closing, or about to return."""
+MAX_ACCEPTED = 64
+CLOSE_S = 2.0
+KEEPALIVE = {"TCP_KEEPIDLE": 3, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 5}
+"""A host that has rebooted answers a keepalive with a reset, which shows the death early. Nothing depends on it."""
+_CLOSED = frozenset({errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED, errno.ENOTCONN})
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NeighbourHello:
+    """A greeting. ``to``: the incarnation that the caller expects, empty in the answer."""
+
+    run: str
+    node_id: str
+    incarnation: str
+    to: str = ""
+
+    def encode(self) -> bytes:
+        return encode(self).encode() + b"\n"
+
+
+def read_hello(line: bytes) -> NeighbourHello | None:
+    """Return the greeting, or None if the line is not a valid one."""
+    try:
+        return decode(NeighbourHello, line.decode("utf-8", "replace"))
+    except RecordError:
+        return None
+
+
+@dataclass(slots=True, eq=False)
+class _Neighbour:
+    """One peer.
+
+    - ``wanted``: this agent keeps a connection to it.
+    - ``how``: how a connection broke, while this is being checked. ``parted``: the last report of a break.
+    - ``caller``: the task that calls it. ``accepted``: the tasks of the connections that it has opened.
+    """
+
+    node_id: str
+    incarnation: str
+    wanted: bool = False
+    how: Break | None = None
+    parted: Parted | None = None
+    caller: asyncio.Task[None] | None = None
+    accepted: set[asyncio.Task[None]] = field(default_factory=set)
+    hurry: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def note(self, how: Break) -> None:
+        if self.how is not Break.CLOSED:
+            self.how = how
+
+
+class Neighbours:
+    """Other threads may call ``follow`` and ``close`` and read ``port``, ``parted`` and ``connected``.
+
+    ``parted``: records for the other agents. ``connected``: the incarnations to which a connection is open.
+    """
+
+    def __init__(
+        self,
+        *,
+        run: str,
+        address: str,
+        poke: Callable[[], None],
+        secret: Secret | None = None,
+        ports: Ports = ANY,
+    ) -> None:
+        """``secret``: that of the run. Peers that do not know it are not heard."""
+        self._run, self._poke, self._secret = run, poke, secret
+        self.parted: tuple[Parted, ...] = ()
+        self.connected: frozenset[str] = frozenset()
+        self._listener: socket.socket | None = None
+        try:
+            self._listener = _listen(address, ports)
+        except OSError as error:
+            log.warning(
+                "no port can be opened on %s (%s): if this agent dies, it is noticed by its lease only",
+                address,
+                error,
+            )
+        self.port: int = self._listener.getsockname()[1] if self._listener is not None else 0
+        self._given: tuple[Member, tuple[Member, ...]] | None = None
+        self._me: Member | None = None
+        self._directory: dict[str, Member] = {}
+        self._peers: dict[str, _Neighbour] = {}
+        self._open: Counter[str] = Counter()
+        self._accepted = 0
+        self._breaks = 0
+        self._loop = asyncio.new_event_loop()
+        self._closing = asyncio.Event()
+        self._thread = threading.Thread(target=self._run_guarded, name="lmres-neighbours", daemon=True)
+
+    # -- for other threads --------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def follow(self, me: Member, members: tuple[Member, ...]) -> None:
+        """Pass on the live members. ``me`` is not among them while this agent is not registered."""
+        if self._given is None or self._given[0] is not me or self._given[1] is not members:
+            self._given = (me, members)
+            with contextlib.suppress(RuntimeError):  # the thread has ended
+                self._loop.call_soon_threadsafe(self._learn, me, members)
+
+    def close(self) -> None:
+        """Say goodbye and close all connections, within a limited time."""
+        if self._thread.ident is None:
+            self._release()
+            return
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._closing.set)
+        self._thread.join(CLOSE_S)
+        if self._thread.is_alive():
+            log.warning("the connections to the neighbours were not closed within %.0f s", CLOSE_S)
+
+    # -- the thread ---------------------------------------------------------------------------------------------------
+
+    def _run_guarded(self) -> None:
+        try:
+            self._loop.run_until_complete(self._serve())
+        except Exception:
+            log.exception(
+                "the connections to the neighbours failed and are closed; a dead agent is now noticed by its lease only"
+            )
+        finally:
+            self._release()
+
+    def _release(self) -> None:
+        self.parted, self.connected = (), frozenset()
+        self._loop.close()
+        if self._listener is not None:
+            self._listener.close()
+
+    async def _serve(self) -> None:
+        server = None
+        if self._listener is not None:
+            server = await asyncio.start_server(self._accept, sock=self._listener, limit=MAX_LINE)
+        await self._closing.wait()
+        if server is not None:
+            server.close()
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            # Repeated, because ``wait_for`` loses a cancellation that comes with its result (until Python 3.12).
+            await asyncio.wait(tasks, timeout=0.1)
+        await asyncio.sleep(0)  # the loop closes the sockets in its next turn
+
+    def _publish(self) -> None:
+        self.connected = frozenset(self._open)
+        reports = [peer.parted for peer in self._peers.values() if peer.parted is not None]
+        parted = tuple(sorted(reports, key=lambda report: report.number))
+        if parted != self.parted:
+            self.parted = parted
+            self._poke()
+
+    # -- members ------------------------------------------------------------------------------------------------------
+
+    def _learn(self, me: Member, members: tuple[Member, ...]) -> None:
+        """Close the connections to members that have left, and call new neighbours."""
+        is_new = self._me is None or self._me.incarnation != me.incarnation
+        self._me = me
+        self._directory = {m.incarnation: m for m in members}
+        for peer in [p for p in self._peers.values() if is_new or p.incarnation not in self._directory]:
+            del self._peers[peer.incarnation]
+            for task in (peer.caller, *peer.accepted):
+                if task is not None:
+                    task.cancel()
+        wanted = {m.incarnation: m for m in neighbours(members, me)}
+        for peer in self._peers.values():
+            if peer.wanted and peer.incarnation not in wanted:
+                peer.wanted = False
+                if peer.caller is not None and peer.how is None:
+                    peer.caller.cancel()
+                    peer.caller = None
+        for incarnation, member in wanted.items():
+            peer = self._peer(member.node_id, incarnation)
+            if not peer.wanted:
+                peer.wanted = True
+                self._call_now(peer)
+        self._publish()
+
+    def _peer(self, node_id: str, incarnation: str) -> _Neighbour:
+        return self._peers.setdefault(incarnation, _Neighbour(node_id=node_id, incarnation=incarnation))
+
+    def _mark_alive(self, peer: _Neighbour) -> None:
+        peer.how = None
+        if peer.parted is not None:
+            peer.parted = replace(peer.parted, back=True)
+        self._publish()
+
+    # -- connections that this agent opens ----------------------------------------------------------------------------
+
+    def _call_now(self, peer: _Neighbour) -> None:
+        peer.hurry.set()
+        if peer.caller is None or peer.caller.done():
+            peer.caller = self._loop.create_task(self._reach(peer))
+
+    async def _reach(self, peer: _Neighbour) -> None:
+        """Keep a connection to a neighbour. If the peer is not wanted, only find out whether it is alive."""
+        pause_s = AGAIN_FIRST_S
+        while True:
+            peer.hurry.clear()
+            found = await self._call(peer)
+            if isinstance(found, PeerAnswer):
+                self._judge(peer, found)
+            else:
+                pause_s = AGAIN_FIRST_S
+                self._mark_alive(peer)
+                if not peer.wanted:
+                    _say_goodbye(found)
+                    return
+                how = await self._hear(peer, found)
+                if how is not None:
+                    peer.note(how)
+                    continue
+            if not peer.wanted:
+                return
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(peer.hurry.wait(), pause_s)
+            pause_s = min(2 * pause_s, AGAIN_MAX_S)
+
+    async def _call(self, peer: _Neighbour) -> Streams | PeerAnswer:
+        """Call a peer and greet it. Return the open connection, or the answer that says why there is none."""
+        member, me = self._directory.get(peer.incarnation), self._me
+        if member is None or me is None or not member.pulse_port:
+            return PeerAnswer.NONE
+        hello = NeighbourHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation, to=peer.incarnation)
+        for _ in range(CUT_SHORT_TRIES):
+            try:
+                family, place = _resolve(member.address, member.pulse_port)
+                connecting = asyncio.open_connection(*place[:2], family=family, limit=MAX_LINE)
+                streams = await asyncio.wait_for(connecting, CALL_S)
+            except asyncio.TimeoutError:
+                return PeerAnswer.NONE
+            except OSError as error:
+                is_refusal = error.errno == errno.ECONNREFUSED or error.errno in _CLOSED
+                return PeerAnswer.REFUSED if is_refusal else PeerAnswer.NONE
+            line = await _greeting(streams, _send_hello(streams, self._secret, hello.encode()))
+            theirs = read_hello(line) if line else None
+            if theirs is not None and (theirs.run, theirs.incarnation) == (self._run, peer.incarnation):
+                return streams
+            streams[1].close()
+            if line is None:  # it accepts calls but stays silent: a stopped process, which is not dead
+                return PeerAnswer.THERE
+            if line:  # another process has the port now
+                return PeerAnswer.REFUSED
+        return PeerAnswer.REFUSED
+
+    def _judge(self, peer: _Neighbour, answer: PeerAnswer) -> None:
+        """Judge the result of a call, together with the break that caused the call."""
+        how, peer.how = peer.how, None
+        is_reported = peer.parted is not None and not peer.parted.back
+        if how is not None and not is_reported and speaks_of_death(how, answer):
+            self._breaks += 1
+            peer.parted = Parted(
+                node_id=peer.node_id,
+                incarnation=peer.incarnation,
+                by="",
+                by_incarnation="",
+                number=self._breaks,
+                refused=answer is PeerAnswer.REFUSED,
+            )
+            self._publish()
+
+    # -- connections that others open ---------------------------------------------------------------------------------
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._accepted += 1
+        try:
+            peer = await self._answer((reader, writer)) if self._accepted <= MAX_ACCEPTED else None
+            if peer is not None:
+                await self._serve_caller(peer, (reader, writer))
+        except asyncio.CancelledError:  # by this class; asyncio would report the end of such a task as an error
+            return
+        finally:
+            self._accepted -= 1
+            writer.close()
+
+    async def _answer(self, streams: Streams) -> _Neighbour | None:
+        """Answer a greeting. Return the caller, or None if it does not look for this agent."""
+        hello, me = read_hello(await _greeting(streams, _read_hello(streams, self._secret)) or b""), self._me
+        if hello is None or me is None or hello.run != self._run:
+            return None
+        streams[1].write(NeighbourHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
+        return self._peer(hello.node_id, hello.incarnation) if hello.to == me.incarnation else None
+
+    async def _serve_caller(self, peer: _Neighbour, streams: Streams) -> None:
+        """Wait until a peer's connection ends. If it breaks, find out whether the peer is alive."""
+        task = asyncio.current_task()
+        assert task is not None
+        peer.accepted.add(task)
+        try:
+            self._mark_alive(peer)
+            how = await self._hear(peer, streams)
+        finally:
+            peer.accepted.discard(task)
+        if how is not None and not self._open[peer.incarnation]:  # a dead peer breaks the other connection too
+            peer.note(how)
+            self._call_now(peer)
+
+    # -- any connection -----------------------------------------------------------------------------------------------
+
+    async def _hear(self, peer: _Neighbour, streams: Streams) -> Break | None:
+        """Wait until an open connection ends. Return how it broke, or None after a goodbye."""
+        reader, writer = streams
+        _keep_alive(writer)
+        self._open[peer.incarnation] += 1
+        self._publish()
+        try:
+            while (line := await reader.readline()) != BYE:
+                if not line:
+                    return Break.CLOSED
+            return None
+        except ValueError:  # a line that is too long
+            return Break.CLOSED
+        except OSError as error:
+            return Break.CLOSED if error.errno in _CLOSED else Break.SILENT
+        except asyncio.CancelledError:
+            _say_goodbye(streams)
+            raise
+        finally:
+            writer.close()
+            self._open = +(self._open - Counter([peer.incarnation]))
+            self._publish()
+
+
+def _say_goodbye(streams: Streams) -> None:
+    streams[1].write(BYE)
+    streams[1].close()
+
+
+async def _send_hello(streams: Streams, secret: Secret | None, hello: bytes) -> bytes:
+    """Send a greeting, and return the first line of the other end. Raises NotTrusted."""
+    reader, writer = streams
+    if secret is not None:
+        answer = ChallengeAnswer(secret, NEIGHBOUR, await reader.readexactly(CHALLENGE_BYTES))
+        writer.write(answer.sent)
+        answer.check(await reader.readexactly(PROOF_BYTES))
+    writer.write(hello)
+    return await reader.readline()
+
+
+async def _read_hello(streams: Streams, secret: Secret | None) -> bytes:
+    """Return the first line of the other end. Raises NotTrusted."""
+    reader, writer = streams
+    if secret is not None:
+        challenge = Challenge(secret, NEIGHBOUR)
+        writer.write(challenge.sent)
+        writer.write(challenge.check(await reader.readexactly(ANSWER_BYTES)))
+    return await reader.readline()
+
+
+async def _greeting(streams: Streams, receive: Coroutine[Any, Any, bytes]) -> bytes | None:
+    """Return the line that ``receive`` returns. Empty: the connection was closed. None: the other side stays silent. No
+    valid greeting: the other side does not know the secret."""
+    try:
+        return await asyncio.wait_for(receive, GREET_S)
+    except asyncio.TimeoutError:
+        return None
+    except NotTrusted as error:
+        _warn_once(str(error))
+        return b"not trusted\n"
+    except (OSError, EOFError, ValueError):  # it broke, or the line is too long
+        return b""
+    except asyncio.CancelledError:
+        _say_goodbye(streams)  # the other side may have the connection open already
+        raise
+
+
+@functools.cache
+def _warn_once(why: str) -> None:
+    """Strangers may connect at any rate, and must not fill the log."""
+    log.warning("a connection between neighbours was refused, and more may be: %s", why)
+
+
+def _keep_alive(writer: asyncio.StreamWriter) -> None:
+    sock = writer.get_extra_info("socket")
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in KEEPALIVE.items():
+            if hasattr(socket, name):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def _listen(address: str, ports: Ports) -> socket.socket:
+    """Return a listener on a free port of this address. Raises OSError."""
+    _, place = _resolve(address, 0)
+    return listen_on(place[0], ports)
+
+
+def _resolve(address: str, port: int) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
+    """Resolve an address. It is numeric, unless the user gave a name (``--local-addr``)."""
+    family, _, _, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
+    return family, place

@@ -1,0 +1,86 @@
+"""Build the records with which an agent registers, and check whether another agent on this host is dead."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import uuid
+from pathlib import Path
+
+from lmres import __version__
+from lmres.policy.schema import Policy, policy_to_dict
+from lmres.rendezvous.options import AgentOptions
+from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
+from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
+from lmres.rendezvous.protocol.rounds import AgentSettings
+from lmres.rendezvous.workers.proctree import read_process
+from lmres.system.addresses import boot_name, versions
+
+FORM_TIMEOUT_S = 60.0
+
+
+def make_config(
+    options: AgentOptions, policy: Policy | None, *, node_id: str, local_world_size: int, role: str
+) -> RunConfig:
+    """Return the settings that all agents must share."""
+    used = policy or Policy()
+    return RunConfig(
+        min_nodes=options.min_nodes,
+        max_nodes=options.max_nodes,
+        local_world_size=local_world_size,
+        role=role,
+        heartbeat_interval_ms=round(used.heartbeat.interval_s * 1000),
+        heartbeat_timeout_ms=round(used.heartbeat.timeout_s * 1000),
+        policy=json.dumps(policy_to_dict(policy), sort_keys=True) if policy is not None else None,
+        written_by=node_id,
+        version=__version__,
+        token=uuid.uuid4().hex[:16],
+    )
+
+
+def make_settings(
+    options: AgentOptions, policy: Policy | None, *, me: Member, local_world_size: int, role: str
+) -> AgentSettings:
+    """Return the agent's settings. If the user gave a policy, all agents must have the same."""
+    used = policy or Policy()
+    return AgentSettings(
+        keys=Keys(run=options.run_key),
+        me=me,
+        config=make_config(options, policy, node_id=me.node_id, local_world_size=local_world_size, role=role),
+        recovery=used.recovery,
+        checkpointing=Checkpointing.of(policy),
+        watched=policy is not None and policy.detection.enabled,
+        join_timeout_ms=round(options.join_timeout_s * 1000),
+        files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
+        form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + used.workers.stop_grace_s) * 1000),
+    )
+
+
+def make_member(
+    options: AgentOptions, *, node_id: str, incarnation: str, address: str, state_dir: Path, pulse_port: int
+) -> Member:
+    """Return the registration of this process."""
+    process = read_process(os.getpid())
+    return Member(
+        node_id=node_id,
+        incarnation=incarnation,
+        address=address,
+        host=socket.gethostname(),
+        boot_id=boot_name(),
+        pid=os.getpid(),
+        pid_start=process.started if process is not None else 0,
+        failure_domain=options.failure_domain or node_id,
+        state_dir=str(state_dir),
+        pulse_port=pulse_port,
+        join_timeout_s=round(options.join_timeout_s),
+        **versions(),
+    )
+
+
+def process_is_dead(member: Member) -> bool:
+    """Return True only if it is certain: same boot, same process namespace, and no such process."""
+    if member.boot_id != boot_name() or not member.boot_id:
+        return False
+    process = read_process(member.pid)
+    return process is None or process.started != member.pid_start or process.state == "Z"

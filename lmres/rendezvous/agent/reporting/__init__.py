@@ -1,0 +1,1 @@
+"""What an agent says: its events and log lines."""

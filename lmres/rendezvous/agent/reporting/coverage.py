@@ -1,0 +1,146 @@
+"""Report when this node trains without protection, and when protection is back (the rule: ``exposure.py``).
+
+Each end of protection gives one event and one log line. If the worker or the vault has reported it, it is only noted
+for ``lmres status``. The control thread, the monitor of the workers and the thread of the vault all call this.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.detectors.hang_monitor import UNARMED_MS
+from lmres.rendezvous.agent.worker_group import Crew
+from lmres.rendezvous.protocol.exposure import Change, Exposure
+from lmres.rendezvous.protocol.levels import MAX_REASON
+from lmres.rendezvous.protocol.plan import Plan, plain_text
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Keeping, Unprotected
+from lmres.scout.consensus import ranks
+
+log = logging.getLogger("lmres")
+
+ATTACH_MS = 10_000
+"""A worker attaches while its interpreter starts, before it imports anything."""
+HANDS_OFF = "the workers run without protection until their next restart, because it may be the cause of the failures"
+NOT_FINITE = (
+    "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training goes on,"
+    " but only the last finite state is kept: end the job, mend the cause, and start it again"
+)
+NOT_ATTACHED = (
+    "lmres is not active in {}, so no step is seen or captured. Let torchrun start the training script itself: not with"
+    " python -I, -E or -S, and not through a wrapper that changes PYTHONPATH or starts it as a child process"
+)
+
+
+class Coverage:
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._is_wanted = Checkpointing.of(context.policy if context.attach else None).enabled
+        self._lock = threading.Lock()
+        self._plan: Plan | None = None
+        self._exposure: Exposure | None = None
+        self._has_stepped = False
+        self._captured: dict[int, int] = {}  # the newest step of each rank
+        self._no_vault = ""
+        self.record: Unprotected | None = None
+        """For the store; None while this generation has always been protected."""
+
+    def follow(self, plan: Plan, keeping: Keeping | None) -> None:
+        """Begin anew with the generation of this plan."""
+        if not self._is_wanted:
+            return
+        fixed, replica = self._context.policy.checkpoint.interval_steps, self._context.replica
+        interval = fixed if isinstance(fixed, int) else replica.first_interval_steps if replica is not None else 1
+        with self._lock:
+            self._plan, self._has_stepped, self.record = plan, False, None
+            self._captured = {}
+            self._exposure = Exposure(restored_step=plan.recovery_step, interval_steps=interval, keeping=keeping)
+
+    def worker_note(self, generation: int, rank: int, message: Mapping[str, Any]) -> None:
+        with self._lock:
+            exposure, step = self._exposure, message.get("step")
+            if exposure is None or self._plan is None or self._plan.generation != generation:
+                return
+            match message.get("kind"):
+                case "first_step":
+                    self._has_stepped = True
+                case "captured" if isinstance(step, int):
+                    exposure.captured(rank, step)
+                    self._captured[rank] = step
+                case "nonfinite" if isinstance(step, int):
+                    last = self._captured.get(rank, self._plan.recovery_step)
+                    finite = f", where step {last} was finite" if 0 < last < step else ""
+                    reason = NOT_FINITE.format(step=step, rank=rank, finite=finite)
+                    self._report(exposure.end(reason, step), opening="")
+                case "protection" if message.get("armed") is not True and "parts" not in message:
+                    exposure.end(f"rank {rank}: {message.get('reason', 'unknown')}")
+            self._publish()
+
+    def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        with self._lock:
+            exposure, reason = self._exposure, str(fields.get("reason", ""))
+            if kind in ("gone", "back"):  # a vault outlives generations
+                self._no_vault = reason if kind == "gone" else ""
+            if exposure is None:
+                return
+            if kind in ("gone", "refused"):
+                exposure.end(reason)
+            elif kind == "back":
+                exposure.resume()
+            elif kind == "problem":
+                exposure.suspect(reason)
+            self._publish()
+
+    def look(self, crew: Crew, keeping: Keeping | None, now_ms: int) -> None:
+        """Apply the rule. Called after each round."""
+        with self._lock:
+            plan, exposure, started_ms = self._plan, self._exposure, crew.started_ms
+            if plan is None or exposure is None or started_ms is None or crew.generation != plan.generation:
+                return
+            if crew.stopping or crew.has_failure:
+                return
+            if plan.fallback.hands_off and not plan.recovery_step:  # reported when the workers were started
+                exposure.end(HANDS_OFF)
+            elif absent := self._absent(crew, now_ms - started_ms, is_watched=not plan.fallback.hands_off):
+                self._report(exposure.end(NOT_ATTACHED.format(ranks(absent))))
+            elif self._no_vault and keeping is None:
+                exposure.end(self._no_vault)
+            me, known = self._context.me.node_id, self._context.agent.view.by_node(Unprotected, plan.generation)
+            is_explained = any(record.reason for node_id, record in known.items() if node_id != me)
+            own = [worker.place.rank for worker in crew.monitor.workers(plan.generation)]
+            step = crew.step if self._has_stepped else None
+            self._report(exposure.look(now_ms, step, keeping, own, is_explained=is_explained))
+            self._publish()
+
+    def _absent(self, crew: Crew, age_ms: int, *, is_watched: bool) -> list[int]:
+        """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""
+        is_over = crew.succeeded == crew.generation
+        needs_torch = is_watched and self._context.policy.detection.enabled and (is_over or age_ms > UNARMED_MS)
+        return [
+            worker.place.rank
+            for worker in crew.monitor.workers(crew.generation)
+            if (not worker.reported.attached and (is_over or age_ms > ATTACH_MS))
+            or (needs_torch and worker.reported.unwatched is None)  # the watch reports as soon as torch is imported
+        ]
+
+    def _report(self, change: Change | None, *, opening: str = "the training state is not protected: ") -> None:
+        if change is None or self._plan is None:
+            return
+        event = "protection_armed" if change.is_protected else "protection_off"
+        fields = {"adapter": "agent", "parts": ["checkpoint"], "reason": change.reason, "step": change.step}
+        self._context.events.emit(event, self._plan.generation, **fields)
+        if change.is_protected:
+            log.info("the training state is protected again: %s", change.reason)
+        else:
+            log.warning("%s%s", opening, change.reason)
+
+    def _publish(self) -> None:
+        assert self._plan is not None and self._exposure is not None
+        reason = plain_text(self._exposure.reason[:MAX_REASON])
+        if reason != (self.record.reason if self.record is not None else ""):
+            self.record = Unprotected(generation=self._plan.generation, node_id=self._context.me.node_id, reason=reason)
+            self._context.poke()

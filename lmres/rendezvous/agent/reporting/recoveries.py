@@ -1,0 +1,179 @@
+"""Report how each recovery went on this node: its level, the steps that it lost, and the time of its phases.
+
+Nothing is reported before the workers have made a step, so an attempt that fails on its way back is never called a
+recovery. Only where steps can not be seen at all is the start of the workers reported, without a level.
+
+The control thread calls this after each round, and the monitor of the workers with each of their messages.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.phases import Marks
+from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, depth, lowest
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Recovered
+
+log = logging.getLogger("lmres")
+
+FIRST_STEP_MS = 120_000
+"""How long to wait for the first step of a program that has never reported one: it may have no optimizer of torch."""
+REMEDY = (
+    "To lose no steps, start the loop at LMRES_RESUME_STEP or let the program save its own checkpoints;"
+    " register further state with lmres.session().add_state(name, object)"
+)
+_WHERE = {
+    "state": "the state of step {}, but not exactly,",
+    "own_checkpoint": "its own checkpoint (step {})",
+    "start": "its beginning",
+}
+_DONE = {
+    "exact": "recovered in",
+    "state": "recovered, but not exactly, in",
+    "own_checkpoint": "restarted from the program's own checkpoint in",
+    "start": "restarted from the beginning in",
+    "": "restarted in",
+}
+
+
+class Recoveries:
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._lock = threading.Lock()
+        self.records: tuple[Recovered, ...] = ()
+        """For the store, oldest first."""
+        self._noticed: dict[tuple[int, str], int] = {}
+        self._attempt: Attempt | None = None
+        self._marks: Marks | None = None
+        """Of the attempt, until it is reported."""
+        self._is_blind = False
+        """Whether workers have started whose steps may never be seen."""
+        self._before = self._reported = "exact"
+        """The level of the last recovery, and the lowest one that was reported for this attempt."""
+
+    def noticed(self, generation: int, node_id: str) -> None:
+        """Note that this agent has learned of a fault of this node. An empty id stands for any fault."""
+        self._noticed.setdefault((generation, node_id), now_ms())
+
+    def follow(self, plan: Plan) -> None:
+        """End the last attempt, and begin that of this plan."""
+        self.settle()
+        view, now, cause = self._context.agent.view, now_ms(), plan.cause
+        plans = [*(p for p in view.plans_after(0) if p.generation < plan.generation), plan]
+        earlier = [r for r in (*(r for _, r in view.under(Recovered)), *self.records) if r.generation < plan.generation]
+        newest = max((r.generation for r in earlier), default=0)
+        last = lowest(r for r in earlier if r.generation == newest)
+        blamed = cause.node_id if cause is not None and plan.verdict == "attributed" else ""
+        any_fault = self._noticed.get((plan.from_generation, ""), now)
+        with self._lock:
+            self._attempt = Attempt(plans, is_replica=self._context.replica is not None)
+            self._before = last.level if last is not None and last.level in LEVELS else "exact"
+            self._reported, self._is_blind = "exact", False
+            self._marks = Marks(
+                generation=plan.generation,
+                cause=cause.headline() if cause is not None else plan.reason,
+                detect_ms=cause.detect_ms if cause is not None else None,
+                noticed_ms=self._noticed.get((plan.from_generation, blamed), any_fault),
+                planned_ms=now,
+            )
+
+    def settle(self) -> None:
+        """End the attempt, because a new plan or the end of the run has come."""
+        with self._lock:
+            attempt, marks = self._attempt, self._marks
+            if attempt is None or marks is None or marks.started_ms is None:
+                return
+            if marks.first_step_ms is not None:
+                self._complete(attempt, marks)
+            elif self._is_blind:
+                self._report_level(attempt)
+            self._marks = None
+
+    def formed(self, generation: int) -> None:
+        """Note the time at which the main thread got the group of this generation."""
+        marks = self._marks
+        if marks is not None and marks.generation == generation:
+            marks.formed_ms = now_ms()
+
+    def worker_note(self, generation: int, rank: int, message: Mapping[str, Any]) -> None:
+        with self._lock:
+            attempt, marks, kind = self._attempt, self._marks, message.get("kind")
+            if attempt is None or attempt.plan.generation != generation:
+                return
+            if marks is not None and kind == "restored":
+                marks.restored_ms = now_ms()
+            if kind not in ("returned", "began", "first_step"):
+                return
+            attempt.hear(rank, message)
+            if not attempt.stepped:
+                return
+            self._report_level(attempt)
+            if marks is not None and len(attempt.stepped) == self._context.local_world_size:
+                marks.first_step_ms = marks.first_step_ms or now_ms()
+            # A repeated step may show later that the recovery was not exact.
+            now = attempt.continuation
+            self.records = tuple(_with_level(r, now) if r.generation == generation else r for r in self.records)
+        self._context.poke()
+
+    def look(self, crew: Crew) -> None:
+        """Note the times of the attempt, and report it when the new workers have completed their first step."""
+        with self._lock:
+            attempt, marks, started_ms = self._attempt, self._marks, crew.started_ms
+            if attempt is None or marks is None:
+                return
+            if crew.generation < marks.generation and crew.stopped_ms is not None:
+                marks.stopped_ms = crew.stopped_ms
+            if crew.generation != marks.generation or started_ms is None:
+                return
+            marks.started_ms = started_ms
+            self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or crew.step is None)
+            is_late = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not crew.has_failure
+            if marks.first_step_ms is not None or not self._context.attach or is_late:
+                self._complete(attempt, marks)
+
+    def _report_level(self, attempt: Attempt) -> None:
+        """Report once that the level is lower than ``exact``."""
+        now, plan = attempt.continuation, attempt.plan
+        if not now.level or depth(now.level) <= depth(self._reported):
+            return
+        before = self._before if depth(self._before) < depth(now.level) else "exact"
+        self._before = self._reported = now.level
+        fields = {"from": before, "to": now.level, "reason": now.reason, "steps_lost": now.steps_lost, "step": now.step}
+        self._context.events.emit("resume_degraded", plan.generation, **fields)
+        where = _WHERE[now.level].format(now.step)
+        remedy = f". {REMEDY}" if plan.fallback.failures and now.level not in RESTORED else ""
+        log.warning(
+            "the program continues from %s and repeats %d steps: %s%s", where, now.steps_lost, now.reason, remedy
+        )
+
+    def _complete(self, attempt: Attempt, marks: Marks) -> None:
+        self._marks = None
+        self._report_level(attempt)
+        now, phases, generation = attempt.continuation, marks.phases(), marks.generation
+        is_start = attempt.plan.from_generation == 0
+        if now.level or not is_start:  # a new job that continues from files has tried the way back, too
+            record = Recovered(
+                generation=generation, node_id=self._context.me.node_id, cause=marks.cause, phases=phases
+            )
+            self.records = (*self.records, _with_level(record, now))
+            self._context.poke()
+        if is_start:
+            return
+        result = {"exact": now.level == "exact", "level": now.level, "reason": now.reason, "steps_lost": now.steps_lost}
+        self._context.events.emit("recovery_completed", generation, cause=marks.cause, **result, **phases)
+        if marks.first_step_ms is None and self._context.attach:
+            log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
+        elif phases["total_s"] is not None:
+            what = "this replica trains again after" if self._context.replica is not None else _DONE[now.level]
+            log.info("%s %.2f s (generation %d)", what, phases["total_s"], generation)
+
+
+def _with_level(record: Recovered, now: Continuation) -> Recovered:
+    return replace(record, level=now.level, reason=now.reason, steps_lost=now.steps_lost)

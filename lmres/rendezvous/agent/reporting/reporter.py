@@ -1,0 +1,222 @@
+"""Write an agent's events and log lines.
+
+The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
+here. ``recoveries.py`` reports how each recovery went, and ``coverage.py`` when training goes on without protection.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.reporting.coverage import Coverage
+from lmres.rendezvous.agent.reporting.recoveries import Recoveries
+from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.protocol.records import Keeping
+from lmres.rendezvous.protocol.rounds import End, Note, Outcome
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.scout.consensus import ranks
+
+log = logging.getLogger("lmres")
+
+
+class Narrator:
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._agent = context.agent
+        self._is_replica = context.policy.mode == "quorum"
+        self._replica = context.replica
+        self._first_rank = context.replica.first_rank(context.local_world_size) if context.replica else 0
+        self._events = context.events
+        self._recoveries = Recoveries(context)
+        self._coverage = Coverage(context)
+        self._followed = 0
+        self._shown = ""
+        self._standing = ""
+        self._end_reported = False
+        self._started_reported = 0
+        self._warm_reported = 0
+
+    @property
+    def facts(self) -> tuple[object, ...]:
+        """Records for the store."""
+        unprotected = self._coverage.record
+        return self._recoveries.records if unprotected is None else (*self._recoveries.records, unprotected)
+
+    def report(self, outcome: Outcome, crew: Crew, keeping: Keeping | None) -> None:
+        """Report what a round has changed. ``keeping``: the last status of the vault."""
+        for note in outcome.notes:
+            self._report_note(note)
+        self._report_standing(outcome)
+        self._report_started(outcome, crew)
+        self._recoveries.look(crew)
+        plan = outcome.plan
+        if plan is not None and plan.action != "stop" and self._followed < plan.generation:
+            self._followed = plan.generation
+            self._recoveries.follow(plan)
+            self._recoveries.look(crew)
+            self._coverage.follow(plan, keeping)
+        self._coverage.look(crew, keeping, now_ms())
+        if outcome.end is not None:
+            self._report_end(outcome.end)
+
+    def report_warm(self, outcome: Outcome, crew: Crew, ready: int) -> None:
+        """Report once in a generation that all warm workers are ready, so that the next start is fast."""
+        plan = outcome.plan
+        if plan is None or self._warm_reported == plan.generation or ready < self._context.local_world_size:
+            return
+        started = crew.generation == plan.generation and crew.started_ms is not None
+        if started or outcome.standing == "standby":  # otherwise this start is about to use them
+            self._warm_reported = plan.generation
+            self._events.emit("warm_workers_ready", plan.generation, workers=ready)
+
+    def formed(self, generation: int) -> None:
+        """Note the time at which the main thread got the group of this generation."""
+        self._recoveries.formed(generation)
+
+    def _report_note(self, note: Note) -> None:
+        if self._replica is not None:
+            is_last_agent = self._replica.nodes == 1 and note.fields.get("failure_class") == "node_lost"
+            if note.event == "agent_joined" or (note.event == "fault_detected" and is_last_agent):
+                return  # reported already, for the whole run
+        fields = dict(note.fields)
+        generation = int(fields.pop("generation", self._agent.view.generation))
+        if self._replica is not None and note.event == "plan_committed":
+            fields |= {name: self._replica.by_slot(fields[name]) for name in ("active", "recovery_source")}
+        self._events.emit(note.event, generation, **fields)
+        if note.event == "fault_detected":
+            for suspect in (*fields["suspects"], {"node_id": ""}):
+                self._recoveries.noticed(generation, suspect["node_id"])
+            log.warning("fault in generation %d (%s): %s", generation, fields["failure_class"], fields["detail"])
+        elif note.event == "agent_refused":
+            log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
+        elif note.event == "plan_committed":
+            log.log(
+                logging.DEBUG if self._is_replica else logging.INFO,  # a replica gets the state of the others
+                "plan %s: %s, active %s, standby %s: %s",
+                fields["plan_id"],
+                fields["action"],
+                fields["active"],
+                fields["standby"],
+                fields["reason"],
+            )
+
+    def _report_standing(self, outcome: Outcome) -> None:
+        # Before the first plan every node that waits may still become active.
+        standing = outcome.standing if self._agent.view.generation > 0 else "joining"
+        if standing != self._standing:
+            self._standing = standing
+            if standing == "quarantined" or (standing == "standby" and self._replica is None):  # else it has a place
+                reason = standing if standing == "standby" else outcome.waiting_for
+                me = self._agent.me
+                self._events.emit("agent_parked", self._agent.view.generation, address=me.address, reason=reason)
+                log.info("this node is now %s", "a standby" if standing == "standby" else "quarantined")
+        shown = f"{outcome.standing}: {outcome.waiting_for}"
+        if shown != self._shown and outcome.standing != "ended":
+            self._shown = shown
+            early = self._agent.view.generation == 0
+            log.log(logging.WARNING if outcome.alert else logging.INFO if early else logging.DEBUG, "%s", shown)
+
+    def _report_started(self, outcome: Outcome, crew: Crew) -> None:
+        plan, slot = outcome.plan, outcome.slot
+        if crew.started_ms is None or plan is None or slot is None or plan.generation != crew.generation:
+            return
+        if self._started_reported < crew.generation:
+            self._started_reported = crew.generation
+            size, pids = self._context.local_world_size, crew.pids()
+            world_nodes = self._replica.world_nodes if self._replica else None
+            self._events.emit(
+                "generation_started",
+                crew.generation,
+                slot=self._replica.slot(slot) if self._replica else slot,
+                world_size=(world_nodes or len(plan.active)) * size,
+                ranks=[self._first_rank + slot * size + local_rank for local_rank in sorted(pids)],
+                pids=[pids[local_rank] for local_rank in sorted(pids)],
+                resume_step=plan.recovery_step,
+            )
+
+    def _report_end(self, end: End) -> None:
+        if self._end_reported or not end.run_over:
+            return
+        self._recoveries.settle()
+        self._end_reported = True
+        outcome = "succeeded" if end.exit_code == 0 else "failed"
+        self._events.emit("run_finished", self._agent.view.generation, outcome=outcome, reason=end.reason)
+
+    def worker_note(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        """Report what a worker has sent. Runs in the thread of the monitor."""
+        kind, generation = message.get("kind"), worker.place.generation
+        self._recoveries.worker_note(generation, worker.place.rank, message)
+        self._coverage.worker_note(generation, worker.place.rank, message)
+        if kind == "attached":
+            self._events.emit(
+                "protection_armed",
+                generation,
+                adapter="python",
+                parts=["first_cause", "progress"],
+                reason="attached",
+                rank=worker.place.rank,
+            )
+        elif kind in ("captured", "restored", "protection"):
+            self._state_note(worker, message, generation)
+        elif kind == "first_step" and isinstance(message.get("step"), int):
+            self._events.emit("training_resumed", generation, rank=worker.place.rank, step=message["step"])
+
+    def _state_note(self, worker: WorkerProcess, message: dict[str, Any], generation: int) -> None:
+        rank = worker.place.rank
+        fields = {k: v for k, v in message.items() if k not in ("kind", "monotonic_ms", "armed")}
+        if message["kind"] == "captured":
+            self._events.emit("checkpoint_captured", generation, **{**fields, "rank": rank, "trust": "unverified"})
+        elif message["kind"] == "restored":
+            self._events.emit("checkpoint_restored", generation, **{**fields, "rank": rank})
+        elif message.get("armed") is True:
+            self._events.emit("protection_armed", generation, **{"reason": "capturing", **fields, "rank": rank})
+        elif generation == self._agent.view.generation:  # older workers lose their vault because they are being stopped
+            parts = {"adapter": "pytorch", "parts": ["checkpoint"], "reason": "unknown"}
+            self._events.emit("protection_off", generation, **{**parts, **fields, "rank": rank})
+            what = "its results are not compared" if "parts" in fields else "its training state is not protected"
+            log.warning("rank %s: %s: %s", rank, what, fields.get("reason"))
+
+    def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Report an event of the vault. Runs in the thread of the vault."""
+        generation = self._agent.view.generation
+        self._coverage.vault_event(kind, fields)
+        if kind in ("problem", "gone", "refused"):
+            reason = str(fields.get("reason", fields))
+            log.warning("vault: %s", reason)
+            self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
+        elif kind == "back":
+            log.info("vault: %s", fields["reason"])
+            self._events.emit(
+                "protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=fields["reason"]
+            )
+        elif kind == "copies":
+            reason = f": {fields['reason']}" if fields.get("reason") else ""
+            log.info("vault: the state has %s of %s copies%s", fields.get("held"), fields.get("wanted"), reason)
+        elif kind == "verified":
+            values = {name: fields.get(name) for name in ("step", "origin", "checks")}
+            self._events.emit("checkpoint_verified", generation, **values)
+        elif kind == "saved":
+            values = {name: fields.get(name) for name in ("step", "origin", "problem")}
+            self._events.emit("checkpoint_saved", generation, **values)
+        elif kind == "covered":
+            self._covered_note(fields, generation)
+        elif kind == "no_room":
+            reason = f"no memory for the state that a replay has verified: {fields.get('reason')}"
+            log.warning("vault: %s", reason)
+            self._events.emit("protection_off", generation, adapter="vault", parts=["anchor"], reason=reason)
+
+    def _covered_note(self, fields: Mapping[str, Any], generation: int) -> None:
+        """Report which ranks have a replica to compare their state, or their replays, with."""
+        what = "the state is" if fields["check"] == "state" else "replayed parts of the model are"
+        compared, alone = ([self._first_rank + rank for rank in fields[name]] for name in ("ranks", "alone"))
+        if compared:
+            reason = f"{what} compared between {ranks(compared)}"
+            self._events.emit("protection_armed", generation, adapter="vault", parts=["corruption"], reason=reason)
+        if alone:
+            why = fields["reason"] or "no other rank holds the same"
+            reason = f"{what} not compared on {ranks(alone)}: {why}"
+            log.info("vault: %s", reason)
+            self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)

@@ -1,0 +1,73 @@
+"""Wake an agent when the store changes, with as few requests as possible.
+
+Two rules keep the requests few when hundreds of agents join at once:
+
+1. After a change there is a pause, which grows with the run. It merges a burst of records into one wake-up.
+2. The store is asked again only after the agent has read the last change. Otherwise a slow store would get more
+   requests than a fast one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from lmres.errors import StoreError
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.store.api import Store
+
+WATCH_MS = 10_000
+
+
+class StoreWatch:
+    """``wake`` is called after a change. ``retry_s``: the pause after an error, and how long the agent may take to read
+    a change."""
+
+    def __init__(self, store: Store, agent: Agent, *, wake: Callable[[], None], retry_s: float) -> None:
+        self._store = store
+        self._keys = agent.keys
+        self._wake = wake
+        self._retry_s = retry_s
+        self._read = threading.Condition()
+        self._revision = 0
+        self._members = 0
+        self._observes = True
+        self._is_over = False
+
+    def follow(self, agent: Agent) -> None:
+        """Note what the agent has read. Call it after each round."""
+        with self._read:
+            self._observes = not agent.ledger.registered or agent.ledger.observer_index() is not None
+            self._members, self._revision = len(agent.view.live_members()), agent.view.revision
+            self._read.notify_all()
+
+    def stop(self) -> None:
+        """End ``run`` after its current request. The caller closes the store, which ends the request."""
+        with self._read:
+            self._is_over = True
+            self._read.notify_all()
+
+    def run(self) -> None:
+        while not self._is_over:
+            revision = self._revision
+            try:
+                changed = self._store.wait(self._prefixes(), after_revision=revision, timeout_ms=WATCH_MS)
+            except StoreError:
+                self._pause(self._retry_s)
+                continue
+            if changed:
+                self._wake()
+                self._pause(min(0.1, 0.004 * max(2, self._members)))
+                with self._read:
+                    self._read.wait_for(lambda: self._is_over or self._revision > revision, self._retry_s)  # noqa: B023
+
+    def _prefixes(self) -> tuple[str, ...]:
+        """Return the keys that wake this agent.
+
+        Registrations and evidence wake only the agents that decide. The others read them with their next heartbeat.
+        """
+        return (self._keys.ctl, self._keys.reg) if self._observes else (self._keys.ctl,)
+
+    def _pause(self, seconds: float) -> None:
+        with self._read:
+            self._read.wait_for(lambda: self._is_over, seconds)

@@ -1,0 +1,481 @@
+"""Control this node's vault: start it, give it the orders of each plan, and collect what it holds.
+
+The control thread only queues orders. One thread carries them out in order, since each may have to wait for the vault.
+The vault identifies a generation by the plan's ``origin``, which also marks the snapshots captured in it.
+
+A vault that has died is replaced while training continues (``upkeep.py``). The new vault gets the same orders, the
+workers reconnect to it, and the other nodes read its port from the store (``follow``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from lmres.adapters.resume.settings import ResumeSettings
+from lmres.errors import LmresError, VaultError
+from lmres.gemini.client.agent import END_S, SOCKET_NAME, Vault
+from lmres.gemini.files.layout import run_folder, step_folder
+from lmres.gemini.protocol.inventory import Copy, Holdings, Key, topology_text
+from lmres.gemini.protocol.limits import write_limit_s
+from lmres.gemini.protocol.messages import Prepare
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.vault_supervisor import Upkeep, aside_directories, durable_directory, replays
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Keeping, Saved
+from lmres.rendezvous.protocol.rounds import Freeze, Order, Save, Thaw
+from lmres.rendezvous.protocol.vault_orders import VaultScene, assignment, preparation, setting_aside
+from lmres.scout.consensus import ranks
+
+log = logging.getLogger("lmres")
+
+TOKEN_NAME = "vault.token"
+STATUS_EVERY_S = 5.0
+THAW_S = 2.0
+CLOSE_S = 8.0
+HURRY_S = 0.5
+RESCUE_POLL_S = 0.05
+
+
+class Safekeeping:
+    """All public methods return at once, except ``close``. ``why_killed``: see ``Upkeep``."""
+
+    def __init__(
+        self,
+        context: AgentContext,
+        *,
+        on_event: Callable[[str, Mapping[str, Any]], None],
+        why_killed: Callable[[int], str] = lambda _: "",
+    ) -> None:
+        self._context = context
+        self._on_event = on_event
+        self._upkeep = Upkeep(
+            context, on_event=self._on_vault_event, on_gone=self._on_vault_death, why_killed=why_killed
+        )
+        self._reported: Holdings | None = None
+        self._reported_vault: Vault | None = None
+        self._had_state = False  # whether any vault of this agent has held a state
+        self._problem = ""
+        self.keeping: Keeping | None = None
+        """Status for ``lmres status``, a few seconds old at most."""
+        self._token = ""
+        self._frozen = -1
+        self._thaw_since_s: float | None = None
+        self._newest = 0
+        """The generation of the newest plan."""
+        self._scene: VaultScene | None = None
+        """The newest scene of the plan for which the vault keeps states."""
+        self._order: Prepare | None = None
+        self._prepared: tuple[int, Vault | None] = (0, None)
+        self._save_order: Save | None = None
+        self.saved: Saved | None = None
+        """Result of the last order to save; None while it is not finished."""
+        self._first_vault: tuple[int, Vault | None] = (0, None)  # generation, and its first vault
+        self._orders: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="lmres-vault-orders", daemon=True)
+
+    # -- for the node -------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        self._thread.start()
+        self._orders.put(self._start)
+
+    def confirm(self, token: str) -> None:
+        """Report the token of the run's records.
+
+        A vault that was found on this host may hold snapshots of other records, in which the same origins mean other
+        snapshots. Such a vault is replaced.
+        """
+        if self._token != token:
+            self._token = token
+            self._orders.put(lambda: self._confirm(token))
+            self.freeze(0)
+
+    @property
+    def holdings(self) -> Holdings | None:
+        """What the vault held when it was last asked; None if that is not known yet."""
+        reported = self._reported
+        return None if reported is None else replace(reported, incarnation=self._context.me.incarnation)
+
+    def freeze(self, generation: int) -> None:
+        """Stop the vault from changing its snapshots, and report them. Does nothing if this generation is frozen
+        already."""
+        self._thaw_since_s = None
+        if generation != self._frozen:
+            self._frozen = generation
+            self._orders.put(lambda: self._freeze(generation))
+
+    def follow(self, scene: VaultScene) -> None:
+        """Prepare the vault for a new plan, or update it after a change of nodes. Called after each round.
+
+        For a new plan the vault fetches the state while the old workers are being stopped, and a standby starts to keep
+        copies. While workers run, standbys join and leave and vaults are replaced. The vault is then informed which
+        nodes hold copies now. A frozen vault is not updated, because the snapshots that it has reported must not
+        change.
+        """
+        generation = scene.plan.generation
+        if generation > self._newest:
+            was_there, self._newest = self._newest > 0 or generation == 1, generation
+            if was_there and scene.plan.set_aside is not None:
+                self._orders.put(lambda: self._set_aside(scene))
+            if scene.plan.action != "stop":
+                self._orders.put(lambda: self._prepare(scene))
+                if scene.slot is None:
+                    self._keep(scene)
+        before = self._scene
+        if before is None or before.plan.generation != generation:
+            return  # the plan's workers are not started yet
+        self._scene = scene
+        if self._frozen != generation and scene.places != before.places:
+            self._orders.put(lambda: self._reassign(scene))
+
+    def begin(self, scene: VaultScene) -> None:
+        """Keep what the workers of this plan capture. Called just before they start."""
+        self.follow(scene)
+        self._frozen, self._reported = -1, None
+        self._keep(scene)
+
+    def _keep(self, scene: VaultScene) -> None:
+        self._scene = scene
+        self._orders.put(lambda: self._assign(scene))
+
+    def thaw(self) -> None:
+        """Let a frozen vault keep new states again, because no plan followed.
+
+        Called after each round. It acts only after ``THAW_S`` seconds without a new request to freeze.
+        """
+        scene = self._scene
+        if scene is None or not self._frozen == self._newest == scene.plan.generation:
+            self._thaw_since_s = None
+            return
+        now_s = time.monotonic()
+        if self._thaw_since_s is None:
+            self._thaw_since_s = now_s
+        elif now_s - self._thaw_since_s >= THAW_S:
+            log.info("no new plan was needed: the vault keeps new states again in generation %d", scene.plan.generation)
+            self._frozen, self._reported, self._thaw_since_s = -1, None, None
+            self._keep(scene)
+
+    def squeeze(self) -> None:
+        """Lower the memory limit of the vault, because the kernel killed a process of this node to free memory."""
+        self._upkeep.squeeze()
+        self._orders.put(self._upkeep.limit)
+
+    def carry_out(self, order: Order) -> None:
+        match order:
+            case Freeze():
+                self.freeze(order.generation)
+            case Thaw():
+                self.thaw()
+            case Save():
+                self.save(order)
+
+    def save(self, order: Save) -> None:
+        """Save these snapshots outside this host, in files or in other vaults. ``saved`` holds the result."""
+        if order != self._save_order:
+            self._save_order, self.saved = order, None
+            self._orders.put(lambda: self._save(order))
+
+    def settings(self, plan: Plan) -> ResumeSettings:
+        """Return the settings for the workers of this plan."""
+        checkpoint = self._context.policy.checkpoint
+        interval = checkpoint.interval_steps
+        return ResumeSettings(
+            vault=str(self._context.state_dir / SOCKET_NAME),
+            run_id=self._context.run_id,
+            generation=plan.origin,
+            resume="auto" if self._context.policy.workers.resume == "exact" else self._context.policy.workers.resume,
+            resume_step=plan.recovery_step,
+            interval_steps=interval if isinstance(interval, int) else 0,
+            overhead_budget=checkpoint.overhead_budget,
+            topology=topology_text(nodes=len(plan.active), local_world_size=self._context.local_world_size),
+            replay_every=replays(self._context.policy.detection),
+            steps_made=plan.fallback.steps_made,
+            hands_off=plan.fallback.hands_off,
+            adapter=self._context.policy.adapter,
+            checks_versions=self._context.policy.workers.resume == "auto",
+            exact_only=self._context.policy.workers.resume == "exact",
+            direct=plan.fallback.direct,
+            distrusts_log=plan.failure_class == "silent_corruption",
+            is_new_job=plan.is_new_job,
+        )
+
+    def close(self, *, hurry: bool = False) -> None:
+        """End the vault; its snapshots are lost. ``hurry``: this agent will be killed in a moment."""
+        self._orders.put(None)
+        if self._thread.is_alive():
+            self._thread.join(HURRY_S if hurry else CLOSE_S)
+        if not hurry:
+            self._await_rescue()
+        self._upkeep.end(HURRY_S if hurry else END_S)
+        with contextlib.suppress(OSError):  # a vault that was killed has not removed it
+            (self._context.state_dir / SOCKET_NAME).unlink()
+
+    def _await_rescue(self) -> None:
+        """Wait, for a limited time, while the vault writes a state that is set aside."""
+        began_s, places = time.monotonic(), len(aside_directories(self._context.policy, ""))
+        while (status := self._upkeep.ask()) is not None and status["is_rescuing"]:
+            if time.monotonic() - began_s > places * write_limit_s(status["memory_bytes"]):
+                log.warning("the last state was not written to files in time, and is lost")
+                return
+            time.sleep(RESCUE_POLL_S)
+
+    # -- the thread ---------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while True:
+            order: Callable[[], None] | None = self._check
+            with contextlib.suppress(queue.Empty):
+                order = self._orders.get(timeout=self._next_check_in_s())
+            if order is None:
+                return
+            try:
+                order()
+            except LmresError as error:
+                self._report_problem(str(error))
+            except Exception as error:
+                log.exception("an order to the vault failed")
+                self._report_problem(repr(error))
+
+    def _next_check_in_s(self) -> float:
+        """Return how long to wait for an order before the next check of the vault."""
+        if self._upkeep.vault is None:
+            return min(self._upkeep.due_in_s or STATUS_EVERY_S, STATUS_EVERY_S)
+        return STATUS_EVERY_S
+
+    def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Pass on an event of the vault, in the vault's thread."""
+        self._had_state = self._had_state or kind in ("safe", "restored")
+        if kind == "saved" and self._is_ordered(fields):
+            self._report_saved(str(fields["problem"]))
+        elif kind == "set_aside":
+            self._report_set_aside(fields)
+        elif kind == "listed":
+            self._orders.put(self._report_listed)
+        self._on_event(kind, fields)
+
+    def _is_ordered(self, saved: Mapping[str, Any]) -> bool:
+        """Whether this result belongs to the current order. An earlier order may finish late."""
+        order = self._save_order
+        return order is not None and (order.step, order.origin) == (saved["step"], saved["origin"])
+
+    def _on_vault_death(self) -> None:
+        """Handle the death of the vault, in the vault's thread."""
+        self._report_saved("the vault has died and its snapshots are lost")
+        self._orders.put(self._check)
+
+    def _start(self) -> None:
+        """Start a vault if it is time to, and give it the orders of the last one."""
+        if self._upkeep.due_in_s > 0:
+            return
+        scene = self._scene
+        if self._frozen >= 0 and (scene is None or self._frozen == scene.plan.generation):
+            self._freeze(self._frozen)  # a plan is coming: report that the snapshots are lost
+            return
+        try:
+            self._upkeep.living()
+        except VaultError as error:
+            self._upkeep.has_none(error)
+            return
+        if scene is not None:
+            self._assign(scene)
+
+    def _confirm(self, token: str) -> None:
+        note = self._context.state_dir / TOKEN_NAME
+        known = note.read_text() if note.exists() else ""
+        if self._upkeep.living().adopted and known != token:
+            self._upkeep.end()
+            self._upkeep.living()
+        if known == token:
+            return
+        draft = note.with_suffix(".new")
+        try:
+            draft.write_text(token)
+            draft.replace(note)
+        except OSError as error:
+            log.warning("%s can not be written (%s): if this agent is restarted, its vault begins empty", note, error)
+
+    def _freeze(self, generation: int) -> None:
+        me = self._context.me
+        holdings = Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=self._had_state)
+        try:
+            vault = self._upkeep.living()
+            holdings = self._with_copies(holdings, vault, vault.freeze(generation))
+        except LmresError as error:
+            self._report_problem(str(error))
+            has_files = durable_directory(self._context.policy) is not None
+            unlisted = f"no vault can read the files: {error}" if has_files else ""
+            holdings = replace(holdings, problem=str(error), unlisted=unlisted)
+        self._reported, self._reported_vault = holdings, self._upkeep.vault
+        self._context.poke()
+
+    def _report_listed(self) -> None:
+        """Complete a report that was made before the files were listed, unless a plan was made without them."""
+        before, vault = self._reported, self._upkeep.vault
+        if (
+            before is None
+            or vault is None
+            or not before.unlisted
+            or not self._newest <= before.generation == self._frozen
+        ):
+            return
+        holdings = self._with_copies(before, vault, vault.snapshots())
+        if self._reported is before:
+            self._reported = holdings
+            self._context.poke()
+
+    def _with_copies(self, holdings: Holdings, vault: Vault, copies: tuple[Copy, ...]) -> Holdings:
+        self._had_state = self._had_state or vault.ever
+        return replace(
+            holdings,
+            address=vault.address,
+            port=vault.port,
+            copies=copies,
+            problem=vault.problem,
+            ever=self._had_state,
+            unlisted=vault.unlisted,
+            unreadable=vault.unreadable,
+        )
+
+    def _set_aside(self, scene: VaultScene) -> None:
+        context = self._context
+        directories = aside_directories(context.policy, f"{self._token[:8] or 'run'}-g{scene.plan.generation}")
+        size = context.local_world_size
+        order = setting_aside(scene, context.me.node_id, local_world_size=size, directories=directories)
+        if order is None:
+            return
+        try:
+            self._upkeep.living().set_aside(order)
+        except LmresError as error:
+            fields = {**order.key._asdict(), "ranks": list(order.ranks), "directory": directories[0]}
+            self._report_set_aside({**fields, "problem": str(error)})
+
+    def _report_set_aside(self, fields: Mapping[str, Any]) -> None:
+        context = self._context
+        values = {name: fields[name] for name in ("step", "origin", "ranks", "directory", "problem")}
+        key, directory = Key(fields["step"], fields["origin"]), fields["directory"]
+        folder = step_folder(run_folder(directory, context.run_id), key)
+        context.events.emit("checkpoint_set_aside", self._newest, folder=str(folder), **values)
+        what = f"the state of step {key.step} ({ranks(fields['ranks'])})"
+        if fields["problem"]:
+            log.error("%s could not be set aside in files: %s", what, fields["problem"])
+        elif directory == durable_directory(context.policy):
+            log.warning("%s is set aside in %s", what, folder)
+        else:
+            how = f"a job with --rdzv-id={context.run_id} continues from it if that is its checkpoint.durable.directory"
+            log.warning("%s is set aside in %s (%s)", what, directory, how)
+
+    def _save(self, order: Save) -> None:
+        try:
+            vault = self._upkeep.vault
+            if vault is None:
+                raise VaultError("the vault is gone and its snapshots are lost")
+            vault.save(order.step, order.origin, order.ranks, order.sharing)
+        except LmresError as error:
+            self._report_saved(str(error))
+
+    def _report_saved(self, problem: str) -> None:
+        order, me = self._save_order, self._context.me
+        if order is not None and self.saved is None:
+            self.saved = Saved(
+                generation=0,
+                node_id=me.node_id,
+                incarnation=me.incarnation,
+                step=order.step,
+                origin=order.origin,
+                problem=problem,
+            )
+            self._context.poke()
+
+    def _prepare(self, scene: VaultScene, *, on_demand: bool = False) -> None:
+        """Order the vault to prepare the state that the plan restores."""
+        order = preparation(scene, local_world_size=self._context.local_world_size)
+        if order is None:
+            return
+        if self._order is not None and self._order.generation == order.generation:
+            # Use the manifests of the first order: agents withdraw theirs when workers start.
+            order = replace(order, manifests=self._order.manifests)
+        self._order = order
+        vault = self._upkeep.living()
+        vault.prepare(replace(order, on_demand=on_demand))
+        self._prepared = (scene.plan.generation, vault)
+
+    def _assign(self, scene: VaultScene) -> None:
+        """Order the vault to keep the states of this plan, with copies on the nodes that the plan allows."""
+        try:
+            self._assign_to(self._upkeep.living(), scene)
+        except VaultError:
+            if self._upkeep.vault is not None:
+                raise
+            self._assign_to(self._upkeep.living(), scene)  # it was killed a moment ago
+
+    def _assign_to(self, vault: Vault, scene: VaultScene) -> None:
+        generation = scene.plan.generation
+        if self._prepared != (generation, vault):  # the vault was replaced, or the order did not reach it
+            self._prepare(scene, on_demand=True)
+        if self._first_vault[0] != generation:
+            self._first_vault = (generation, vault)
+        if self._reported_vault is not vault and (self._reported is None or self._reported.generation == 0):
+            self._reported, self._reported_vault = self._empty_holdings(vault), vault
+            self._context.poke()
+        order = assignment(
+            scene,
+            self._context.me.node_id,
+            local_world_size=self._context.local_world_size,
+            replicas=self._context.policy.checkpoint.replicas,
+        )
+        vault.assign(replace(order, late=self._first_vault[1] is not vault))
+
+    def _reassign(self, scene: VaultScene) -> None:
+        if self._upkeep.vault is not None:
+            self._assign(scene)
+
+    def _empty_holdings(self, vault: Vault) -> Holdings:
+        """Return a report without snapshots. It only informs other nodes where this vault accepts copies."""
+        me = self._context.me
+        return Holdings(
+            node_id=me.node_id,
+            incarnation=me.incarnation,
+            generation=0,
+            address=vault.address,
+            port=vault.port,
+            ever=self._had_state,
+        )
+
+    def _check(self) -> None:
+        """Start a vault if there is none, otherwise update ``keeping``."""
+        if self._upkeep.vault is None:
+            self.keeping = None
+            self._start()
+            return
+        status = self._upkeep.ask()
+        if status is None:
+            return  # ``ask`` has killed it, which leads to ``_on_vault_death``
+        copies, durable, safe = status["copies"], status["durable"], status["safe"]
+        newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
+        self.keeping = Keeping(
+            memory_bytes=status["memory_bytes"],
+            memory_limit_bytes=status["memory_limit_bytes"],
+            safe_step=None if safe is None else safe[0],
+            copies=copies["held"],
+            copies_wanted=copies["wanted"],
+            durable_step=None if newest is None else newest[0],
+            verified_step=None if verified is None else verified[0],
+            interval_steps=max((rank["interval"] for rank in local), default=0),
+            overhead=max((rank["overhead"] for rank in local), key=lambda parts: sum(parts.values()), default={}),
+            bytes_per_s=status["bytes_per_s"],
+            problem=str(
+                durable.get("problem") or "; ".join(p["problem"] for p in copies["peers"].values() if p["problem"])
+            ),
+        )
+
+    def _report_problem(self, reason: str) -> None:
+        if reason != self._problem:
+            self._problem = reason
+            self._on_event("problem", {"reason": reason})

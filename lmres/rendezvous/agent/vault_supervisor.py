@@ -1,0 +1,175 @@
+"""Keep a vault process running on this node: start or adopt one, check it, and replace one that has died.
+
+A vault that has died, is stopped or sends nonsense interrupts the protection, never the training. The loss of
+protection is reported once when it begins (``gone``), and once more if the vaults keep dying. Its return is reported
+when a new vault holds a safe state (``back``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+from lmres.errors import VaultError
+from lmres.gemini.client.agent import END_S, Vault
+from lmres.gemini.protocol.messages import VaultOptions
+from lmres.policy.schema import Detection, Policy
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.worker_group import now_ms
+from lmres.system.backoff import Retry
+
+LINGER_S = 30.0
+LEAST_SHARE = 1 / 8
+ASIDE_NAME = "lmres-set-aside"
+ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
+"""Names the folder in which ``ASIDE_NAME`` is made, in place of the working directory."""
+STAYS_OFF = "Training continues without protection; a new vault is tried from time to time, and with the next plan"
+
+
+class Upkeep:
+    """Its methods may wait for the vault, so only one thread may call them. ``squeeze`` may be called by any."""
+
+    def __init__(
+        self,
+        context: AgentContext,
+        *,
+        on_event: Callable[[str, Mapping[str, Any]], None],
+        on_gone: Callable[[], None],
+        why_killed: Callable[[int], str],
+    ) -> None:
+        """``on_event`` and ``on_gone`` are called in the vault's thread.
+
+        ``why_killed`` returns the evidence that the kernel killed a process to free memory, or an empty string.
+        """
+        self._context = context
+        self._policy = context.policy
+        self._on_event = on_event
+        self._on_gone = on_gone
+        self._why_killed = why_killed
+        self._vault: Vault | None = None
+        self._retry = Retry()
+        self._reported_loss = 0
+        """0: the state is protected; 1: reported as lost for a moment; 2: reported as lost until further notice."""
+        self._share = 1.0  # share of the memory that the policy allows
+
+    @property
+    def vault(self) -> Vault | None:
+        """The living vault, or None."""
+        return self._vault if self._vault is not None and self._vault.alive else None
+
+    @property
+    def due_in_s(self) -> float:
+        """Seconds until another vault may be started, 0 if it may be now. A new plan need not wait."""
+        return max(self._retry.due_ms - now_ms(), 0) / 1000
+
+    def living(self) -> Vault:
+        """Return a vault that works, starting one if needed. Raises VaultError if that fails."""
+        vault = self._vault
+        if vault is None or self.ask() is None:
+            if vault is not None:
+                vault.release()
+            checkpoint = self._policy.checkpoint
+            directory = durable_directory(self._policy)
+            self._retry.started(now_ms())
+            options = VaultOptions(
+                run_id=self._context.run_id,
+                node_id=self._context.me.node_id,
+                address=self._context.me.address,
+                memory_limit_fraction=self._share * checkpoint.memory_limit_fraction,
+                linger_s=LINGER_S,
+                durable_directory=directory,
+                durable_every=checkpoint.durable.interval_steps if directory is not None else None,
+                durable_keep=checkpoint.durable.keep,
+                compare=_compare(self._policy.detection),
+                anchors=replays(self._policy.detection) > 0,
+                secret_file=self._context.secret_file,
+                ports=self._context.ports,
+            )
+            self._vault = vault = Vault.start(options, state_dir=self._context.state_dir, on_event=self._on_vault_event)
+        return vault
+
+    def ask(self) -> dict[str, Any] | None:
+        """Return the status of the vault. A vault that gives no valid answer is killed."""
+        vault = self.vault
+        if vault is None:
+            return None
+        try:
+            return vault.status()
+        except VaultError as error:
+            vault.kill(str(error))
+            return None
+
+    def squeeze(self) -> None:
+        """Halve the memory limit of the vault, because the kernel killed a process of this node to free memory.
+
+        ``limit`` sends the new limit to the vault.
+        """
+        self._share = max(self._share / 2, LEAST_SHARE)
+
+    def limit(self) -> None:
+        """Send the current memory limit to the vault."""
+        if self.vault is not None:
+            self.vault.limit(self._share * self._policy.checkpoint.memory_limit_fraction)
+
+    def has_none(self, why: VaultError) -> None:
+        """Report that no vault could be started."""
+        self._report_loss(2, f"{why}. {STAYS_OFF}")
+
+    def end(self, timeout_s: float = END_S) -> None:
+        """End the vault process; its snapshots are lost."""
+        vault, self._vault = self._vault, None
+        if vault is not None:
+            vault.end(timeout_s)
+
+    def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        if kind == "gone":
+            why = self._why_killed(fields["pid"]) if fields["killed"] else ""
+            self._report_loss(1, f"{why or fields['reason']}. A new vault is started and training continues")
+            if self._retry.is_hopeless(now_ms()):
+                self._report_loss(2, f"{self._retry.starts} vaults have died in a row. {STAYS_OFF}")
+            self._on_gone()
+            return
+        if kind == "safe" and self._reported_loss:
+            self._reported_loss = 0
+            self._on_event("back", {"reason": f"a new vault protects the state, from step {fields['step']} on"})
+        self._on_event(kind, fields)
+
+    def _report_loss(self, level: int, reason: str) -> None:
+        if level > self._reported_loss:
+            self._reported_loss = level
+            self._on_event("gone", {"reason": reason})
+
+
+def durable_directory(policy: Policy) -> str | None:
+    """Return the absolute path, because the vault does not run in the folder of the agent."""
+    directory = policy.checkpoint.durable.directory
+    return None if directory is None else str(Path(directory).expanduser().absolute())
+
+
+def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
+    """Return where a state may be set aside, the best place first. All outlive the run, unlike the agent's own folder.
+
+    ``name``: the same on all nodes, and different for each state, since unrelated runs may have the same id.
+    """
+    directory = durable_directory(policy)
+    found = [] if directory is None else [directory]
+    with contextlib.suppress(OSError):  # the working directory may have been removed
+        found.append(str(Path(os.environ.get(ASIDE_VARIABLE, ""), ASIDE_NAME, name).absolute()))
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
+    return (*found, str(Path(home, ASIDE_NAME, name)))
+
+
+def _compare(detection: Detection) -> Literal["off", "report", "hold"]:
+    """Return what the vault does with a state that differs between replicas: hold it back if the policy acts on it."""
+    if not detection.enabled:
+        return "off"
+    return "hold" if detection.corruption.action == "replace" else "report"
+
+
+def replays(detection: Detection) -> int:
+    """Return the number of steps between two replays; 0 without replays."""
+    corruption = detection.corruption
+    return corruption.interval_steps if detection.enabled and corruption.replay else 0

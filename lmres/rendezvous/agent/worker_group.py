@@ -1,0 +1,515 @@
+"""The workers of this node: turn their exits into evidence, hide exit codes from torch, stop the workers.
+
+torch polls the workers' exit codes and acts on them at once. So ``Crew`` hides each exit code until the plan has
+decided:
+
+- A failure is shown to torch only on the node that the plan charges with it, where it uses up one of
+  ``--max-restarts``. On all other nodes the workers restart as after a change of membership, which uses up nothing.
+- A success is shown when all slots have succeeded. Until then a crash on another node can still restart this one.
+
+If the thread that decides dies, the workers are stopped and the agent ends.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from lmres.adapters.bootstrap import bootstrap_env
+from lmres.adapters.runtime.modules import unpack
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.detectors.pause import Standstill
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
+from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
+from lmres.rendezvous.workers import patch
+from lmres.rendezvous.workers.fork_server import ForkServer
+from lmres.rendezvous.workers.monitor import WorkerMonitor
+from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.saving import await_saves
+from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
+from lmres.scout.evidence import FaultFinding, classify_exception, classify_exit, killed_loader, may_be_out_of_memory
+from lmres.scout.health.probes.oom import OomWatch
+
+log = logging.getLogger("lmres")
+
+MAX_ALIKE = 16
+"""Limit of evidence of one kind about one worker in a generation; more is dropped."""
+TRACEBACK_S = 1.0
+"""How long a failed worker may take to print its traceback before it is stopped."""
+UNKILLABLE_S = 30.0
+SUSPECT_STEPS = 10
+"""If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
+
+
+class Crew:
+    """Owned by the node; its methods may be called from any thread."""
+
+    def __init__(
+        self,
+        context: AgentContext,
+        *,
+        token: str,
+        forks: ForkServer | None,
+        on_note: Callable[[WorkerProcess, dict[str, Any]], None],
+        on_error: Callable[[BaseException], None],
+        on_out_of_memory: Callable[[], None] = lambda: None,
+    ) -> None:
+        """``token``: marks the workers' environment. ``forks``: forks workers that start warm.
+
+        ``on_note`` receives each report of a worker. ``on_out_of_memory`` is called when the kernel has killed a
+        process of this agent to free memory.
+        """
+        self._context = context
+        self._forks = forks
+        self._on_note = on_note
+        self._on_out_of_memory = on_out_of_memory
+        self._lock = threading.Lock()
+        self.monitor = WorkerMonitor(
+            token=token,
+            on_exit=self._exited,
+            on_report=self._reported,
+            on_error=on_error,
+            gate=self._gate,
+            on_start=self._started,
+            prepare_env=bootstrap_env if context.attach else None,
+            forks=forks,
+        )
+        self._standstill = Standstill(context, lock=self._lock, monitor=self.monitor)
+        self._on_error = on_error
+        self._oom = OomWatch()
+        self.generation = 0
+        self.started_ms: int | None = None
+        self.stopped_ms: int | None = None
+        self.succeeded = 0
+        self.faults: tuple[Evidence, ...] = ()
+        self.banned: tuple[Banned, ...] = ()
+        self._output: LastOutput | None = None
+        self._output_generation = 0
+        self._restored: tuple[int, int] | None = None
+        self._origin = 0
+        self._expected = 0
+        self._muted: set[tuple[Any, ...]] = set()
+        """Kinds of evidence that have reached ``MAX_ALIKE``."""
+        self._stopper: threading.Thread | None = None
+        self._stopping = False
+        self._cleaned: set[int] = set()
+        self._killed_s: float | None = None
+        self._saves_end_s = math.inf
+        """When the wait for checkpoints of the program ends, in this generation."""
+        self._last_saves_end_s = math.inf
+        """The same for all generations, if this agent must end soon."""
+        self._open = False
+        self._success_shown = False
+
+    @property
+    def facts(self) -> tuple[object, ...]:
+        """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
+        failure."""
+        return (*self.banned, *self.faults, *(fact for fact in (self.paused, self._output) if fact is not None))
+
+    @property
+    def paused(self) -> Paused | None:
+        """The workers' answer to a request to stop at a step; None without a request."""
+        return self._standstill.paused
+
+    def start(self) -> None:
+        if self._forks is not None:
+            self._forks.start()
+        self.monitor.start()
+        patch.install(self.monitor)
+
+    def close(self) -> None:
+        patch.uninstall(self.monitor)
+        self.monitor.close()
+        if self._forks is not None:
+            self._forks.close()
+        self._oom.close()
+
+    def why_killed(self, pid: int) -> str:
+        """Return the evidence that the kernel killed a process of this agent to free memory, or an empty string."""
+        why = self._oom.cause(pid)
+        if why:
+            self._on_out_of_memory()
+        return why
+
+    # -- a generation -------------------------------------------------------------------------------------------------
+
+    def begin(
+        self,
+        generation: int,
+        expected: int,
+        env: Mapping[str, str],
+        *,
+        restored: tuple[int, int] | None = None,
+        origin: int = 0,
+    ) -> None:
+        """Count the next ``expected`` workers that torch starts as workers of ``generation``.
+
+        ``restored``: step and origin of the state that they restore, None if they start from step 0. ``origin``: origin
+        of the states that they capture.
+        """
+        self._oom.renew()
+        with self._lock:
+            for worker in self.monitor.workers():
+                self._context.guardian.unregister(worker.pid)
+            self.started_ms = self.stopped_ms = self._killed_s = None
+            self._muted, self._cleaned = set(), set()
+            self._stopping = self._open = self._success_shown = False
+            self._stopper, self._saves_end_s = None, math.inf
+            self._standstill.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
+            # The number is set last: a thread that reads the new number must not find data of the old generation.
+            self._expected = expected
+            self._restored, self._origin = restored, origin
+            self.generation = generation
+        self.monitor.set_generation(generation, env)
+
+    def pids(self) -> dict[int, int]:
+        """Return the pids of the newest generation, by local rank."""
+        return {w.place.local_rank: w.pid for w in self.monitor.workers(self.generation)}
+
+    @property
+    def alive(self) -> bool:
+        """Whether a worker still runs or is being stopped."""
+        stopper = self._stopper
+        if stopper is not None and stopper.is_alive():
+            return True
+        return any(w.exit_status() is None for w in self.monitor.workers())
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the workers have been asked to end."""
+        return self._stopping
+
+    @property
+    def step(self) -> int | None:
+        """The highest number of optimizer steps completed by a worker here in this generation; None if unknown."""
+        steps = [w.progress.step for w in self.monitor.workers(self.generation) if w.reported.attached]
+        return max(steps, default=None)
+
+    @property
+    def has_failure(self) -> bool:
+        """Whether a worker has failed, even if torch can not see it yet."""
+        return any(w.exit_status() not in (None, 0) for w in self.monitor.workers(self.generation))
+
+    # -- the gate -----------------------------------------------------------------------------------------------------
+
+    def _gate(self, worker: WorkerProcess, status: int) -> bool:
+        """Return whether torch may see this exit code now."""
+        if self._open or worker.place.generation != self.generation:
+            return True
+        return status == 0 and self._success_shown
+
+    def show_success(self) -> None:
+        """Let torch see that the workers have succeeded, because the whole run has."""
+        self._success_shown = True
+
+    def open_gate(self) -> None:
+        """Let torch see all exit codes."""
+        self._open = True
+
+    # -- stopping -----------------------------------------------------------------------------------------------------
+
+    def stop(self, *, generation: int | None = None, at_once: bool = False) -> None:
+        """Start to stop the workers, in a separate thread. ``alive`` is False when they are gone.
+
+        May be called again at any time. Workers that torch starts later are stopped too. With ``generation``, do
+        nothing if a newer generation has begun. ``at_once``: they get no time to end by themselves.
+        Otherwise a worker that is writing a checkpoint may finish it first.
+        """
+        with self._lock:
+            if generation is not None and generation != self.generation:
+                return
+            self._stopping = True
+            save_s = 0.0 if at_once else self._context.policy.workers.save_grace_s
+            self._saves_end_s = min(self._saves_end_s, time.monotonic() + save_s)
+            workers = tuple(w for w in self.monitor.workers() if w.pid not in self._cleaned)
+            if not workers or (self._stopper is not None and self._stopper.is_alive()):
+                return
+            self._stopper = threading.Thread(target=self._stop, args=(workers, at_once), name="lmres-stop", daemon=True)
+            try:
+                self._stopper.start()
+                return
+            except RuntimeError:  # the interpreter is shutting down and can not start threads
+                self._stopper = None
+        self._stop(workers, at_once)
+
+    def _stop(self, workers: tuple[WorkerProcess, ...], at_once: bool) -> None:
+        generation = self.generation
+        try:
+            await_saves(workers, lambda: min(self._saves_end_s, self._last_saves_end_s))
+            _wait_until(lambda: at_once or not any(_is_printing(w) for w in workers), TRACEBACK_S)
+            for worker in workers:
+                worker.release()
+            guardian = self._context.guardian.pid
+            grace_s = 0.0 if at_once else self._context.policy.workers.stop_grace_s
+            spare = [guardian] if guardian is not None else []
+            report: StopReport = stop_workers(
+                workers, grace_s, spare=spare, on_told=lambda: self._release_pause(workers)
+            )
+            if report.killed and not at_once:
+                log.warning(
+                    "workers did not end within %.1f s after SIGTERM and were killed: %s", grace_s, report.killed
+                )
+            if report.unkillable:
+                log.error(
+                    "workers are still running after SIGKILL: %s; waiting for up to %.0f s",
+                    report.unkillable,
+                    UNKILLABLE_S,
+                )
+                self._killed_s = self._killed_s or time.monotonic()
+            for worker in workers:
+                self._keep_output(worker)  # before torch renames the logs
+        except BaseException as error:
+            self._on_error(error)
+        self._cleaned |= {w.pid for w in workers}
+        self.stopped_ms = now_ms()
+        self._stopper = None
+        if self._stopping:  # torch may have started another worker meanwhile
+            self.stop(generation=generation, at_once=at_once)
+        self._context.poke()
+
+    @staticmethod
+    def _release_pause(workers: tuple[WorkerProcess, ...]) -> None:
+        """Let paused workers run: a program may react to SIGTERM at its next step, for example to save a checkpoint."""
+        for worker in workers:
+            worker.progress.pause(0)
+
+    @property
+    def unkillable(self) -> tuple[int, ...]:
+        """Workers that still run long after SIGKILL. A large process may need many seconds to free its memory."""
+        if self._killed_s is None or time.monotonic() - self._killed_s < UNKILLABLE_S:
+            return ()
+        return tuple(w.pid for w in self.monitor.workers() if w.exit_status() is None)
+
+    def end_within(self, time_s: float) -> None:
+        """Shorten the wait for checkpoints, now or later, so that a stop can be over within this time from now."""
+        end_s = time.monotonic() + time_s - self._context.policy.workers.stop_grace_s
+        self._last_saves_end_s = min(self._last_saves_end_s, end_s)
+
+    def join_stop(self, timeout_s: float) -> None:
+        """Wait for the stop, because this agent ends."""
+        self.end_within(timeout_s - KILL_S)
+        stopper = self._stopper
+        if stopper is not None:
+            stopper.join(timeout_s)
+
+    def pause(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
+        """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``Standstill.request``."""
+        self._standstill.request(step, generation=generation, ahead=ahead)
+
+    # -- reports and exits of workers ----------------------------------------------------------------------------------
+
+    def _started(self, worker: WorkerProcess) -> None:
+        self._context.guardian.register(worker.pid)
+        if self._standstill.requested_step is not None:
+            worker.progress.pause(self._standstill.requested_step)
+        if self._stopping:
+            self.stop()  # a newer plan arrived while torch was starting this generation
+        if len(self.monitor.workers(self.generation)) == self._expected:
+            self.started_ms = now_ms()
+            self._context.poke()
+
+    def _reported(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        reported = worker.reported
+        match message.get("kind"):
+            case "attached":
+                reported.attached = True
+            case "modules" if self._forks is not None:
+                if self._forks.learn(unpack(message.get("names"))):
+                    self._forks.refill()
+            case "first_step":
+                reported.stepped = True
+                if self._forks is not None:  # the start is over, so the processor is free for imports
+                    self._forks.refill()
+            case "lasting" if isinstance(files := message.get("files"), list):
+                reported.lasting = frozenset(number for number in files if isinstance(number, int))
+            case "watch":
+                _note_watch(worker, message)
+            case "holding":
+                reported.holding = True
+                self._keep_output(worker)
+            case "paused" | "goes_on":
+                self._standstill.worker_answered(worker, message)
+            case "protection":
+                self._standstill.protection_changed(worker, message)
+            case "exception":
+                self._ban_unreadable(message)
+                self._exception(worker, message)
+            case "nonfinite":
+                self._ban_nonfinite(worker, message)
+        self._on_note(worker, message)
+
+    def _ban_unreadable(self, message: dict[str, Any]) -> None:
+        restored = self._restored
+        if restored is not None and not self._stopping and message.get("type") == "lmres.errors.StateError":
+            self._ban([restored], f"it could not be restored completely: {str(message.get('message', ''))[:500]}")
+
+    def _ban_nonfinite(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        """Ban the restored state, which is the likely cause, and the states captured since, which derive from it."""
+        step, restored = message.get("step"), self._restored
+        if isinstance(step, int) and restored is not None and 0 < step - restored[0] <= SUSPECT_STEPS:
+            since = [(s, self._origin) for s in range(restored[0] + 1, step + 1)]
+            reason = f"parameters of rank {worker.place.rank} were not finite at step {step}, soon after a restore"
+            self._ban([restored, *since], reason)
+
+    def _ban(self, keys: list[tuple[int, int]], reason: str) -> None:
+        with self._lock:
+            known = {(b.step, b.origin) for b in self.banned}
+            new = tuple(Banned(step=s, origin=o, reason=reason) for s, o in keys if (s, o) not in known)
+            self.banned = (*self.banned, *new)
+        if new:
+            log.warning(
+                "the state of step %d and later states derived from it will not be restored again: %s",
+                keys[0][0],
+                reason,
+            )
+            self._context.poke()
+
+    def _exception(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        type_name = str(message.get("type", "unknown")).removeprefix("builtins.")[:300]
+        text = str(message.get("message", ""))[:4000]
+        lines = message.get("last_lines")
+        last = tuple(str(line)[:MAX_CHARS] for line in lines[-MAX_LINES:]) if isinstance(lines, list) else ()
+        info = ExceptionInfo(type_name=type_name, message=text, last_lines=last)
+        at_ms = message.get("monotonic_ms")
+        worker.reported.failed = True
+        loader = killed_loader(text)
+        why = self.why_killed(loader) if loader is not None else ""
+        finding = classify_exception(type_name=type_name, message=text, out_of_memory=why)
+        self._add_fault(worker, finding, 1, at_ms if isinstance(at_ms, int) else now_ms(), info)
+
+    def _exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
+        if worker.place.generation != self.generation:
+            return
+        if status != 0 and not worker.reported.failed:
+            why = self.why_killed(worker.pid) if may_be_out_of_memory(status) else ""
+            self._add_fault(worker, classify_exit(status, out_of_memory=why), status, at_ms, last_lines(worker.logs))
+        if status != 0:
+            self._keep_output(worker)
+        statuses = [w.exit_status() for w in self.monitor.workers(self.generation)]
+        if statuses == [0] * self._expected and not self._stopping:
+            self.succeeded = self.generation
+        self._context.poke()
+
+    def _keep_output(self, worker: WorkerProcess) -> None:
+        """Keep what rank 0 printed last, once in a generation that fails.
+
+        This is done when rank 0 ends, because the next plan may come much later, or when it is stopped.
+        """
+        generation = worker.place.generation
+        with self._lock:
+            if worker.place.rank != 0 or generation <= self._output_generation or self._success_shown:
+                return
+            self._output_generation = generation
+        lines = last_progress(worker.logs, has_traceback=worker.reported.failed)
+        if lines:
+            me = self._context.me
+            self._output = LastOutput(
+                generation=generation, node_id=me.node_id, incarnation=me.incarnation, lines=lines
+            )
+            self._context.events.emit("last_output", generation, rank=0, lines=lines)
+            self._context.poke()
+
+    def _add_fault(
+        self,
+        worker: WorkerProcess,
+        finding: FaultFinding,
+        status: int,
+        at_ms: int,
+        found: ExceptionInfo | tuple[str, ...],
+    ) -> None:
+        """``found``: the exception, or the last lines that the worker printed."""
+        if self._stopping or self._open or worker.place.generation != self.generation:
+            return  # the exit was requested, so it is no fault
+        me = self._context.me
+        cause = Cause(
+            failure_class=finding.failure_class,
+            node_id=me.node_id,
+            incarnation=me.incarnation,
+            host=me.host,
+            detail=finding.detail,
+            rank=worker.place.rank if finding.blames else None,
+            local_rank=worker.place.local_rank if finding.blames else None,
+            pid=worker.pid,
+            exit_status=status,
+            exception=found if isinstance(found, ExceptionInfo) else None,
+            output=found if isinstance(found, tuple) else (),
+            step=worker.progress.step if worker.reported.attached else None,
+            detect_ms=max(0, now_ms() - at_ms),
+            on_way_back=self._restored is not None and not worker.reported.stepped,
+            in_set_up=status > 0 and self._is_in_set_up(worker),
+        )
+        self.add_evidence(cause, finding.weight, at_ms)
+
+    def _is_in_set_up(self, worker: WorkerProcess) -> bool:
+        """Return whether the first forward is known not to have begun. Only a watched worker marks it."""
+        page = worker.progress.look(worker.pid) if self._context.policy.detection.enabled else None
+        return page is not None and not page.in_loop and not worker.reported.stepped
+
+    def add_evidence(
+        self, cause: Cause, weight: Any, at_ms: int, *, generation: int | None = None, **more: Any
+    ) -> None:
+        """Store evidence, which the next round sends. ``generation``: by default that of the workers. ``more``: further
+        fields of ``Evidence``."""
+        me = self._context.me
+        with self._lock:
+            evidence = Evidence(
+                generation=self.generation if generation is None else generation,
+                reporter=me.node_id,
+                incarnation=me.incarnation,
+                weight=weight,
+                cause=cause,
+                boot_id=me.boot_id,
+                at_ms=at_ms,
+                number=len(self.faults),
+                **more,
+            )
+            kind = _kind(evidence)
+            if sum(_kind(e) == kind for e in self.faults) >= MAX_ALIKE:
+                is_new = kind not in self._muted
+                self._muted.add(kind)
+            else:
+                is_new = False
+                self.faults = (*self.faults, evidence)
+        if is_new:
+            log.warning(
+                "reported %d times in this generation, further reports are dropped: %s", MAX_ALIKE, cause.headline()
+            )
+        self._context.poke()
+
+
+def _kind(e: Evidence) -> tuple[Any, ...]:
+    """Return the key under which evidence is counted for ``MAX_ALIKE``, separate for each worker and failure."""
+    cause = e.cause
+    return e.generation, e.reaction, cause.failure_class, cause.node_id, cause.rank, cause.pid
+
+
+def _is_printing(worker: WorkerProcess) -> bool:
+    """Return whether a failed worker is still printing its traceback."""
+    return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None
+
+
+def _note_watch(worker: WorkerProcess, message: dict[str, Any]) -> None:
+    if message.get("armed") is not True:
+        worker.reported.unwatched = str(message.get("reason", ""))[:500] or "unknown"
+        return
+    worker.reported.unwatched = ""
+    number, fd = message.get("signal"), message.get("stacks_fd")
+    if isinstance(number, int) and isinstance(fd, int) and number > 0 <= fd:
+        worker.reported.stacks = (number, fd)
+
+
+def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
+    end = time.monotonic() + timeout_s
+    while not condition() and time.monotonic() < end:
+        time.sleep(0.01)
+
+
+def now_ms() -> int:
+    """Return the milliseconds of CLOCK_MONOTONIC."""
+    return time.monotonic_ns() // 1_000_000

@@ -1,0 +1,218 @@
+"""The rendezvous handler that torch calls: it translates between torch and ``AgentNode``.
+
+- ``next_rendezvous`` blocks until the node is in a formed group.
+- ``num_nodes_waiting`` is positive exactly when a newer committed plan concerns this node and its old workers are gone.
+- ``shutdown`` leaves the run.
+
+The agent exits by SystemExit with a documented code, or by torch's own ChildFailedError if the training failed.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import zlib
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any, NoReturn
+
+from torch.distributed.elastic.multiprocessing import SignalException
+from torch.distributed.elastic.rendezvous import (
+    RendezvousHandler,
+    RendezvousInfo,
+    RendezvousParameters,
+    RendezvousStoreInfo,
+)
+
+from lmres.errors import ConfigError, ExitCode, LmresError
+from lmres.policy.load import load_policy, unavailable
+from lmres.policy.schema import Policy, diff_policies, policy_to_dict
+from lmres.rendezvous import torch_agent
+from lmres.rendezvous.agent.node import AgentNode
+from lmres.rendezvous.agent.reporting.log_output import report_dropped, setup_logging, when_dropped
+from lmres.rendezvous.options import AgentOptions, parse_options
+from lmres.rendezvous.plugin import BACKEND
+from lmres.rendezvous.protocol.rounds import End
+
+log = logging.getLogger("lmres")
+
+
+class LmresHandler(RendezvousHandler):  # type: ignore[misc]
+    """Created once per agent, and used only by torch's main thread."""
+
+    _generation = 0
+    """That of the newest group."""
+
+    def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
+        self._options = options
+        self._policy = policy
+        self._node: AgentNode | None = None
+        self._agent: Any | None = None
+        self._pending: AgentNode | None = AgentNode(options, policy)
+        when_dropped(self._lines_dropped)
+        torch_agent.install_signal_handlers(self._on_signal)
+
+    @classmethod
+    def from_parameters(cls, parameters: RendezvousParameters) -> LmresHandler:
+        """Create the handler from torch's parameters. Raises ConfigError for a wrong option or policy."""
+        options = parse_options(
+            endpoint=parameters.endpoint,
+            run_id=parameters.run_id,
+            min_nodes=parameters.min_nodes,
+            max_nodes=parameters.max_nodes,
+            local_addr=parameters.local_addr,
+            config=parameters.config,
+        )
+        policy = None
+        if options.policy_path is not None:
+            policy = load_policy(Path(options.policy_path))
+            problem = unavailable(policy)
+            if problem is not None:
+                raise ConfigError(f"{options.policy_path}: {problem}")
+        setup_logging(policy.observe.log_level if policy is not None else "info")
+        if policy is not None:
+            warn_of_idle_settings(policy)
+        kind = cls
+        if policy is not None and policy.mode == "quorum":
+            # The package with this handler is built on this one.
+            kind = resolve_name("lmres.quorum.agent.handler:QuorumHandler")
+        return kind(options, policy)
+
+    def get_backend(self) -> str:
+        return BACKEND
+
+    @property
+    def use_agent_store(self) -> bool:
+        # Each generation creates its own store at a new port, so it never finds keys of an older one.
+        return False
+
+    def get_run_id(self) -> str:
+        return self._options.run_id
+
+    def is_closed(self) -> bool:
+        return False
+
+    def set_closed(self) -> None:
+        """Do nothing: a run ends by its records in the store."""
+
+    def next_rendezvous(self) -> RendezvousInfo:
+        try:
+            node = self._started_unless_told_to_end()
+            torch_agent.keep_logs(self._agent, self._generation)
+            group = node.next_group(torch_agent.restarts_left(self._agent))
+        except LmresError as error:
+            self._leave_with(int(error.exit_code), str(error))
+        except SignalException:  # torch ends this agent
+            raise
+        except Exception as error:  # the training has not failed, so the exit code must not say so
+            log.exception("an error of lmres while the group was formed")
+            self._leave_with(
+                ExitCode.INFRASTRUCTURE_LOST, f"this agent can not continue: {error!r}; submit the job again"
+            )
+        if isinstance(group, End):
+            self._end(group)
+        self._generation = group.generation
+        # All nodes run the same number of workers (checked when they join), so ranks follow from the slot.
+        os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
+        return RendezvousInfo(
+            torch_agent.passed_barrier_store(group.world_size),
+            group.slot,
+            group.world_size,
+            RendezvousStoreInfo(group.master_address, group.master_port),
+        )
+
+    def num_nodes_waiting(self) -> int:
+        if self._node is None:
+            return 0
+        torch_agent.install_signal_handlers(self._on_signal)
+        verdict = self._node.verdict()
+        if isinstance(verdict, End):
+            self._end(verdict)
+        return int(verdict)
+
+    def shutdown(self) -> bool:
+        report_dropped()
+        if self._node is not None:
+            self._node.close(torch_agent.group_state(self._agent))
+        return True
+
+    # -- start and end ------------------------------------------------------------------------------------------------
+
+    def _started_unless_told_to_end(self) -> AgentNode:
+        try:
+            return self._started()
+        except SignalException as error:  # it still waits for the store, so torch has nothing to stop
+            self._leave_with(ExitCode.TRAINING_FAILED, f"{error.sigval.name} received")
+
+    def _started(self) -> AgentNode:
+        if self._node is None:
+            self._agent = torch_agent.calling_agent()
+            local_world_size, role, event_handler = torch_agent.worker_settings(self._agent)
+            assert self._pending is not None
+            if torch_agent.restarts_left(self._agent) == 0:
+                log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
+            if self._policy is None:
+                log.info("no policy file: after a failure, the program starts from its own checkpoint")
+            self._node = self._pending
+            if self._policy is not None:
+                # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
+                os.environ.setdefault("PYTHONHASHSEED", str(zlib.crc32(self._options.run_id.encode()) or 1))
+            self._node.start(
+                local_world_size=local_world_size,
+                role=role,
+                event_handler=event_handler,
+                launch=torch_agent.expected_launch(self._agent),
+            )
+        return self._node
+
+    def _lines_dropped(self, stream: str, lines: int) -> None:
+        node = self._node or self._pending
+        if node is not None:
+            node.events.emit("output_dropped", node.generation, stream=stream, lines=lines)
+
+    def _on_signal(self, name: str) -> bool:
+        return self._node is not None and self._node.leave_on_signal(name)
+
+    def _end(self, end: End) -> NoReturn:
+        node = self._node
+        assert node is not None
+        if end.cause is not None and end.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
+            error = torch_agent.child_failed(self._name(), end.cause, node.state_dir)
+            log.error("%s", end.reason)
+            if end.exit_code == ExitCode.TRAINING_FAILED:
+                raise error
+            print(error.format_msg(), file=sys.stderr, flush=True)
+            raise SystemExit(end.exit_code)
+        self._leave_with(end.exit_code, end.reason)
+
+    def _leave_with(self, code: int, reason: str) -> NoReturn:
+        level = logging.INFO if code == 0 else logging.ERROR
+        log.log(level, "this agent ends with exit code %d: %s", code, reason)
+        raise SystemExit(code)
+
+    def _name(self) -> str:
+        spec = getattr(getattr(self._agent, "_worker_group", None), "spec", None)
+        return spec.get_entrypoint_name() if spec is not None else "training"
+
+
+_NOT_IN_QUORUM = (
+    "checkpoint.replicas",
+    "detection.corruption.",
+    "detection.straggler.action",
+    "recovery.on_no_standby",
+    "workers.resume",
+)
+
+
+def warn_of_idle_settings(policy: Policy) -> None:
+    """Log a warning about settings that have no effect in this version."""
+    mine, default = policy_to_dict(policy), policy_to_dict(Policy())
+    changed = diff_policies(mine, default)
+    of_other_mode = _NOT_IN_QUORUM if policy.mode == "quorum" else ("quorum.",)
+    idle = [line for line in changed if line.startswith(of_other_mode)]
+    if policy.workers.preload and not policy.workers.warm:
+        idle.append("workers.preload")
+    if idle:
+        names = ", ".join(line.split(":")[0] for line in idle)
+        log.warning("these settings of the policy have no effect in this version: %s", names)

@@ -1,0 +1,472 @@
+"""One agent's round: read the store, report facts, declare lost members, decide, follow the plan.
+
+A round is a generator that yields one store request at a time and receives the answer. Its driver (a thread with a real
+store, or the simulator) may stop it between any two requests. The agent remembers only what an answer has confirmed,
+and every write is a compare-and-set or harmless when repeated. So an interrupted round is simply run again.
+
+The round itself changes nothing on the host. Its ``Outcome`` says which plan this agent follows, whether the group has
+formed, and which orders the host must carry out (``rounds``). ``README.md`` has a diagram of an agent's states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from dataclasses import dataclass, field, replace
+
+from lmres.errors import ExitCode
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.events import Teller
+from lmres.rendezvous.protocol.joining import Joining, run_is_over
+from lmres.rendezvous.protocol.leases import LeaseTable
+from lmres.rendezvous.protocol.pausing import target
+from lmres.rendezvous.protocol.peer_loss import Partings
+from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.preemption_state import Departure
+from lmres.rendezvous.protocol.records import (
+    PLACES,
+    Declined,
+    Done,
+    Finished,
+    Formed,
+    Keys,
+    Member,
+    Parted,
+    Paused,
+    Ready,
+)
+from lmres.rendezvous.protocol.rounds import (
+    AgentSettings,
+    End,
+    Freeze,
+    Inputs,
+    Leave,
+    Look,
+    Note,
+    Order,
+    Outcome,
+    Pause,
+    Requests,
+    ShowSuccess,
+    Standing,
+    StopWorkers,
+    Thaw,
+)
+from lmres.rendezvous.protocol.store_cache import Displaced, Ledger, StoreReset
+from lmres.rendezvous.protocol.timing import Timing, wants_freeze
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import Txn, TxnResult
+
+KEPT_GENERATIONS = 32
+"""The store keeps evidence and reports of this many generations, for ``lmres incidents``."""
+KEPT_LENGTH = 16 << 20
+"""It keeps fewer if they are longer than this together. An agent that joins reads all records in one answer, whose size
+is limited, and in a large run thousands of ranks may have reported each failure."""
+
+
+@dataclass(slots=True)
+class Agent:
+    """The agent's memory between rounds. It has one owner and is not thread-safe.
+
+    ``new_incarnation`` returns a new unique text. ``process_is_dead`` returns whether a member's process has certainly
+    ended; it can know this only for processes of the same host and boot, and returns False for others.
+    """
+
+    settings: AgentSettings
+    new_incarnation: Callable[[], str]
+    process_is_dead: Callable[[Member], bool]
+    ledger: Ledger = field(init=False)
+    joining: Joining = field(init=False)
+    partings: Partings = field(init=False)
+    departure: Departure = field(init=False)
+    timing: Timing = field(init=False)
+    teller: Teller = field(init=False)
+    end: End | None = None
+    reason: str = "joining"
+    _orders: list[Order] = field(default_factory=list)
+    _asked_freeze: int | None = None
+    _going: tuple[str, ...] = ()
+    _alert: bool = False
+    _due_ms: int | None = None
+    _left: bool = False
+    _forgotten: int = 0
+    """The newest generation whose details this agent has forgotten."""
+    _tidied: int = 0
+    """The generation in which it did so last."""
+
+    def __post_init__(self) -> None:
+        config = self.settings.config
+        leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
+        self.ledger = Ledger(keys=self.settings.keys, me=self.settings.me, leases=leases)
+        self.partings = Partings(interval_ms=config.heartbeat_interval_ms)
+        self.departure = Departure(ledger=self.ledger)
+        self.timing = Timing(settings=self.settings, ledger=self.ledger)
+        self.teller = Teller(watched=self.settings.watched)
+        self.joining = Joining(
+            ledger=self.ledger,
+            config=config,
+            new_incarnation=self.new_incarnation,
+            process_is_dead=self.process_is_dead,
+        )
+
+    @property
+    def keys(self) -> Keys:
+        return self.settings.keys
+
+    @property
+    def view(self) -> View:
+        return self.ledger.view
+
+    @property
+    def me(self) -> Member:
+        return self.ledger.me
+
+    # -- the round ----------------------------------------------------------------------------------------------------
+
+    def round(self, inputs: Inputs) -> Generator[Txn, TxnResult, Outcome]:
+        """Run one round. The driver may abandon it between any two requests; the next round starts from what was
+        confirmed."""
+        self._due_ms = None
+        self._orders = []
+        self._alert = False
+        self.timing.begin(inputs.now_ms)
+        if inputs.leave is not None:
+            yield from self._leave(inputs, inputs.leave)
+        elif self.end is None:
+            try:
+                yield from self._work(inputs)
+            except StoreReset:
+                self._finish(ExitCode.INFRASTRUCTURE_LOST, "the store has lost its records (was it restarted?)")
+            except Displaced:
+                self._displaced()
+        return self._outcome(inputs)
+
+    def _work(self, inputs: Inputs) -> Requests:
+        ledger = self.ledger
+        yield from ledger.refresh(inputs)
+        self.timing.mark_evidence(inputs.now_ms)
+        if ledger.registered and self.view.gone(self.me.node_id) is not None:
+            ledger.registered = False
+        if not ledger.registered and inputs.notice is not None:
+            self._finish(ExitCode.TRAINING_FAILED, inputs.notice.reason)
+        elif not ledger.registered:
+            yield from self._join(inputs)
+        if self.end is None and ledger.registered:
+            yield from self.departure.tell(inputs, self._slot())
+            yield from self._report(inputs)
+            yield from self._take_back_pause(inputs)
+            yield from self.ledger.restore_lasting()
+            yield from self._declare_lost(inputs)
+            yield from self._advance(inputs)
+            yield from self._report_holdings(inputs)
+            yield from self._decide(inputs)
+            self._follow(inputs)
+            if self.joining.is_admitted:
+                self.teller.read(self.view)
+            yield from self._forget_old()
+
+    def _join(self, inputs: Inputs) -> Requests:
+        yield from self.joining.attempt(inputs)
+        self.reason = self.joining.reason
+        self.end = self.end or self.joining.end
+        if self.ledger.registered:
+            fields = {"address": self.me.address, "reason": "registered"}
+            self.teller.add(Note(event="agent_joined", fields=fields))
+
+    def _displaced(self) -> None:
+        self.ledger.registered = False
+        member = self.view.member(self.me.node_id)
+        if member is None or member.incarnation == self.me.incarnation:
+            self._finish(ExitCode.INFRASTRUCTURE_LOST, "the store has lost this agent's registration")
+            return
+        where = f"the agent with pid {member.pid} on host {member.host}"
+        self._finish(ExitCode.BAD_CONFIGURATION, f"node_id {member.node_id!r} was taken over by {where}")
+
+    # -- reporting ----------------------------------------------------------------------------------------------------
+
+    def _report(self, inputs: Inputs) -> Requests:
+        """Publish the facts of this host that the store does not have yet, in their order."""
+        newest = self.view.generation
+        for fact in inputs.facts:
+            generation = getattr(fact, "generation", newest)
+            is_void = generation != newest
+            if PLACES[type(fact)].is_lasting:
+                is_void = generation <= max(newest - KEPT_GENERATIONS, self._forgotten)
+            if isinstance(fact, Parted):
+                has_report = self.view.get(Parted, fact.node_id, self.me.node_id) is not None
+                is_void = not self.view.is_live(fact.node_id, fact.incarnation) or (fact.back and not has_report)
+            if not is_void and not (yield from self.ledger.publish(self.ledger.signed(fact))):
+                return
+
+    def _take_back_pause(self, inputs: Inputs) -> Requests:
+        """Withdraw the report on paused workers when they run again, or the next plan would not wait for them.
+
+        A report that they can not pause stays, because that holds for the whole generation.
+        """
+        known = self.view.get(Paused, self.view.generation, self.me.node_id)
+        if known is None or known.problem or known.incarnation != self.me.incarnation:
+            return
+        if not any(isinstance(fact, Paused) for fact in inputs.facts):
+            yield from self.ledger.publish(replace(known, reach=0, step=None))
+
+    def _report_holdings(self, inputs: Inputs) -> Requests:
+        """Publish what the vault held when it was frozen in this generation.
+
+        A report from before the group formed is published again if it is still needed. Otherwise it could be mistaken
+        for what the new workers have captured. While a generation runs, an agent that joins reports only the address of
+        its vault, so that other nodes can store copies there. An agent whose vault was restarted does the same.
+        """
+        generation, held = self.view.generation, inputs.holdings
+        if not self.settings.checkpointing.enabled:
+            return
+        if held is None:
+            yield from self._take_back_holdings(inputs, generation)
+            return
+        record = self.ledger.signed(held)
+        if held.generation != generation:
+            where = replace(record, generation=0, copies=())
+            if held.port and not self._is_known_to_be(where):
+                yield from self.ledger.publish(where)
+            return
+        formed = self.view.revision_of(Formed, generation)
+        if self.view.holds(record) and self.view.revision_of(Holdings, self.me.node_id) > formed:
+            return
+        if formed and self._asked_freeze != generation:
+            return
+        unformed = self.ledger.unchanged(self.keys.of(Formed, generation))
+        yield from self.ledger.write(self.ledger.put(record), compares=(unformed,))
+
+    def _is_known_to_be(self, where: Holdings) -> bool:
+        """Return whether the store already has this address of the node's vault."""
+        known = self.view.get(Holdings, self.me.node_id)
+        places = None if known is None else (known.incarnation, known.address, known.port)
+        return places == (where.incarnation, where.address, where.port)
+
+    def _take_back_holdings(self, inputs: Inputs, generation: int) -> Requests:
+        """Withdraw a report of this generation that was made before its workers started here."""
+        known = self.view.get(Holdings, self.me.node_id)
+        if known is None or known.incarnation != self.me.incarnation or known.generation != generation:
+            return
+        if generation and inputs.workers_generation == generation:
+            yield from self.ledger.publish(replace(known, generation=0, copies=()))
+
+    def _declare_lost(self, inputs: Inputs) -> Requests:
+        leases, now_ms = self.ledger.leases, inputs.now_ms
+        self.partings.observe(self.view, leases, now_ms)
+        for member in self.ledger.watched():
+            if leases.is_over(member.node_id, now_ms):
+                yield from self.ledger.give_up_silent(member, now_ms)
+                continue
+            found = self.partings.find(self.view, leases, member, now_ms)
+            if found is not None:
+                yield from self.ledger.give_up(member, found.reason, quiet_ms=found.quiet_ms, witnesses=found.witnesses)
+        yield from self.joining.leave_if_too_many()
+        self.end = self.end or self.joining.end
+
+    # -- moving on ----------------------------------------------------------------------------------------------------
+
+    def _slot(self) -> int | None:
+        head = self.view.head()
+        if head is None or head.action == "stop" or not self.ledger.registered:
+            return None
+        return head.slot_of(self.me.node_id, self.me.incarnation)
+
+    def _advance(self, inputs: Inputs) -> Requests:
+        """Publish that this node is ready, that the group has formed, or that the local workers succeeded."""
+        head, slot, me = self.view.head(), self._slot(), self.me
+        if head is None or slot is None:
+            return
+        generation = head.generation
+        if inputs.waiting and not inputs.workers_alive and inputs.workers_generation < generation:
+            ready = Ready(
+                generation=generation,
+                node_id=me.node_id,
+                incarnation=me.incarnation,
+                address=me.address,
+                master_port=inputs.master_port,
+                restarts_left=inputs.restarts_left,
+            )
+            yield from self.ledger.publish(ready)
+        if slot == 0 and self.view.formed(generation) is None:
+            yield from self._say_formed(head)
+        if inputs.succeeded == generation:
+            yield from self.ledger.publish(Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation))
+
+    def _say_formed(self, head: Plan) -> Requests:
+        ready = self.view.by_node(Ready, head.generation)
+        if any(n.node_id not in ready or ready[n.node_id].incarnation != n.incarnation for n in head.active):
+            return
+        first = ready[head.active[0].node_id]
+        formed = Formed(generation=head.generation, master_address=first.address, master_port=first.master_port)
+        yield from self.ledger.create(self.keys.of_record(formed), encode(formed))
+
+    def _forget_old(self) -> Requests:
+        """Forget the details of old generations when a group has formed. Observers delete them from the store, too."""
+        newest, length = self.view.generation, 0
+        if self._tidied == newest or self.view.formed(newest) is None:
+            return
+        for generation, of_this in sorted(self.view.details().items(), reverse=True):
+            length += of_this
+            is_too_long = length > KEPT_LENGTH and generation < newest
+            if is_too_long or generation <= newest - KEPT_GENERATIONS:
+                self._forgotten = max(self._forgotten, generation)
+                yield from self.ledger.forget(generation, for_all=self.ledger.observer_index() is not None)
+        self._tidied = newest
+
+    # -- deciding -----------------------------------------------------------------------------------------------------
+
+    def _decide(self, inputs: Inputs) -> Requests:
+        """Compute the decision. Every agent needs it to know whether a plan is coming, but only observers commit the
+        plan."""
+        now_ms, settings = inputs.now_ms, self.settings
+        self.timing.mark_plan(now_ms)
+        decision = decide(
+            self.view, settings.recovery, self._observed(inputs), settings.checkpointing, watched=settings.watched
+        )
+        self._order(decision, now_ms)
+        self._going = decision.going if isinstance(decision, Wait) else ()
+        if isinstance(decision, Wait) and decision.abandoned:
+            self.timing.note_abandoned(decision.abandoned, now_ms)
+        if self.ledger.observer_index() is None:
+            return
+        match decision:
+            case Wait():
+                self.reason = decision.reason
+                self._alert = decision.for_standby or decision.for_state
+                if decision.declined is not None:
+                    next_plan = (self.keys.of(Plan, self.view.generation + 1),)
+                    key = self.keys.of_record(decision.declined)
+                    yield from self.ledger.create(key, encode(decision.declined), unless_changed=next_plan)
+                if self.timing.note_wait(decision, now_ms):
+                    self._finish(ExitCode.INFRASTRUCTURE_LOST, f"no group within join_timeout: {decision.reason}")
+            case Commit():
+                self.reason = f"deciding: {decision.plan.reason}"
+                if self._settled(decision, now_ms):
+                    key = self.keys.of_record(decision.plan)
+                    over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
+                    yield from self.ledger.create(key, encode(decision.plan), unless_changed=over)
+            case Finish():
+                next_plan = (self.keys.of(Plan, self.view.generation + 1),)
+                key = self.keys.of_record(decision.record)
+                yield from self.ledger.create(key, encode(decision.record), unless_changed=next_plan)
+
+    def _observed(self, inputs: Inputs) -> Observed:
+        leaving = self.departure.notices.phase(self.view, self.view.head(), inputs.now_ms)
+        return self.timing.observed(inputs.now_ms, leaving)
+
+    def _order(self, decision: Decision, now_ms: int) -> None:
+        """Order what the decision needs from this host, also if another agent commits the plan."""
+        head, generation = self.view.head(), self.view.generation
+        is_frozen = wants_freeze(decision) and self.settings.checkpointing.enabled
+        self._asked_freeze = generation if is_frozen else None
+        self._orders.append(Freeze(generation=generation) if is_frozen else Thaw())
+        asked = decision.unseen if isinstance(decision, Wait) else ()
+        if self.timing.must_look(asked, now_ms):
+            self._orders.append(Look(generation=generation))
+        if head is not None:
+            is_paused = not isinstance(decision, Finish) and decision.pause
+            self.timing.note_pause(now_ms, wanted=is_paused)
+            ahead = decision.pause_at if isinstance(decision, Wait) else None
+            step = target(self.view, head) if is_paused else ahead
+            self._orders.append(Pause(generation=generation, step=step, ahead=ahead is not None))
+
+    def _settled(self, decision: Commit, now_ms: int) -> bool:
+        """Return whether it is time to commit the plan."""
+        left_ms = self.timing.left_ms(decision, now_ms)
+        self._due_ms = max(1, left_ms)
+        return left_ms <= 0
+
+    # -- following ----------------------------------------------------------------------------------------------------
+
+    def _finish(self, code: int, reason: str, *, cause: Cause | None = None) -> None:
+        if self.end is None:
+            self.end = End(exit_code=int(code), reason=reason, cause=cause)
+
+    def _follow(self, inputs: Inputs) -> None:
+        """End this agent if the newest records require it."""
+        me, quarantine, dismissed = self.me.node_id, self._quarantine(), None
+        if self._slot() is None:
+            dismissed = next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None)
+        self.end = self.end or self.departure.follow(inputs, self._slot(), self._going)
+        self.reason = self.departure.reason or self.reason
+        if self.end is not None or run_is_over(self.view):
+            return
+        if dismissed is not None:
+            self._finish(ExitCode.TRAINING_FAILED, dismissed.dismissed[me], cause=dismissed.cause)
+        elif quarantine and self.settings.recovery.quarantined == "exit":
+            self._finish(ExitCode.QUARANTINED, f"this node was quarantined: {quarantine}")
+
+    def _unseen_plans(self, inputs: Inputs) -> tuple[Plan, ...]:
+        """Return the plans since the local workers started, because a round may have missed one. A new process has
+        none."""
+        return self.view.plans_after(inputs.workers_generation) if inputs.workers_generation else ()
+
+    def _quarantine(self) -> str | None:
+        return self.view.quarantine_reason(self.me.node_id) if self._slot() is None else None
+
+    def _leave(self, inputs: Inputs, leave: Leave) -> Requests:
+        """Leave the run. The last agent deletes the records of the run."""
+        if not self._left:
+            yield from self.joining.settle(inputs)
+            if self.ledger.registered:
+                yield from self.ledger.resign("left", leave.reason, planned=leave.planned)
+            if self.joining.tried and not self.view.live_members() and not self.view.unreadable_members():
+                yield from self.ledger.clear()
+            self._left = True
+        self._finish(ExitCode.SUCCEEDED, leave.reason)
+
+    # -- the outcome --------------------------------------------------------------------------------------------------
+
+    def _outcome(self, inputs: Inputs) -> Outcome:
+        head, slot = self.view.head(), self._slot()
+        return Outcome(
+            standing=self._standing(),
+            waiting_for=self.end.reason if self.end is not None else self.reason,
+            next_ms=self._next_ms(inputs.now_ms),
+            plan=head if self.ledger.registered else None,
+            formed=self.view.formed(head.generation) if head is not None and slot is not None else None,
+            slot=slot,
+            charged=slot is not None and any(self.me.node_id in p.charged for p in self._unseen_plans(inputs)),
+            alert=self._alert,
+            end=self.end,
+            orders=(*self._orders_now(), *self._orders_for_workers(inputs)),
+            notes=self.teller.take(),
+        )
+
+    def _orders_now(self) -> tuple[Order, ...]:
+        """Return the orders of this round. An agent that ends only lets paused workers continue."""
+        if self.end is None:
+            return (*self._orders, *([self.departure.save] if self.departure.save is not None else []))
+        return tuple(replace(order, step=None) for order in self._orders if isinstance(order, Pause))
+
+    def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
+        if self.end is not None and self.end.run_over and self.end.exit_code == 0:
+            return (ShowSuccess(),)
+        is_behind = inputs.workers_generation < self.view.generation
+        is_replaced = not self.ledger.registered and not self._left
+        if is_behind or self.end is not None or is_replaced:
+            return (StopWorkers(generation=inputs.workers_generation, at_once=is_replaced),)
+        return ()
+
+    def _standing(self) -> Standing:
+        if self.end is not None or run_is_over(self.view):
+            return "ended"
+        if not self.ledger.registered or not self.joining.is_admitted:
+            return "joining"
+        if self._slot() is not None:
+            return "active"
+        return "quarantined" if self._quarantine() else "standby"
+
+    def _next_ms(self, now_ms: int) -> int:
+        """Return the time until the next heartbeat, the next possible expiry of a lease, or the end of a wait,
+        whichever is first."""
+        leases, members = self.ledger.leases, self.ledger.watched()
+        watched = [m.node_id for m in members]
+        due = [self.settings.config.heartbeat_interval_ms, leases.next_expiry_ms(watched, now_ms)]
+        suspected = self.partings.next_ms(self.view, leases, members, now_ms)
+        if suspected is not None:
+            due.append(suspected)
+        if self._due_ms is not None:
+            due.append(self._due_ms)
+        return max(1, min(due))

@@ -1,0 +1,195 @@
+"""Turn records into the events that an agent reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from lmres.rendezvous.protocol.codec import to_plain
+from lmres.rendezvous.protocol.hang_reports import alarmed, is_wanted, localized, sighted, unseen, witness
+from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
+from lmres.rendezvous.protocol.records import Done
+from lmres.rendezvous.protocol.rounds import Note
+from lmres.rendezvous.protocol.view import View
+from lmres.scout.hangs.report import Sighting
+
+WHOLE_NODE = frozenset({"node_lost", "drain", "node_unhealthy"})
+"""Causes that are reported together with their plan. Any other cause has evidence, which is reported by itself."""
+
+MAX_REASON = 2000
+"""Characters of a text that another host wrote."""
+
+
+def fault_note(
+    cause: Cause,
+    weight: str,
+    reporter: str,
+    generation: int,
+    *,
+    attributed: bool = True,
+    seen: Iterable[Sighting] = (),
+) -> Note:
+    """Return a ``fault_detected`` event. A broken connection alone names no suspect.
+
+    ``seen``: the reports on all workers, with their stacks, if the cause was found in them.
+    """
+    no_suspect = weight == "secondary" or not attributed or not cause.node_id
+    suspects = [] if no_suspect else [{"node_id": cause.node_id, "rank": cause.rank}]
+    if cause.suspects:
+        suspects = [{"node_id": s.node_id, "rank": s.rank} for s in cause.suspects]
+    evidence = {
+        "reporter": reporter,
+        "weight": weight,
+        "host": cause.host,
+        "pid": cause.pid,
+        "exit_status": cause.exit_status,
+        "step": cause.step,
+        "exception": None
+        if cause.exception is None
+        else {
+            "type": cause.exception.type_name,
+            "message": cause.exception.message,
+            "last_lines": list(cause.exception.last_lines),
+        },
+        "output": list(cause.output),
+    }
+    return Note(
+        event="fault_detected",
+        fields={
+            "generation": generation,
+            "failure_class": cause.failure_class,
+            "suspects": suspects,
+            "verdict": "inconclusive" if weight == "secondary" or not attributed else "attributed",
+            "evidence": [{"reporter": s.node_id, **to_plain(w)} for s in seen for w in s.workers] or [evidence],
+            "detail": cause.headline(),
+        },
+    )
+
+
+def plan_note(plan: Plan) -> Note:
+    """Return a ``plan_committed`` event."""
+    return Note(
+        event="plan_committed",
+        fields={
+            "generation": plan.generation,
+            "plan_id": plan.plan_id,
+            "from_generation": plan.from_generation,
+            "to_generation": plan.generation,
+            "failure_class": plan.failure_class,
+            "action": plan.action,
+            "active": plan.active_map(),
+            "quarantined": [q.node_id for q in plan.quarantined],
+            "standby": list(plan.standby),
+            "recovery_step": plan.recovery_step,
+            "recovery_origin": plan.recovery_origin,
+            "recovery_source": plan.recovery_source,
+            "steps_made": plan.steps_made,
+            "rehearsal": plan.rehearsal,
+            "trust": plan.trust,
+            "charged": list(plan.charged),
+            "dismissed": plan.dismissed,
+            "exit_code": plan.exit_code,
+            "verdict": plan.verdict,
+            "reason": plan.reason,
+        },
+    )
+
+
+@dataclass(slots=True)
+class Teller:
+    """Reports each new fact in the records once, and each plan after the faults that led to it.
+
+    An agent that joins late reports the earlier plans, but not their faults: its events have the present time.
+
+    ``watched``: agents can report what their workers are doing.
+    """
+
+    watched: bool
+    _notes: list[Note] = field(default_factory=list)
+    _told_generation: int = 0
+    _joined_generation: int = 0
+    _told: set[str] = field(default_factory=set)
+
+    def add(self, note: Note) -> None:
+        self._notes.append(note)
+
+    def take(self) -> tuple[Note, ...]:
+        """Return the new events and forget them."""
+        notes, self._notes = tuple(self._notes), []
+        return notes
+
+    def read(self, view: View) -> None:
+        """Collect events from records that are new."""
+        self._read_refused(view)
+        head = view.head()
+        if head is None:
+            return
+        self._joined_generation = self._joined_generation or head.generation
+        for plan in view.plans_after(self._told_generation):
+            self._read_faults(view, plan.from_generation)
+            self._read_gone(view, plan)
+            self._notes.append(plan_note(plan))
+            self._told_generation = plan.generation
+        self._read_faults(view, head.generation)
+        self._read_unfit(view, head)
+        done = view.by_node(Done, head.generation)
+        for node in head.active:
+            gone = view.gone(node.node_id)
+            left = gone is not None and gone.incarnation == node.incarnation and node.node_id not in done
+            if gone is not None and left and head.action != "stop":
+                note = fault_note(view.gone_cause(gone), "primary", gone.by, head.generation)
+                self._once(f"gone {node.incarnation}", note)
+
+    def _read_refused(self, view: View) -> None:
+        for refused in view.refused():
+            texts = {"refused": refused.node_id, "host": refused.host, "reason": refused.reason}
+            fields = {name: plain_text(text[:MAX_REASON]) for name, text in texts.items()}
+            note = Note(event="agent_refused", fields={"generation": view.generation, **fields})
+            self._once(f"refused {refused.node_id} {refused.reason}", note)
+
+    def _read_gone(self, view: View, plan: Plan) -> None:
+        """Report the lost or drained node that led to the plan, unless there is evidence of it, which is reported by
+        itself."""
+        cause = plan.cause
+        if cause is None or cause.rank is not None or not cause.incarnation or cause.failure_class not in WHOLE_NODE:
+            return
+        if all(e.cause != cause for e in view.evidence(plan.from_generation)):
+            note = fault_note(cause, "primary", "", plan.from_generation)
+            self._once(f"gone {cause.incarnation}", note)
+
+    def _read_faults(self, view: View, generation: int) -> None:
+        for e in view.evidence(generation):
+            key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
+            self._once(key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=e.attributed))
+        self._read_sightings(view, generation)
+
+    def _read_sightings(self, view: View, generation: int) -> None:
+        """Report the result of an alarm, or of ranks that failed because they called different collectives.
+
+        It is reported when all agents have sent their reports, or when a plan was made.
+        """
+        head = view.get(Plan, generation)
+        if head is None or not self.watched or head.action == "stop" or not is_wanted(view, head):
+            return
+        if not view.plans_after(generation) and unseen(view, head, frozenset(view.by_node(Done, generation))):
+            return
+        found = localized(view, head)
+        if found.excused:
+            return
+        if alarmed(view, head) is None and found.failure_class != "collective_desync":
+            return
+        blamed, seen = witness(view, head, found), sighted(view, head).values()
+        note = fault_note(blamed.cause, "primary", "", generation, attributed=blamed.attributed, seen=seen)
+        self._once(f"seen {generation}", note)
+
+    def _read_unfit(self, view: View, head: Plan) -> None:
+        for node in head.active:
+            reason = view.unfit_reason(node.node_id)
+            if reason is not None and head.action != "stop":
+                note = fault_note(view.cause(node, "node_unhealthy", reason), "primary", node.node_id, head.generation)
+                self._once(f"unfit {node.incarnation} {reason}", note)
+
+    def _once(self, key: str, note: Note) -> None:
+        if key not in self._told and note.fields["generation"] >= self._joined_generation:
+            self._told.add(key)
+            self._notes.append(note)

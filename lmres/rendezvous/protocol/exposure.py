@@ -1,0 +1,114 @@
+"""Find out, before a failure does, that a node trains without protection.
+
+There is one rule: **while steps advance, the newest restorable step must advance too.** It is broken when several
+capture intervals have passed without a new restorable step, and training has then gone on for a while. Only time in
+which steps are completed counts. So set-up, evaluations, pauses and the way back raise no alarm.
+
+The rule needs no cause. What is known about the cause only does two things: it words the reason, and it ends the wait
+if it is certain that no capture will come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from lmres.rendezvous.protocol.records import Keeping
+from lmres.scout.consensus import ranks
+
+MISSED_INTERVALS = 3
+PATIENCE_MS = 15_000
+"""Training time after the missed intervals. The agent asks its vault only every 5 s."""
+MAX_PATIENCE_MS = 600_000
+STEP_MS = 5_000
+"""The most that one step counts, because its time may include an evaluation."""
+BYTES_PER_MS = 1_000_000
+"""A large state takes long to be copied: there is a second more for each GB in the vault."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Change:
+    """Protection has ended or is back. ``step``: where it ended, or the first restorable step since."""
+
+    is_protected: bool
+    step: int
+    reason: str
+
+
+class Exposure:
+    """Follows the protection of one node in one generation. ``reason``: why there is none, empty if there is.
+
+    ``restored_step``: where the generation begins. ``interval_steps``: the capture interval until the vault reports a
+    longer one. ``keeping``: the last status of the vault, which may be from the generation before.
+    """
+
+    def __init__(self, *, restored_step: int, interval_steps: int, keeping: Keeping | None) -> None:
+        self.reason = ""
+        self._interval = interval_steps
+        self._safe = keeping.safe_step if keeping is not None else None
+        self._step = restored_step
+        self._off_step: int | None = None  # only a later state shows that captures are back
+        self._since: int | None = None  # the step at which the restorable step was last seen to move
+        self._stepped_ms = self._overdue_ms = 0
+        self._patience_ms = PATIENCE_MS
+        self._captured: dict[int, int] = {}
+        self._problem = ""
+
+    def captured(self, rank: int, step: int) -> None:
+        self._captured[rank] = step
+
+    def suspect(self, problem: str) -> None:
+        """Note a problem that may explain a later alarm."""
+        self._problem = problem
+
+    def end(self, reason: str, step: int = 0) -> Change | None:
+        """Note that no capture will come for now. Returns None if the node is known to be unprotected already."""
+        if self.reason:
+            return None
+        self.reason, self._off_step = reason, None
+        return Change(is_protected=False, step=step or self._step, reason=reason)
+
+    def resume(self) -> None:
+        """Note that captures are back, and that this was reported."""
+        self.reason, self._since, self._overdue_ms = "", None, 0
+
+    def look(
+        self, now_ms: int, step: int | None, keeping: Keeping | None, own: Iterable[int], *, is_explained: bool = False
+    ) -> Change | None:
+        """Apply the rule. ``step``: the newest completed one, None before the first. ``own``: the ranks of this node.
+
+        ``is_explained``: another node has reported that it is not protected, which holds up all others too.
+        """
+        if self._off_step is None:  # steps may have been made between the last look and the end of protection
+            self._off_step = max(self._step, step or 0)
+        safe = keeping.safe_step if keeping is not None else None
+        if safe is not None and safe != self._safe:
+            self._safe, self._since, self._overdue_ms, self._problem = safe, None, 0, ""
+            if self.reason and safe > self._off_step:
+                self.reason = ""
+                return Change(is_protected=True, step=safe, reason=f"the state of step {safe} can be restored")
+        if step is None or step <= self._step:
+            return None
+        took_ms, self._step, self._stepped_ms = now_ms - self._stepped_ms, step, now_ms
+        since = self._since = step if self._since is None else self._since
+        interval = max(self._interval, keeping.interval_steps if keeping is not None else 0)
+        if self.reason or step - since <= MISSED_INTERVALS * interval:
+            return None
+        self._overdue_ms += min(took_ms, STEP_MS)
+        copying_ms = keeping.memory_bytes // BYTES_PER_MS if keeping is not None else 0
+        if self._overdue_ms < self._patience_ms + copying_ms or is_explained:
+            return None
+        self._patience_ms = min(2 * self._patience_ms, MAX_PATIENCE_MS)  # captures that are only slow are named rarely
+        kept = "no step can be restored" if safe is None else f"the newest step that can be restored is {safe}"
+        problem = self._problem or (keeping.problem if keeping is not None else "")
+        cause = self._cause([rank for rank in own if self._captured.get(rank, -1) <= since + interval], problem)
+        return self.end(f"training is at step {step}, but {kept}: {cause}")
+
+    @staticmethod
+    def _cause(idle: list[int], problem: str) -> str:
+        """``idle``: the ranks that have completed no capture lately."""
+        if idle:
+            guess = "captures may be discarded, for example because the program changes tensors while they are copied"
+            return f"no capture is completed on {ranks(idle)} ({problem or f'the cause is not known; {guess}'})"
+        guess = "another node may not capture, copies may not arrive, or replicas may differ"
+        return f"captures do not become complete on all nodes ({problem or f'the cause is not known; {guess}'})"

@@ -1,0 +1,128 @@
+"""Collect reports on what the workers are doing when an agent raises an alarm, to find the rank that blocks the others.
+
+An agent sees only its own workers. If one of them makes no progress, the agent raises an alarm. Every active agent then
+reports once what its workers are doing, and ``lmres.scout.hangs.localize`` finds the suspects in these records. An
+alarm that ends before the plan is committed is withdrawn and does not count. The same reports are collected when
+workers fail as if a peer had gone, because ranks that call different collectives also end like that.
+
+Agents have ``LOOK_MS`` to report. The ranks of an agent that does not report count as unheard.
+"""
+
+from __future__ import annotations
+
+from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.planner.blame import FaultWitness
+from lmres.rendezvous.protocol.records import Done, Evidence
+from lmres.rendezvous.protocol.view import View
+from lmres.scout.hangs.localize import Localized, localize
+from lmres.scout.hangs.report import Sighting, WorkerSight
+
+LOOK_MS = 2_000
+
+
+def alarmed(view: View, head: Plan) -> int | None:
+    """Return the revision of the first active alarm in this generation, or None."""
+    revisions = [
+        view.revision_of(Sighting, head.generation, node_id)
+        for node_id, sighting in _of_active(view, head).items()
+        if sighting.alarm
+    ]
+    return min(revisions, default=None)
+
+
+def is_wanted(view: View, head: Plan) -> bool:
+    """Return whether there is an active alarm or a failure."""
+    return _since(view, head) > 0
+
+
+def sighted(view: View, head: Plan) -> dict[str, Sighting]:
+    """Return the reports since the first alarm or failure, by node id.
+
+    Older reports do not count, because the ranks have moved since.
+    """
+    since, reports = _since(view, head), _of_active(view, head)
+    return {n: s for n, s in reports.items() if view.revision_of(Sighting, head.generation, n) >= since}
+
+
+def unseen(view: View, head: Plan, done: frozenset[str]) -> tuple[str, ...]:
+    """Return the active nodes that are alive, still train, and have not reported yet."""
+    reports = sighted(view, head)
+    return tuple(
+        n.node_id
+        for n in head.active
+        if n.node_id not in done and view.is_live(n.node_id, n.incarnation) and n.node_id not in reports
+    )
+
+
+def localized(view: View, head: Plan) -> Localized:
+    """Find the suspects in the reports received so far."""
+    reports, done = sighted(view, head), view.by_node(Done, head.generation)
+    config = view.config
+    size = config.local_world_size if config is not None else 1
+    unheard = {
+        n.node_id: tuple(range(n.slot * size, (n.slot + 1) * size))
+        for n in head.active
+        if n.node_id not in reports and n.node_id not in done
+    }
+    return localize(reports.values(), unheard=unheard)
+
+
+def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
+    """Return the verdict in the form of a witness."""
+    sights = {w.rank: (s, w) for s in sighted(view, head).values() for w in s.workers}
+    alone = found.suspects[0] if found.verdict == "attributed" and len(found.suspects) == 1 else None
+    place = sights.get(alone.rank) if alone is not None else None
+    node_id = alone.node_id if alone is not None else _common_node(found)
+    member = view.member(node_id) if node_id else None
+    node = next((n for n in head.active if n.node_id == node_id), None)
+    step = _step(sights)
+    is_stopped = any(sights[s.rank][1].state in ("T", "t") for s in found.suspects if s.rank in sights)
+    lowest = min((sights[s.rank][1].step for s in found.suspects if s.rank in sights), default=step)
+    cause = Cause(
+        failure_class=found.failure_class,
+        node_id=node_id,
+        incarnation=node.incarnation if node is not None else "",
+        host=member.host if member is not None else "",
+        detail=found.detail,
+        rank=alone.rank if alone is not None else None,
+        local_rank=place[1].local_rank if place is not None else None,
+        pid=place[1].pid if place is not None else None,
+        step=step,
+        detect_ms=max((w.quiet_ms for _, w in sights.values()), default=None),
+        suspects=found.suspects,
+        on_way_back=not is_stopped and lowest is not None and lowest <= head.recovery_step,
+    )
+    return FaultWitness(
+        weight="primary",
+        revision=alarmed(view, head) or view.revision,
+        cause=cause,
+        attributed=found.verdict == "attributed",
+    )
+
+
+def _common_node(found: Localized) -> str:
+    nodes = {s.node_id for s in found.suspects}
+    return nodes.pop() if len(nodes) == 1 and found.verdict == "attributed" else ""
+
+
+def _step(sights: dict[int, tuple[Sighting, WorkerSight]]) -> int | None:
+    return max((w.step for _, w in sights.values()), default=None)
+
+
+def _of_active(view: View, head: Plan) -> dict[str, Sighting]:
+    """Return the reports of active nodes, without nodes whose workers have succeeded."""
+    reports, done = view.by_node(Sighting, head.generation), view.by_node(Done, head.generation)
+    return {
+        n.node_id: reports[n.node_id]
+        for n in head.active
+        if n.node_id in reports and reports[n.node_id].incarnation == n.incarnation and n.node_id not in done
+    }
+
+
+def _since(view: View, head: Plan) -> int:
+    """Return the revision of the first active alarm, else of the first failure, else 0."""
+    alarm = alarmed(view, head)
+    if alarm is not None:
+        return alarm
+    found = view.under(Evidence, head.generation)
+    return min((stored.created for stored, e in found if e.reaction == "recover"), default=0)

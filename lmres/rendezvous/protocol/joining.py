@@ -1,0 +1,224 @@
+"""Let an agent join the run: compare the configuration, register the node id, respect the maximum number of nodes.
+
+Each round makes one attempt.
+
+- A node id is free if it is not registered, if the registered process is certainly dead, or if its lease has expired.
+  If that lease changes instead, the new agent is refused.
+- If there are more live agents than the maximum, the latest is refused, but only after the earlier ones have sent a
+  heartbeat. Until then it may still be needed.
+- Records of a run that is over, or that has another configuration, are deleted if none of its agents is alive.
+- No run begins while a job in ``mode: quorum`` has its id (``lmres/quorum/agent/earlier_job.py``).
+- An agent that was declared lost joins again under a new incarnation, but only the run that it was in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+from lmres.errors import ExitCode
+from lmres.rendezvous.protocol.admission import config_difference, name_in_use, too_many
+from lmres.rendezvous.protocol.preemption import files_result, was_told_to_end
+from lmres.rendezvous.protocol.records import Door, Member, Refused, RunConfig
+from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
+from lmres.rendezvous.protocol.store_cache import Ledger
+from lmres.rendezvous.protocol.view import View
+
+
+@dataclass(slots=True)
+class Joining:
+    """The memory of an agent that joins. ``end`` is set if it is refused; ``reason`` says what it waits for.
+
+    ``run``: the revision at which the run's configuration was created, set once this agent has been a member.
+    ``tried``: the agent has sent a registration.
+    """
+
+    ledger: Ledger
+    config: RunConfig
+    new_incarnation: Callable[[], str]
+    process_is_dead: Callable[[Member], bool]
+    reason: str = "joining"
+    end: End | None = None
+    run: int = 0
+    tried: bool = False
+    _used: str = ""
+    _admitted: bool = False
+    _first_counter: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether there is room in the run for this agent, as far as it knows."""
+        return self._admitted
+
+    @property
+    def is_shut_out(self) -> bool:
+        """Whether this agent has tried in vain to begin the run, because a job in ``mode: quorum`` has its id."""
+        return self.tried and not self.run and not self._run_of_records()
+
+    def attempt(self, inputs: Inputs) -> Requests:
+        """Try once to register."""
+        yield from self._attempt(inputs)
+        end = self.end
+        if end is not None and end.exit_code == ExitCode.BAD_CONFIGURATION and not end.run_over:
+            me = self.ledger.me
+            refused = Refused(node_id=me.node_id, host=me.host, reason=end.reason)
+            unchanged = self.ledger.unchanged(self.ledger.keys.of(RunConfig))
+            yield from self.ledger.write(self.ledger.put(refused), compares=(unchanged,))
+
+    def _attempt(self, inputs: Inputs) -> Requests:
+        ledger = self.ledger
+        if inputs.workers_alive:
+            self.reason = "this node was declared lost; it stops its workers before it joins again"
+            return
+        problem = config_difference(self.config, ledger.view.config)
+        if self.run and self._run_of_records() != self.run:
+            self._refuse(ExitCode.INFRASTRUCTURE_LOST, "the records of the run that this agent was in are gone")
+        elif run_is_over(ledger.view):
+            over = end_of_run(ledger.view)
+            if self.run:
+                self.end = over
+                return
+            reason = f"this run is over already ({over.reason}); start a new run with another --rdzv-id"
+            yield from self._clear_unless_held(inputs, End(exit_code=over.exit_code, reason=reason, run_over=True))
+        elif problem:
+            yield from self._clear_unless_held(inputs, End(exit_code=int(ExitCode.BAD_CONFIGURATION), reason=problem))
+        elif (yield from self._name_is_free(inputs)):
+            yield from self._register(inputs)
+
+    def _run_of_records(self) -> int:
+        stored = self.ledger.view.stored.get(self.ledger.keys.of(RunConfig))
+        return stored.created if stored is not None else 0
+
+    def _refuse(self, code: int, reason: str) -> None:
+        self.end = End(exit_code=int(code), reason=reason)
+
+    def _clear_unless_held(self, inputs: Inputs, refusal: End) -> Requests:
+        """Delete the records of a run that this agent can not join, if none of its agents is alive. Otherwise refuse
+        this agent."""
+        for node_id in self.ledger.view.unreadable_members():
+            if not self._is_silent(node_id, inputs):
+                return
+        doubtful = []
+        for member in self.ledger.view.live_members():
+            if (yield from self._is_dead(member, inputs)):
+                continue
+            if self.moves(member) and not was_told_to_end(self.ledger.view):
+                self.end = refusal
+                return
+            doubtful.append(member.node_id)
+        if doubtful:
+            self.reason = f"{refusal.reason}; waiting to see whether these nodes are alive: {', '.join(doubtful)}"
+            return
+        yield from self.ledger.clear()
+        self.reason = "cleared the records of an earlier run with this id"
+
+    def _name_is_free(self, inputs: Inputs) -> Asked:
+        ledger = self.ledger
+        member = ledger.view.member(ledger.me.node_id)
+        if ledger.me.node_id in ledger.view.unreadable_members():
+            return self._is_silent(ledger.me.node_id, inputs)
+        if member is None or ledger.view.gone(member.node_id) is not None:
+            return True
+        if member.incarnation == ledger.me.incarnation:
+            return True  # an earlier write succeeded, but its answer was lost
+        if (yield from self._is_dead(member, inputs)):
+            return True
+        where = f"pid {member.pid} on host {member.host} ({member.address})"
+        if self.moves(member):
+            self._refuse(ExitCode.BAD_CONFIGURATION, name_in_use(member.node_id, where))
+        self.reason = f"node_id {member.node_id!r} is registered by {where}; waiting to see whether it is alive"
+        return False
+
+    def _is_silent(self, node_id: str, inputs: Inputs) -> bool:
+        """Return whether no live agent belongs to an unreadable registration. A live one would repair it with its
+        next heartbeat."""
+        self.reason = f"the registration of {node_id} can not be read; waiting to see whether it is alive"
+        return not self.ledger.leases.may_be_alive(node_id, inputs.now_ms)
+
+    def moves(self, member: Member) -> bool:
+        """Return whether the member has sent a heartbeat since this agent first saw its lease."""
+        counter = self.ledger.leases.seen(member.node_id).lease.counter
+        return counter > self._first_counter.setdefault(member.incarnation, counter)
+
+    def _is_dead(self, member: Member, inputs: Inputs) -> Asked:
+        """Declare a member lost if its process has certainly ended or its lease has expired. Return whether that was
+        done."""
+        ledger = self.ledger
+        if self.process_is_dead(member):
+            return (yield from ledger.give_up(member, "its process has ended"))
+        if ledger.leases.is_over(member.node_id, inputs.now_ms):
+            return (yield from ledger.give_up_silent(member, inputs.now_ms))
+        return False
+
+    def settle(self, inputs: Inputs) -> Requests:
+        """Find out, before leaving, whether a registration that was never confirmed is in the store."""
+        ledger = self.ledger
+        if self.tried and not ledger.registered:
+            yield from ledger.refresh(inputs)
+            ledger.registered = ledger.view.is_live(ledger.me.node_id, ledger.me.incarnation)
+
+    def _register(self, inputs: Inputs) -> Requests:
+        """Write the registration, the first heartbeat and, for the first agent, the configuration in one
+        transaction."""
+        ledger, keys = self.ledger, self.ledger.keys
+        me = ledger.me
+        known, gone = ledger.view.member(me.node_id), ledger.view.gone(me.node_id)
+        refused = known is not None and known.incarnation == me.incarnation and gone is not None
+        if refused or me.incarnation == self._used:
+            ledger.me = me = replace(me, incarnation=self.new_incarnation())
+        door = Door(node_id=me.node_id, incarnation=me.incarnation)
+        puts = [ledger.put(me), ledger.put(door), ledger.beat(inputs)]
+        if ledger.view.config is None:
+            puts.append(ledger.put(self.config))
+        self.tried = True
+        unchanged = (ledger.unchanged(keys.of(Member, me.node_id)), ledger.unchanged(keys.of(RunConfig)))
+        yield from ledger.write(*puts, compares=(*unchanged, *ledger.no_other_mode()))
+        registered = ledger.view.member(me.node_id)
+        if registered is not None and registered.incarnation == me.incarnation and ledger.view.gone(me.node_id) is None:
+            ledger.registered = True
+            self.run, self._used = self._run_of_records(), me.incarnation
+            self._first_counter.clear()
+            self._admitted = False
+
+    def leave_if_too_many(self) -> Requests:
+        """Refuse this agent if it is a standby and the run had its maximum number of live agents before it.
+
+        Once there was room for an agent it stays, even if a quarantined node is readmitted and counts again.
+        """
+        if self._admitted:
+            return
+        view, me = self.ledger.view, self.ledger.me
+        head = view.head()
+        counted = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
+        ahead: list[Member] = []
+        for member in counted:
+            if member.node_id == me.node_id:
+                break
+            ahead.append(member)
+        limit = self.config.max_nodes
+        active = head is not None and head.slot_of(me.node_id, me.incarnation) is not None
+        watched = {m.node_id for m in self.ledger.watched()}
+        alive = [m for m in ahead if m.node_id not in watched or self.moves(m)]
+        if active or len(ahead) < limit:
+            self._admitted = True
+        if self._admitted or len(alive) < limit:
+            return
+        reason = too_many(limit, (m.node_id for m in alive))
+        yield from self.ledger.resign("refused", reason, planned=False)
+        self._refuse(ExitCode.BAD_CONFIGURATION, reason)
+
+
+def run_is_over(view: View) -> bool:
+    head = view.head()
+    return view.finished is not None or (head is not None and head.action == "stop")
+
+
+def end_of_run(view: View) -> End:
+    """Return how every agent of a finished or stopped run ends."""
+    finished, head = view.finished, view.head()
+    if finished is not None:
+        return End(exit_code=finished.exit_code, reason=finished.reason, run_over=True)
+    assert head is not None and head.action == "stop"
+    return End(
+        exit_code=head.exit_code or 1, reason=head.reason + files_result(view, head), cause=head.cause, run_over=True
+    )

@@ -1,0 +1,122 @@
+"""Judge which agents are alive, by the observer's own clock.
+
+A lease is a counter that its owner increases with each heartbeat. An observer remembers when it last saw the counter
+change, on its own monotonic clock, so clocks of different hosts are never compared. The time in which the observer
+could not read the store (it was stopped, or the store did not answer) does not count against other agents.
+``attended_ms`` is the clock without that time; all waits for other agents use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from lmres.errors import RecordError
+from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.records import Lease
+from lmres.store.api import StoreEntry
+
+
+@dataclass(slots=True)
+class SeenLease:
+    """The last lease read from a node, empty before the first. ``revision``: of its last change.
+
+    ``heard_ms``: when it was last seen to change. ``moved_ms``: the same, without the time in which this agent could
+    not read.
+    """
+
+    lease: Lease = field(default_factory=lambda: Lease(incarnation="", counter=0))
+    revision: int = 0
+    moved_ms: int = 0
+    heard_ms: int = 0
+
+
+_NOTHING = SeenLease()
+
+
+@dataclass(slots=True)
+class LeaseTable:
+    """``interval_ms``: how often the observer reads. ``timeout_ms``: a lease expires after this time without a
+    change."""
+
+    interval_ms: int
+    timeout_ms: int
+    _seen: dict[str, SeenLease] = field(default_factory=dict)
+    _looked_ms: int | None = None
+    _missed_ms: int = 0
+    _resumed_ms: int = 0
+
+    def observe(self, entries: Iterable[tuple[str, StoreEntry]], now_ms: int) -> None:
+        """Take in leases that were read together, each with its node id."""
+        self._forgive_gap(now_ms)
+        for node_id, entry in entries:
+            seen = self._seen.get(node_id)
+            if seen is not None and seen.revision == entry.mod_revision:
+                continue
+            try:
+                lease = decode(Lease, entry.value)
+            except RecordError:
+                lease = None
+            if lease is None and seen is not None:
+                seen.revision = entry.mod_revision  # a damaged lease is no heartbeat, but compares need its revision
+                continue
+            self._seen[node_id] = found = SeenLease(revision=entry.mod_revision, moved_ms=now_ms, heard_ms=now_ms)
+            found.lease = lease or found.lease
+
+    def expect(self, node_ids: Iterable[str], now_ms: int) -> None:
+        """Start the timeout now for members that have no lease yet."""
+        for node_id in node_ids:
+            self._seen.setdefault(node_id, SeenLease(moved_ms=now_ms, heard_ms=now_ms))
+
+    def _forgive_gap(self, now_ms: int) -> None:
+        """Count only one interval of a longer time without reads.
+
+        An outage ends with a slow answer, so it appears as two such times.
+        """
+        gap_ms = now_ms - self._looked_ms if self._looked_ms is not None else 0
+        if self._looked_ms is None:
+            self._resumed_ms = now_ms
+        if gap_ms > self.interval_ms + self.interval_ms // 2:
+            missed_ms = gap_ms - self.interval_ms
+            self._missed_ms += missed_ms
+            self._resumed_ms = now_ms
+            for seen in self._seen.values():
+                seen.moved_ms += missed_ms
+        self._looked_ms = now_ms
+
+    def attended_ms(self, now_ms: int) -> int:
+        """Return the local time without the time in which this observer could not read."""
+        return now_ms - self._missed_ms
+
+    def seen(self, node_id: str) -> SeenLease:
+        return self._seen.get(node_id, _NOTHING)
+
+    def heard_since_gap(self, node_id: str) -> bool:
+        """Return whether the node has sent a heartbeat since this observer could read again.
+
+        The outage that stopped the observer may delay the heartbeats of others a little longer.
+        """
+        return node_id in self._seen and self._seen[node_id].heard_ms > self._resumed_ms
+
+    def quiet_ms(self, node_id: str, now_ms: int) -> int:
+        """Return how long the lease has not changed, 0 if it was never seen."""
+        return now_ms - self._seen[node_id].moved_ms if node_id in self._seen else 0
+
+    def is_over(self, node_id: str, now_ms: int) -> bool:
+        return self.quiet_ms(node_id, now_ms) >= self.timeout_ms
+
+    def may_be_alive(self, node_id: str, now_ms: int) -> bool:
+        """Return whether the node has a lease that has not expired."""
+        return self.seen(node_id).revision > 0 and not self.is_over(node_id, now_ms)
+
+    def is_silent(self, node_id: str, now_ms: int) -> bool:
+        """Return whether there was no heartbeat for more than 2.5 intervals."""
+        return self.quiet_ms(node_id, now_ms) > 2 * self.interval_ms + self.interval_ms // 2
+
+    def forget(self, node_id: str) -> None:
+        self._seen.pop(node_id, None)
+
+    def next_expiry_ms(self, node_ids: Iterable[str], now_ms: int) -> int:
+        """Return the time until the first of these leases expires, or the timeout if none is known."""
+        left = [self.timeout_ms - self.quiet_ms(n, now_ms) for n in node_ids if n in self._seen]
+        return max(0, min(left, default=self.timeout_ms))

@@ -1,0 +1,123 @@
+"""Say how training went on in a generation, from what its workers have reported. A plan is only an intention.
+
+============== =========================================================================
+level          the workers
+============== =========================================================================
+exact          restored the captured state, and compute what a run without failures does
+state          restored the captured state, but the run may differ from here on
+own_checkpoint continue from a checkpoint that the program has loaded by itself
+start          begin again
+============== =========================================================================
+
+Steps are lost once, in the generation in which training goes on. Attempts that made no step lose none by themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+from lmres.rendezvous.protocol.plan import Plan, plain_text
+
+LEVELS = ("exact", "state", "own_checkpoint", "start")
+"""The best comes first."""
+RESTORED = LEVELS[:2]
+"""The levels that are called "recovered"."""
+MAX_REASON = 2000
+NOT_REPORTED = "the workers have not reported where they went on"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Continuation:
+    """Where training went on. ``level`` is empty if that is not known. ``reason``: why it is not ``exact``."""
+
+    level: str
+    step: int = 0
+    reason: str = ""
+    steps_lost: int | None = None
+
+
+class HasLevel(Protocol):
+    @property
+    def level(self) -> str: ...
+
+
+T = TypeVar("T", bound=HasLevel)
+
+
+def depth(level: str) -> int:
+    """Return how far a level is below ``exact``. A level that is not known counts as worse than ``exact`` only."""
+    return 2 * LEVELS.index(level) if level in LEVELS else 1
+
+
+def lowest(reports: Iterable[T]) -> T | None:
+    """Return the first report with the lowest level: a run is as exact as its least exact rank."""
+    return max(reports, key=lambda report: depth(report.level), default=None)
+
+
+def steps_made(plans: Sequence[Plan]) -> int:
+    """Return the steps that were made before the failure from which the last of these plans recovers.
+
+    That failure is an earlier one if the attempts since then have made no step. ``plans``: oldest first.
+    """
+    made, newer = 0, None
+    for plan in reversed(plans):
+        if newer is not None and newer.steps_made > plan.recovery_step:
+            break
+        made, newer = max(made, plan.steps_made, plan.fallback.steps_made, plan.recovery_step), plan
+    return made
+
+
+class Attempt:
+    """Collects what the workers of one node report in the generation of the last of ``plans``.
+
+    ``is_replica``: in ``mode: quorum`` a plan does not show a loss, because other replicas may have the state.
+    """
+
+    def __init__(self, plans: Sequence[Plan], *, is_replica: bool = False) -> None:
+        self.plan = plans[-1]
+        self.made = steps_made(plans)
+        self.stepped: set[int] = set()
+        """The ranks that have completed a step."""
+        self._is_replica = is_replica
+        self._said: Continuation | None = None
+
+    def hear(self, rank: int, message: Mapping[str, Any]) -> None:
+        """Take in a message of a worker. The program can write to the same channel, so it may hold anything."""
+        kind, step, level = message.get("kind"), message.get("step"), message.get("level")
+        if type(step) is not int or step < 0:
+            return
+        reason = plain_text(str(message.get("reason") or "")[:MAX_REASON])
+        if kind == "first_step":
+            self.stepped.add(rank)
+        elif kind == "returned" and level in LEVELS:
+            self._lower(level, step, reason)
+        elif kind == "began" and (self.made or self._begins_again):
+            self._lower("own_checkpoint" if message.get("loaded") is True else "start", step, reason or self._why)
+
+    def _lower(self, level: str, step: int, reason: str) -> None:
+        said = self._said
+        if said is None or depth(level) > depth(said.level):
+            step = step if said is None else min(step, said.step)  # a later message may name a later step
+            self._said = Continuation(level=level, step=step, reason=reason, steps_lost=max(0, self.made - step))
+
+    @property
+    def continuation(self) -> Continuation:
+        """Where training goes on, as far as is known now."""
+        if self._said is not None:
+            return self._said
+        if self._begins_again:
+            reason = f"{self._why}; {NOT_REPORTED}, so all steps count as lost"
+            return Continuation(level="start", reason=reason, steps_lost=self.made)
+        return Continuation(level="", reason=NOT_REPORTED if self.made else "no step was reported before the failure")
+
+    @property
+    def _begins_again(self) -> bool:
+        return self.plan.fallback.begins_again and not self._is_replica
+
+    @property
+    def _why(self) -> str:
+        if self._is_replica:
+            return "no replica has the training state"
+        return self.plan.fallback.reason or self.plan.reason

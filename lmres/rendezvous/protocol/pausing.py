@@ -1,0 +1,86 @@
+"""Pause all workers at one step, with their states captured, before an optional plan.
+
+When a node is replaced although nothing has failed (an operator drains it, or its host is unhealthy), stopping the
+group at once would lose the current step, or more if states are captured seldom. So all workers first pause at the same
+boundary. This takes two moves and needs no leader:
+
+1. Each agent asks its workers to pause at their next boundary, and *then* reads how many steps they have completed. A
+   worker can go at most one step beyond that before it sees the request. The agent publishes this limit (``reach``).
+2. When all agents have published it, the highest limit is a step at which every worker can still stop. Workers that are
+   paused before it continue to it. There all workers capture their state and pause until the plan stops them.
+
+The wait has a limit, and ends at once if a worker can not take part. The plan is then committed without the pause. If
+the reason for the plan is withdrawn, the workers continue, and each agent withdraws its report.
+"""
+
+from __future__ import annotations
+
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Done, Paused
+from lmres.rendezvous.protocol.view import View
+
+NEXT_BOUNDARY = 1
+PAUSE_MS = 5_000
+"""The time limit for a group with short steps. With long steps it is ``PAUSE_STEPS`` of them, at most
+``MAX_PAUSE_MS``."""
+PAUSE_STEPS = 3
+MAX_PAUSE_MS = 120_000
+
+
+def allowed_ms(generation_ms: int, steps: int) -> int:
+    """Return how long to wait until the workers are paused. ``steps``: those completed in ``generation_ms``."""
+    step_ms = generation_ms // steps if steps > 0 else 0
+    return min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS)
+
+
+def target(view: View, head: Plan) -> int:
+    """Return the step at whose boundary all workers pause, or the next boundary until all agents have published
+    their limit."""
+    reports = [_report_of(view, head, n) for n in _training(view, head)]
+    reaches = [p.reach for p in reports if p is not None]
+    return max(reaches) if reaches and len(reaches) == len(reports) else NEXT_BOUNDARY
+
+
+def is_possible(view: View, head: Plan) -> bool:
+    """Return whether the group has workers and no agent has reported that its workers can not pause."""
+    return view.formed(head.generation) is not None and not problem(view, head)
+
+
+def problem(view: View, head: Plan) -> str:
+    """Return why the workers of some node can not pause, or ""."""
+    reports = (_report_of(view, head, n) for n in _training(view, head))
+    return next((p.problem for p in reports if p is not None and p.problem), "")
+
+
+def reach(view: View, head: Plan) -> int:
+    """Return the highest limit that an agent has published, 0 if none has."""
+    return max((p.reach for _, p in view.under(Paused, head.generation)), default=0)
+
+
+def moving(view: View, head: Plan) -> tuple[str, ...]:
+    """Return the active nodes whose workers are not all paused at the target yet."""
+    step = target(view, head)
+    names = []
+    for node_id in _training(view, head):
+        report = _report_of(view, head, node_id)
+        if report is None or report.step != step:
+            names.append(node_id)
+    return tuple(names)
+
+
+def _training(view: View, head: Plan) -> tuple[str, ...]:
+    """Return the live nodes whose workers have not finished."""
+    done = view.by_node(Done, head.generation)
+    return tuple(
+        n.node_id
+        for n in head.active
+        if view.is_live(n.node_id, n.incarnation)
+        and not (n.node_id in done and done[n.node_id].incarnation == n.incarnation)
+    )
+
+
+def _report_of(view: View, head: Plan, node_id: str) -> Paused | None:
+    report, member = view.get(Paused, head.generation, node_id), view.member(node_id)
+    if report is None or member is None or report.incarnation != member.incarnation:
+        return None
+    return report if report.reach or report.problem else None

@@ -1,0 +1,158 @@
+"""Find dead agents by their closed connections: who connects to whom, what a break means, and when an agent is lost.
+
+When an agent dies, the kernel of its host closes its connections at once, long before its lease expires. So each agent
+keeps a connection to the next two members of a ring, and the two members before it keep one to it:
+
+    connection ends ── with a goodbye ─────────────────────────────▶ nothing
+           │
+           └─ without ─▶ connect again ── the peer answers ────────▶ nothing, use the new connection
+                              │
+                              └─ refused, or closed and no answer ─▶ publish ``Parted``
+
+1. *Only a closed connection counts, never silence.* A pulled cable or a stopped process is left to the lease, so that
+   ``heartbeat.timeout_s`` keeps its meaning. ``speaks_of_death`` says which breaks count.
+2. *Two witnesses are needed*, because one may have lost its own network. If only one other agent lives, it is enough.
+3. *A heartbeat always wins.* A report counts only if the agent's lease has not changed after it. The revisions of the
+   store give the order, so no clocks are compared. The lease must then stay unchanged for one more interval, and be
+   late (``needed_quiet_ms``).
+4. *An outage of the store is not silence.* It delays all heartbeats, and they may arrive late for a while after it. An
+   agent that has sent none since the observer could read again is left to its lease, unless its port refuses the
+   witnesses. With etcd both often come together: the lost host had the leader of its members.
+5. A witness withdraws its report when the connection works again.
+
+The ring is ordered by incarnation, which is random, so neighbours in the ring are seldom in the same rack. Greetings
+are not signed. A forged one can cause a report, but the next heartbeat makes that void.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+
+from lmres.rendezvous.protocol.leases import LeaseTable
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.view import View
+
+NEIGHBOURS = 2
+"""The number of connections that an agent opens."""
+WITNESSES = 2
+
+
+class Break(Enum):
+    """How a connection ended without a goodbye. SILENT: this host closed it because the peer did not answer."""
+
+    CLOSED = "closed"
+    SILENT = "silent"
+
+
+class PeerAnswer(Enum):
+    """The result of a new connection to the peer's address.
+
+    - THERE: the process still has the port open, though it may not answer (it may be stopped).
+    - REFUSED: the port is closed, or another process has it.
+    - NONE: no answer, or no address is known.
+    """
+
+    THERE = "there"
+    REFUSED = "refused"
+    NONE = "none"
+
+
+def speaks_of_death(how: Break, answer: PeerAnswer) -> bool:
+    """Return whether a witness may report this break."""
+    match answer:
+        case PeerAnswer.THERE:
+            return False
+        case PeerAnswer.REFUSED:
+            return True
+        case PeerAnswer.NONE:
+            return how is Break.CLOSED
+
+
+def neighbours(members: Sequence[Member], me: Member) -> tuple[Member, ...]:
+    """Return the members to which this one connects: the next ones in the ring that listen. Empty if it is not a
+    member."""
+    if not any(m.incarnation == me.incarnation for m in members):
+        return ()
+    ring = sorted((m for m in members if m.pulse_port), key=lambda m: m.incarnation)
+    after = [m for m in ring if m.incarnation > me.incarnation]
+    before = [m for m in ring if m.incarnation < me.incarnation]
+    return tuple((after + before)[:NEIGHBOURS])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LostMember:
+    """A member that is lost, as witnesses and its lease show."""
+
+    witnesses: tuple[str, ...]
+    quiet_ms: int
+
+    @property
+    def reason(self) -> str:
+        seen_by = ", ".join(self.witnesses)
+        return f"connections to it closed (seen by {seen_by}) and no heartbeat for {self.quiet_ms / 1000:.1f} s"
+
+
+@dataclass(slots=True)
+class Partings:
+    """An observer's memory of the witnesses' reports. ``interval_ms``: the time between two heartbeats.
+
+    ``_since``: when each valid report, named by its revision, was first seen.
+    """
+
+    interval_ms: int
+    _since: dict[int, int] = field(default_factory=dict)
+
+    def observe(self, view: View, leases: LeaseTable, now_ms: int) -> None:
+        """Remember when each report was first seen, without the time in which this agent could not read the store."""
+        if not self._since and not view.parted():
+            return
+        attended_ms = leases.attended_ms(now_ms)
+        standing = [revision for subject in view.parted() for revision in _standing(view, leases, subject)]
+        self._since = {revision: self._since.get(revision, attended_ms) for revision in standing}
+
+    def find(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> LostMember | None:
+        """Return the evidence that this member is lost, or None."""
+        left = self._left_ms(view, leases, member, now_ms)
+        if left is None or left > 0:
+            return None
+        witnesses = tuple(_standing(view, leases, member.node_id).values())
+        return LostMember(witnesses=witnesses, quiet_ms=leases.quiet_ms(member.node_id, now_ms))
+
+    def next_ms(self, view: View, leases: LeaseTable, members: Sequence[Member], now_ms: int) -> int | None:
+        """Return the time until one of these members may be found lost, None if there is no report on any."""
+        if not self._since:
+            return None
+        left = [self._left_ms(view, leases, m, now_ms) for m in members]
+        return min((ms for ms in left if ms is not None), default=None)
+
+    def _left_ms(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> int | None:
+        notes, needed = _standing(view, leases, member.node_id), needed_witnesses(view)
+        refused = sum(noted.refused for revision, noted in view.parted().get(member.node_id, ()) if revision in notes)
+        if len(notes) < needed or not (refused >= needed or leases.heard_since_gap(member.node_id)):
+            return None
+        attended_ms = leases.attended_ms(now_ms)
+        waited_ms = attended_ms - min(self._since.get(revision, attended_ms) for revision in notes)
+        quiet_ms = leases.quiet_ms(member.node_id, now_ms)
+        return max(self.interval_ms - waited_ms, needed_quiet_ms(needed, self.interval_ms) - quiet_ms, 0)
+
+
+def needed_witnesses(view: View) -> int:
+    """Return how many witnesses are needed: one if only the member and its witness are alive, else two."""
+    return WITNESSES if len(view.live_members()) > 2 else 1
+
+
+def needed_quiet_ms(witnesses: int, interval_ms: int) -> int:
+    """Return how long the lease must be unchanged: one missed heartbeat, or two if there is only one witness.
+
+    Half an interval is added, because heartbeats arrive late by the time of a request.
+    """
+    return (2 if witnesses < WITNESSES else 1) * interval_ms + interval_ms // 2
+
+
+def _standing(view: View, leases: LeaseTable, node_id: str) -> dict[int, str]:
+    """Return the live witnesses whose report is newer than the member's last heartbeat, by the revision of the
+    report."""
+    beat = leases.seen(node_id).revision
+    return {revision: noted.by for revision, noted in view.parted().get(node_id, ()) if revision > beat}

@@ -1,0 +1,205 @@
+"""The recovery plan: the one record that says what each node does in a generation.
+
+A generation has exactly one plan, committed once with a compare-and-set. Generations count up by one. Slots are the
+group ranks; they are stable, and a replacement inherits the slot of the node that it replaces.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import Literal
+
+from lmres.gemini.protocol.inventory import Doubt
+from lmres.scout.hangs.localize import Suspect
+
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+
+Action = Literal["start", "restart", "replace", "shrink", "stop"]
+
+
+def plain_text(text: str) -> str:
+    """Replace control characters, so that a program's text can not control the reader's terminal or forge log lines."""
+    return _CONTROL.sub(" ", text)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExceptionInfo:
+    type_name: str
+    message: str
+    last_lines: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cause:
+    """The first cause of a failure.
+
+    - ``exit_status``: as in ``Popen.returncode``, negative for a signal.
+    - ``step``: optimizer steps completed by that rank, None if not known.
+    - ``rank``: None if the cause is a whole node. ``node_id``: empty if no node is named.
+    - ``detect_ms``: the time from the failure to its detection, as far as the witness knows.
+    - ``suspects``: the ranks that ``detail`` names, where all ranks were compared.
+    - ``on_way_back``: the worker had restored a captured state and had not yet completed a new step.
+    - ``in_set_up``: the program has raised an exception or exited before its first forward.
+    - ``output``: the last lines that it printed, if torchrun writes them to a file.
+    """
+
+    failure_class: str
+    node_id: str
+    incarnation: str
+    host: str
+    detail: str
+    rank: int | None = None
+    local_rank: int | None = None
+    pid: int | None = None
+    exit_status: int | None = None
+    exception: ExceptionInfo | None = None
+    step: int | None = None
+    detect_ms: int | None = None
+    suspects: tuple[Suspect, ...] = ()
+    on_way_back: bool = False
+    in_set_up: bool = False
+    output: tuple[str, ...] = ()
+
+    def headline(self) -> str:
+        """Return the rank or node and what happened to it, in one line."""
+        if not self.node_id or self.suspects:  # the detail names them
+            return plain_text(self.detail)
+        place = f"rank {self.rank} on {self.node_id}" if self.rank is not None else f"node {self.node_id}"
+        is_ours = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
+        step = f" after step {self.step}" if self.step is not None and not is_ours else ""
+        return plain_text(f"{place} (host {self.host}): {self.detail}{step}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ActiveNode:
+    slot: int
+    node_id: str
+    incarnation: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quarantined:
+    """A node that may not be used until it is readmitted. ``generation``: that of the plan that quarantined it."""
+
+    node_id: str
+    generation: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Strike:
+    """A process fault that counts against a node. ``at_run_ms``: the time that the run had spent in generations by
+    then."""
+
+    node_id: str
+    at_run_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Streak:
+    """How often the same failure has come back at the same step, in consecutive generations.
+
+    The count starts again when the run has made progress, that is when a plan restores a later step than the plan
+    before. ``after_restore``: a restore may be the cause, because the program has had this failure only after one.
+    ``is_late``: it has come after a new step, so the way back itself had ended.
+    """
+
+    signature: str = ""
+    count: int = 0
+    after_restore: bool = False
+    is_late: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fallback:
+    """What a generation gives up so that the run can continue (``ladder.py``).
+
+    - ``reason``: why no captured state is restored. The program then starts by itself, from its own newest checkpoint
+      if it loads one. Empty: no state was given up.
+    - ``begins_again``: nothing is restored although the run had made ``steps_made`` steps (0 if not known).
+    - ``direct``: the workers restore the state at the first training forward and do not repeat the loop.
+    - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
+    - ``failures``: how often the way back has failed in a row.
+    - ``own_failure``: the signature (``Streak``) of the last failure for which no restore is to blame.
+    """
+
+    reason: str = ""
+    begins_again: bool = False
+    steps_made: int = 0
+    direct: bool = False
+    hands_off: bool = False
+    failures: int = 0
+    own_failure: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What every agent does in ``generation``.
+
+    - ``charged``: nodes whose agents spend one of torch's restarts, because one of their workers was at fault.
+    - ``dismissed``: node id to reason; these agents end with exit code 1.
+    - ``exit_code``: set for ``stop``. ``cause``: set for ``stop`` after a failure, and for recoveries.
+    - ``recovery_step``, ``recovery_origin``: the state that all ranks restore (0, 0: none), each slot from its
+      ``recovery_source``.
+    - ``origin``: marks the states that are captured from now on. It rises with each generation. It is higher if states
+      of an earlier run with this id were found, so that the two can never be confused.
+    - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
+    - ``steps_made``: the steps that the run had completed before this plan, 0 if not known.
+    - ``set_aside``: a state (step, origin) that every vault writes to files, because it would be lost otherwise.
+    - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
+    - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
+    - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
+    - ``sharing``: those of these ranks whose shared part is in the files of another rank.
+    """
+
+    plan_id: str
+    generation: int
+    from_generation: int
+    action: Action
+    failure_class: str
+    active: tuple[ActiveNode, ...]
+    standby: tuple[str, ...]
+    quarantined: tuple[Quarantined, ...]
+    reason: str
+    recovery_step: int = 0
+    recovery_origin: int = 0
+    recovery_source: dict[str, str]
+    trust: str = "none"
+    verdict: Literal["attributed", "inconclusive"] = "attributed"
+    cause: Cause | None = None
+    charged: tuple[str, ...] = ()
+    dismissed: dict[str, str]
+    strikes: tuple[Strike, ...] = ()
+    streak: Streak = Streak()
+    run_ms: int = 0
+    origin: int = 0
+    exit_code: int | None = None
+    doubts: tuple[Doubt, ...] = ()
+    fallback: Fallback = Fallback()
+    steps_made: int = 0
+    set_aside: tuple[int, int] | None = None
+    is_new_job: bool = False
+    rehearsal: bool = False
+    writers: dict[str, str] = field(default_factory=dict)
+    sharing: tuple[int, ...] = ()
+
+    def __post_init__(self) -> None:
+        slots = [s.slot for s in self.active]
+        if not slots:
+            raise ValueError(f"plan {self.generation}: has no active node")
+        if slots != list(range(len(slots))):
+            raise ValueError(f"plan {self.generation}: slots must be 0 to {len(slots) - 1} in order, found {slots}")
+        if len({s.node_id for s in self.active}) != len(slots):
+            raise ValueError(f"plan {self.generation}: a node holds two slots")
+        if self.generation != self.from_generation + 1:
+            raise ValueError(f"plan {self.generation}: must follow generation {self.generation - 1}")
+
+    def slot_of(self, node_id: str, incarnation: str) -> int | None:
+        for node in self.active:
+            if node.node_id == node_id and node.incarnation == incarnation:
+                return node.slot
+        return None
+
+    def active_map(self) -> dict[str, str]:
+        return {str(n.slot): n.node_id for n in self.active}

@@ -1,0 +1,1 @@
+"""Turn the records of a run into its next plan (``decide``). Pure."""

@@ -1,0 +1,218 @@
+"""Find the first cause of a failure, and the node that it counts against.
+
+A witness is a piece of evidence, or a node that has gone. The first cause is the witness with the most weight, and of
+these the earliest. A worker that is killed after another one on its host has exited is not the cause: launchers and
+containers kill what is left. The cause is *clear* only if no other witness of the same weight could have been first;
+an unclear cause gives no node a strike. A failure that keeps coming back at the same step is counted (``Streak``), so
+that a program that always fails comes to an end.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+from dataclasses import dataclass, replace
+
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
+from lmres.rendezvous.protocol.records import Evidence, Gone, Member
+from lmres.rendezvous.protocol.view import View
+from lmres.scout.evidence import WEIGHT_ORDER
+
+SOON_MS = 120_000
+"""A failure this soon after the start of its generation may count as "the same" even if its step is not known."""
+NEAR_STEPS = 1000
+"""A failure that first comes more steps than this after a restore is the program's own."""
+_STRIKING = frozenset({"process_crash", "out_of_memory", "hang"})
+_LOCALIZED = frozenset({"hang", "collective_desync", "silent_corruption"})
+_NUMBER = re.compile(r"0x[0-9a-fA-F]+|[0-9]+")
+_STEP = " | step "
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FaultWitness:
+    """One observation of a failure. ``slot``: set if a whole node has gone. The other fields are those of
+    ``Evidence``."""
+
+    weight: str
+    revision: int
+    cause: Cause
+    boot_id: str = ""
+    at_ms: int = 0
+    fit: bool = True
+    slot: int | None = None
+    attributed: bool = True
+
+
+def witnesses(view: View, head: Plan, done: frozenset[str]) -> list[FaultWitness]:
+    """Return the evidence of this generation and the nodes that have gone, in order of arrival."""
+    found = []
+    for stored, e in view.under(Evidence, head.generation):
+        if e.reaction == "recover":
+            found.append(
+                FaultWitness(
+                    weight=e.weight,
+                    revision=stored.created,
+                    cause=e.cause,
+                    boot_id=e.boot_id,
+                    at_ms=e.at_ms,
+                    fit=e.fit,
+                    attributed=e.attributed,
+                )
+            )
+    for node in head.active:
+        if node.node_id not in done:
+            lost = gone_witness(view, node)
+            if lost is not None:
+                found.append(lost)
+    return sorted(found, key=lambda w: w.revision)
+
+
+def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
+    """Return a witness if this node's agent has left, was declared lost or was restarted."""
+    if view.is_live(node.node_id, node.incarnation):
+        return None
+    gone = view.gone(node.node_id)
+    if gone is not None and gone.incarnation == node.incarnation:
+        revision, cause = view.revision_of(Gone, node.node_id), view.gone_cause(gone)
+    else:
+        revision, known = view.revision_of(Member, node.node_id), view.member(node.node_id) is not None
+        detail = "its agent was restarted" if known else "no heartbeat, and its registration can not be read"
+        cause = view.cause(node, "node_lost", detail)
+    return FaultWitness(weight="primary", revision=revision, cause=cause, slot=node.slot)
+
+
+def late_witnesses(view: View, head: Plan, late: frozenset[str]) -> list[FaultWitness]:
+    """Return a witness for each node that is alive but did not become ready in time. It counts as unfit until it is
+    ready."""
+    found = []
+    for node in head.active:
+        if node.node_id in late and view.is_live(node.node_id, node.incarnation):
+            detail = f"was not ready for generation {head.generation} in time"
+            cause = view.cause(node, "node_unhealthy", detail)
+            found.append(FaultWitness(weight="primary", revision=view.revision, cause=cause, fit=False))
+    return found
+
+
+def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
+    """Return the witness with the most weight, and of these the first to arrive. A worker that was killed after another
+    one on its host had exited is not the cause.
+
+    Between witnesses of one boot of one host, the host's own clock decides, because it is more precise than the
+    arrival.
+    """
+    if not found:
+        return None
+    best = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
+    if not best.boot_id:
+        return best
+    neighbours = [w for w in found if w.boot_id == best.boot_id]
+    first = min((w for w in neighbours if w.weight == best.weight), key=_by_clock)
+    if first.cause.exit_status == -signal.SIGKILL:
+        exited = [w for w in neighbours if (w.cause.exit_status or 0) > 0 and w.weight == "ambiguous"]
+        return min([first, *exited], key=_by_clock)
+    return first
+
+
+def _by_clock(witness: FaultWitness) -> tuple[int, int]:
+    return witness.at_ms, witness.revision
+
+
+def is_clear(first: FaultWitness | None, found: list[FaultWitness]) -> bool:
+    """Return whether the first witness really shows the cause, and not only a consequence.
+
+    A broken connection blames no node. If workers on several nodes ended with ambiguous exits, all but one are
+    consequences, and it is not known which one is the cause.
+    """
+    if first is None or first.weight == "primary":
+        return first is None or first.attributed
+    doubtful = {w.cause.node_id for w in found if w.weight == "ambiguous"}
+    return first.weight == "ambiguous" and len(doubtful) == 1
+
+
+def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_ms: int, resume_step: int) -> Streak:
+    """Return the count of equal failures. ``resume_step``: the step that the next generation restores, 0 for none.
+
+    A failure at an unknown step counts as the same only soon after the start of its generation. No failure counts as
+    the same if the run has made progress, that is if the next generation restores a later step than this one did. But
+    if a restore may be its cause, or a state was given up, a newer state on the way to the same failing step is no
+    progress.
+    """
+    signature = _signature(first, clear, restored=resume_step > 0) if first is not None else ""
+    if first is None or not signature:
+        return Streak()
+    step, before = first.cause.step, head.streak
+    new_steps = (step or 0) - head.recovery_step
+    is_comparable = bool(step) or first.cause.in_set_up or generation_ms <= SOON_MS
+    no_progress = resume_step <= head.recovery_step or bool(step and (before.after_restore or head.fallback.reason))
+    after_restore = head.recovery_step > 0 and signature != head.fallback.own_failure
+    if _is_again(signature, step, head) and is_comparable and no_progress:
+        is_late = before.is_late or new_steps > 0
+        return replace(before, count=before.count + 1, after_restore=after_restore, is_late=is_late)
+    after_restore = after_restore and new_steps <= NEAR_STEPS
+    return Streak(signature=signature, count=1, after_restore=after_restore, is_late=new_steps > 0)
+
+
+def _is_again(signature: str, step: int | None, head: Plan) -> bool:
+    """Return whether the last failure had the same signature.
+
+    The step is not compared if the program started by itself without our parts, because its first step is then not
+    known. After a direct restore the loop begins anew, so it comes to the same place that many steps later.
+    """
+    what = signature.rpartition(_STEP)[0]
+    if head.fallback.hands_off and not head.recovery_step:
+        return what == head.streak.signature.rpartition(_STEP)[0]
+    if head.fallback.direct and step and head.streak.signature == f"{what}{_STEP}{step - head.recovery_step}":
+        return True
+    return signature == head.streak.signature
+
+
+def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
+    """Return a text that is equal for equal failures at the same step, or "" if failures can not be compared.
+
+    A signal or a lost node says little by itself, so it counts only at a known step. Numbers in a message (ports,
+    process ids, addresses) are left out because they change. So is the rank, where which of several ranks is heard
+    first is chance. ``restored``: the next generation restores a state, so steps are counted from the start of the run,
+    not of the generation.
+    """
+    cause = first.cause
+    if cause.failure_class == "out_of_memory" and cause.step and not restored:
+        return ""  # a leak ends every generation after the same number of steps
+    if not clear:
+        what = "several workers, no clear cause"
+    elif cause.exception is not None:
+        lines = cause.exception.message.strip().splitlines()
+        what = f"{cause.exception.type_name}: {_NUMBER.sub('#', lines[0][:200]) if lines else ''}"
+    elif cause.rank is not None and cause.exit_status is not None:
+        if cause.exit_status < 0 and not cause.step:
+            return ""
+        what = f"rank {cause.rank} {cause.detail}"
+    elif cause.failure_class in _LOCALIZED and cause.step:
+        what = f"rank {cause.rank}"
+    elif cause.failure_class == "node_lost" and cause.step:
+        what = f"slot {first.slot}"
+    else:
+        return ""
+    failure_class = cause.failure_class if clear else "unknown"
+    return f"{failure_class} | {what}{_STEP}{cause.step}"
+
+
+def charged_node(first: FaultWitness | None, head: Plan, missing: frozenset[str]) -> ActiveNode | None:
+    """Return the node whose worker was at fault, None if no worker was."""
+    if first is None or first.weight == "secondary" or first.cause.rank is None:
+        return None
+    for node in head.active:
+        if node.node_id == first.cause.node_id and node.node_id not in missing:
+            return node
+    return None
+
+
+def next_strikes(
+    head: Plan, first: FaultWitness | None, charged: ActiveNode | None, run_ms: int, policy: Recovery
+) -> tuple[Strike, ...]:
+    """Return the strikes that still count, with a new one for the ``charged`` node if there is one."""
+    window_ms = int(policy.strikes_window_s * 1000)
+    kept = [s for s in head.strikes if run_ms - s.at_run_ms <= window_ms]
+    if charged is not None and first is not None and first.cause.failure_class in _STRIKING:
+        kept.append(Strike(node_id=charged.node_id, at_run_ms=run_ms))
+    return tuple(kept)

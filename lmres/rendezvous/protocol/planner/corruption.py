@@ -1,0 +1,190 @@
+"""Turn the differences that the vaults find between replicas (``lmres.gemini.protocol.certify``) into evidence.
+
+======= ============================================================ =================================================
+check   what was found                                               what follows
+======= ============================================================ =================================================
+state   replicas have different parameters or optimizer state        restore the newest state on which they agree
+replay  replicas computed a part of the model twice, and differ      restore the newest state that a replay verified
+once    one computation gave two results, and then the same again    an event; no rank is accused
+again   the same steps were repeated and now all replicas agree, so  replace the node if there is a standby
+        the ranks that differed the first time were wrong
+======= ============================================================ =================================================
+
+If a majority agrees, the node of the others is replaced too. Without a majority no node gets a strike or is
+quarantined. But a faulty device computes wrongly again when the steps are repeated. So if two replicas differ in a
+replay, a standby takes the higher slot of the two, as a third opinion. If they differ again, the node that stayed is
+wrong. If the part passes twice (``cleared``), the node that was replaced is wrong. If the policy says ``report``, there
+are only events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.view import View
+from lmres.scout.consensus import Opinion, judge, ranks
+from lmres.scout.hangs.localize import Suspect
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Charge:
+    """One piece of evidence to publish. The fields are those of ``Evidence``."""
+
+    cause: Cause
+    reaction: Literal["recover", "replace", "report"]
+    evict: bool = False
+    attributed: bool = False
+    trusted: tuple[int, int] | None = None
+
+
+def charges(
+    found: Mapping[str, Any], *, view: View, plan: Plan, me: Member, local_world_size: int, replace: bool
+) -> tuple[Charge, ...]:
+    """Return the evidence that follows from a vault's event.
+
+    ``found``: the fields of the event. ``plan``: of the generation that the event is about. ``replace``: the policy's
+    action is to replace nodes, not only to report.
+    """
+    check, step = found["check"], int(found["step"])
+    trusted = _trusted(found)
+    what = _what(found)
+
+    def accuse(rank: int, place: Plan, detail: str) -> Cause:
+        slot, local_rank = divmod(rank, local_world_size)
+        more = {"rank": rank, "local_rank": local_rank, "step": step}
+        return view.cause(place.active[slot], "silent_corruption", detail, **more)
+
+    if check == "again":
+        wrong = tuple(found["ranks"])
+        detail = (
+            f"had different parameters or optimizer state than {_right(found, wrong)};"
+            " when the steps were repeated, all ranks agreed with the others"
+        )
+        # The plan of the generation in which the difference was first seen.
+        place = next((p for p in view.plans_after(0) if p.origin == found["then"]), plan)
+        reaction: Literal["replace", "report"] = "replace" if replace else "report"
+        return tuple(
+            Charge(
+                cause=accuse(rank, place, detail),
+                reaction=reaction,
+                attributed=True,
+            )
+            for rank in _one_per_node(wrong, place, local_world_size)
+            if place.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
+        )
+    if check == "once":
+        detail = f"{ranks(found['ranks'])} got two different results in {what}, and then equal ones; no rank is accused"
+        return (Charge(cause=_nobody(me, detail, step), reaction="report"),)
+    before = view.get(Plan, plan.from_generation)
+    replaced = _replaced(plan, before)
+    if check == "cleared":
+        if before is None or replaced is None:
+            return ()
+        detail = f"differed in {what}; the difference is gone since another node has slot {replaced.slot}"
+        cause = accuse(replaced.slot * local_world_size, before, detail)
+        return (Charge(cause=cause, reaction="replace" if replace else "report", attributed=True),)
+    opinion = _spoilt(found) or judge(found["groups"])
+    if check == "replay" and not opinion.attributed and replaced is not None:
+        opinion = _third(found["groups"], replaced.slot, local_world_size) or opinion
+    doubt = _doubt(found, trusted)
+    if not opinion.attributed:
+        sides = " against ".join(ranks(group) for group in found["groups"])
+        detail = f"{sides} in {what}, after step {step}: it is not known which is wrong{doubt}"
+        two = check == "replay" and replace
+        suspects = tuple(
+            Suspect(node_id=plan.active[rank // local_world_size].node_id, rank=rank)
+            for group in found["groups"]
+            for rank in group
+            if two and rank // local_world_size < len(plan.active)
+        )
+        return (
+            Charge(
+                cause=_nobody(me, detail, step, suspects),
+                reaction="recover" if replace else "report",
+                evict=two,
+                trusted=trusted,
+            ),
+        )
+    detail = f"differs from {ranks(opinion.right)} in {what}{doubt}"
+    return tuple(
+        Charge(
+            cause=accuse(rank, plan, detail),
+            reaction="recover" if replace else "report",
+            evict=replace,
+            attributed=True,
+            trusted=trusted,
+        )
+        for rank in _one_per_node(opinion.wrong, plan, local_world_size)
+    )
+
+
+def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
+    """Return the node whose slot ``plan`` gave to another one for a third opinion, or None."""
+    if before is None or plan.failure_class != "silent_corruption" or plan.verdict != "inconclusive":
+        return None
+    changed = [old for old, new in zip(before.active, plan.active, strict=False) if old != new]
+    return changed[0] if len(changed) == 1 else None
+
+
+def _third(groups: Any, slot: int, local_world_size: int) -> Opinion | None:
+    """Return the verdict if the same two ranks differ again after one was replaced: the node that stayed is wrong."""
+    sides = [tuple(group) for group in groups]
+    new = [side for side in sides if any(rank // local_world_size == slot for rank in side)]
+    stayed = [side for side in sides if side not in new]
+    return Opinion(wrong=stayed[0], right=new[0]) if len(new) == 1 and len(stayed) == 1 else None
+
+
+def _spoilt(found: Mapping[str, Any]) -> Opinion | None:
+    """Return the ranks whose values are not finite while those of their replicas are. This needs no majority."""
+    wrong = tuple(found["ranks"]) if found["check"] == "state" else ()
+    right = tuple(sorted(rank for group in found["groups"] for rank in group if rank not in wrong))
+    return Opinion(wrong=wrong, right=right) if wrong and right else None
+
+
+def _trusted(found: Mapping[str, Any]) -> tuple[int, int] | None:
+    """Return the newest state (step, origin) that may be restored. None: no state is known to be good."""
+    trusted = found.get("trusted")
+    return None if trusted is None else (int(trusted[0]), int(trusted[1]))
+
+
+def _what(found: Mapping[str, Any]) -> str:
+    if found["check"] in ("state", "again"):
+        return "parameters that are not finite" if found["ranks"] else "parameters or optimizer state"
+    return f"the output of {found['what'].partition('|')[0]} for the same inputs"
+
+
+def _doubt(found: Mapping[str, Any], trusted: tuple[int, int] | None) -> str:
+    if found["check"] != "replay" or trusted is not None:
+        return ""
+    return "; no state is verified by replay, so the newest one is restored: it is unverified and may contain the error"
+
+
+def _right(found: Mapping[str, Any], wrong: tuple[int, ...]) -> str:
+    return ranks(sorted(rank for group in found["groups"] for rank in group if rank not in wrong))
+
+
+def _one_per_node(wrong: tuple[int, ...], plan: Plan, local_world_size: int) -> list[int]:
+    """Return the lowest of these ranks on each node."""
+    first: dict[int, int] = {}
+    for rank in sorted(wrong):
+        slot = rank // local_world_size
+        if slot < len(plan.active):
+            first.setdefault(slot, rank)
+    return list(first.values())
+
+
+def _nobody(me: Member, detail: str, step: int, suspects: tuple[Suspect, ...] = ()) -> Cause:
+    """Return a cause without a guilty node. ``suspects``: the ranks that differ, where a third opinion is wanted."""
+    return Cause(
+        failure_class="silent_corruption",
+        node_id="",
+        incarnation="",
+        host=me.host,
+        detail=detail,
+        step=step,
+        suspects=suspects,
+    )

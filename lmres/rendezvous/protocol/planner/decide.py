@@ -1,0 +1,676 @@
+"""Turn the records into the next plan and its reason. All agents get the same result from the same records.
+
+``decide`` is called after every change. It returns one of
+
+- ``Wait``: there is nothing to do, or something is missing (the reason says what);
+- ``Commit``: this plan should be committed; ``settle`` says how long to wait for more evidence first;
+- ``Finish``: every slot has ended with exit code 0.
+
+It checks in this order: Is the run over? Has every slot succeeded? Which slots are vacant (``vacancies.py``)? What was
+the first cause (``blame.py``)? Which state can be restored (``resume.py``)? Does the same failure keep coming back?
+Which standbys take the vacant slots? If nothing is wrong: Is a rehearsal due (``rehearsal.py``)?
+
+A node is blamed only on primary evidence, or on ambiguous evidence after every other active node has sent a heartbeat.
+A broken connection alone blames no node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TypeAlias
+
+from lmres.errors import ExitCode
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol import hang_reports, pausing, rehearsal
+from lmres.rendezvous.protocol import preemption as leaving
+from lmres.rendezvous.protocol.plan import (
+    ActiveNode,
+    Fallback,
+    Plan,
+    Streak,
+)
+from lmres.rendezvous.protocol.planner import blame
+from lmres.rendezvous.protocol.planner import fallback as ladder
+from lmres.rendezvous.protocol.planner.planning import (
+    Case,
+    Settle,
+    active_nodes,
+    aside_notice,
+    named,
+    recovery_plan,
+    resumed,
+    settle_time,
+    stop_plan,
+)
+from lmres.rendezvous.protocol.planner.resume import (
+    Checkpointing,
+    Known,
+    Resume,
+    is_inherited,
+    newest_in_part,
+    newest_trusted,
+    resume,
+    unknown,
+    untold,
+)
+from lmres.rendezvous.protocol.planner.vacancies import (
+    SlotChanges,
+    Vacancy,
+    assign,
+    candidates,
+    merged,
+    missing,
+    struck,
+)
+from lmres.rendezvous.protocol.records import Declined, Done, Finished, Rehearsal, RunConfig
+from lmres.rendezvous.protocol.view import View
+
+_OFF = Checkpointing()
+SHORT_MS = 10_000
+"""A generation that starts from nothing counts as a loss if it ran at least this long. Used where its steps are not
+known."""
+_MAX_NAMED = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observed:
+    """What this agent knows from its own clock, as facts.
+
+    - ``unconfirmed``: active nodes without a heartbeat since the evidence arrived.
+    - ``silent``: nodes whose heartbeat is late, but whose lease has not expired.
+    - ``unreadable``: nodes whose registration can not be read, but whose lease has not expired.
+    - ``late``: active nodes that did not become ready in time.
+    - ``generation_ms``: how long the newest generation has lasted.
+    - ``wait_over``: the time limit for a standby to join is over.
+    - ``holdings_overdue``: members that did not report in time what state they hold.
+    - ``state_overdue``: the time limit for learning whether there is any state is over.
+    - ``sightings_overdue``: nodes that did not report in time what their workers are doing.
+    - ``pause_overdue``: the time limit for pausing the workers is over.
+    - ``step``: the newest step in the leases of active nodes.
+    - ``abandoned``: an optional replacement that was given up a moment ago.
+    - ``leaving``: the part of leaving that there is still time for, where nodes were told to end.
+    - ``healthy_overdue``: healthy nodes did not join in time for the first generation.
+    """
+
+    unconfirmed: frozenset[str] = frozenset()
+    silent: frozenset[str] = frozenset()
+    unreadable: frozenset[str] = frozenset()
+    late: frozenset[str] = frozenset()
+    generation_ms: int = 0
+    wait_over: bool = False
+    holdings_overdue: frozenset[str] = frozenset()
+    state_overdue: bool = False
+    sightings_overdue: frozenset[str] = frozenset()
+    pause_overdue: bool = False
+    step: int = 0
+    abandoned: str = ""
+    leaving: leaving.Phase = "gather"
+    healthy_overdue: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wait:
+    """Commit no plan yet.
+
+    - ``for_standby``: training has stopped until a standby joins.
+    - ``for_state``: no state is known, but a node or the directory may have one and does not answer.
+    - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
+    - ``unseen``: nodes that have not reported what their workers are doing.
+    - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
+    - ``declined``: a rehearsal can not take place; this record is to be written.
+    - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
+    - ``going``: nodes that were told to end, and may end now.
+    """
+
+    reason: str
+    for_standby: bool = False
+    for_state: bool = False
+    freeze: bool = False
+    untold: tuple[str, ...] = ()
+    unseen: tuple[str, ...] = ()
+    pause: bool = False
+    pause_at: int | None = None
+    declined: Declined | None = None
+    abandoned: str = ""
+    going: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Commit:
+    """Commit this plan. ``pause``: workers stay paused until then. ``rehearsals``: unless one of these is declined."""
+
+    plan: Plan
+    settle: Settle
+    pause: bool = False
+    rehearsals: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finish:
+    """End the run with this record."""
+
+    record: Finished
+
+
+Decision: TypeAlias = Wait | Commit | Finish
+
+
+def decide(
+    view: View,
+    policy: Recovery,
+    observed: Observed,
+    checkpointing: Checkpointing = _OFF,
+    *,
+    watched: bool = False,
+) -> Decision:
+    """Return the next step for these records. Raises nothing; unreadable records count as absent.
+
+    ``watched``: agents can report what their workers are doing.
+    """
+    config, head = view.config, view.head()
+    if config is None:
+        return Wait(reason="the run has no configuration yet")
+    if view.finished is not None:
+        return Wait(reason="the run is over")
+    stop = view.stop_request()
+    if head is None and stop is not None:
+        reason = f"stopped by the operator before it started: {stop.reason}"
+        return _never_started(reason, ExitCode.TRAINING_FAILED)
+    rules = _Rules(
+        view=view,
+        config=config,
+        policy=policy,
+        observed=observed,
+        checkpointing=checkpointing,
+        watched=watched,
+    )
+    if head is None:
+        return _start(rules)
+    if head.action == "stop":
+        return Wait(reason=f"the run was stopped: {head.reason}")
+    unclear = ", ".join(n.node_id for n in head.active if n.node_id in observed.unreadable)
+    if unclear:  # a live agent repairs its registration with its next heartbeat
+        return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
+    spare, others_wait = len(candidates(view, ())), policy.on_no_standby != "fail"
+    parting = leaving.farewell(view, head, spare=spare, phase=observed.leaving, others_wait=others_wait)
+    if parting is not None:
+        return _part(rules, head, parting)
+    done = view.by_node(Done, head.generation)
+    if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in head.active):
+        reason = f"all {len(head.active)} nodes of generation {head.generation} ended with exit code 0"
+        return Finish(record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=head.generation))
+    return _recover(rules, head, frozenset(done))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Rules:
+    """The input of a decision."""
+
+    view: View
+    config: RunConfig
+    policy: Recovery
+    observed: Observed
+    checkpointing: Checkpointing
+    watched: bool
+    _known: list[Known] = field(default_factory=list)
+
+    def wait_for_holdings(self, head: Plan | None, silent: frozenset[str] = frozenset()) -> Wait | None:
+        """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
+        but = self.observed.holdings_overdue | silent
+        names = untold(self.view, head, but) if self.checkpointing.enabled else ()
+        if not names:
+            return None
+        return Wait(reason=f"waiting for reports on saved state from {', '.join(names)}", freeze=True, untold=names)
+
+    def wait_for_state(self, head: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
+        """Return a ``Wait``, and in the end a stop, if a node may have a state that is not known.
+
+        ``needed``: only these nodes count.
+        """
+        found = unknown(self.view, self.known(head))
+        names = sorted(n for n in found if needed is None or n in needed)
+        if not names:
+            return None
+        what = "; ".join(f"{n} {found[n]}" for n in names[:_MAX_NAMED])
+        what += f"; and {len(names) - _MAX_NAMED} more nodes" if len(names) > _MAX_NAMED else ""
+        place = f" in {self.checkpointing.directory}" if head is None else ""
+        if not self.observed.state_overdue:
+            reason = f"waiting to learn which state there is{place}: {what}"
+            return Wait(reason=reason, for_state=True, freeze=True, untold=untold(self.view, head, frozenset()))
+        reason = f"it is still not known which state there is{place}: {what}; start the job again when that is repaired"
+        if head is None:
+            return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
+        plan = stop_plan(head, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak)
+        return Commit(plan=_keeping(self, head, plan, self.resume(head, head.active), 0), settle="now")
+
+    def wait_for_pause(self, head: Plan, why: str) -> Wait | None:
+        """Return a ``Wait`` if some workers have not yet stopped at the common step."""
+        moving = () if self.observed.pause_overdue else pausing.moving(self.view, head)
+        if not moving:
+            return None
+        reason = f"{why}; first all workers stop at the same step; waiting for those of {', '.join(moving)}"
+        return Wait(reason=reason, pause=True)
+
+    def resume(self, head: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
+        """Return what these nodes can restore, None where states are not kept.
+
+        ``by_itself``: the program starts by itself, and no captured state is used, now or later.
+        """
+        if not self.checkpointing.enabled:
+            return None
+        trusted = newest_trusted(self.view, head) if head is not None else None
+        return resume(self.view, self.config, head, active, self.known(head), trusted=(0, 0) if by_itself else trusted)
+
+    def known(self, head: Plan | None) -> Known:
+        """Return the reports of the vaults, counted only once for each decision."""
+        if not self._known:
+            self._known.append(Known.of(self.view, head))
+        return self._known[0]
+
+
+def _never_started(reason: str, code: ExitCode) -> Finish:
+    return Finish(record=Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0))
+
+
+def _anew(rules: _Rules) -> str:
+    directory = rules.checkpointing.directory
+    ways = f"use another --rdzv-id or checkpoint.durable.directory, or move the run's folder out of {directory}"
+    return f"to start anew, {ways}"
+
+
+def _refusal(rules: _Rules, why: str) -> str:
+    """Return the last message of a new job that can not continue from the files under its id."""
+    return f"the job can not continue from the files under its id, which are untouched; {_anew(rules)}. Cause: {why}"
+
+
+def _check_files(rules: _Rules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:
+    """Return why a new job does not start yet, or not at all. Only files can hold the state of an earlier job."""
+    unreadable = rules.known(None).stock.unreadable
+    if unreadable:
+        node_id = min(unreadable)
+        return _never_started(_refusal(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION)
+    # A node with a slot must read its state there. A standby matters only if no other node has found one.
+    return rules.wait_for_state(None, {n.node_id for n in active} if state.step else None)
+
+
+def _start(rules: _Rules) -> Decision:
+    view, min_nodes = rules.view, rules.config.min_nodes
+    usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
+    ready = [m for m in usable if view.unfit_reason(m.node_id) is None]
+    unhealthy = [m for m in usable if m not in ready]
+    reason = f"{len(ready)} nodes have joined, {min_nodes} are needed"
+    if len(ready) < min_nodes:
+        names = ", ".join(m.node_id for m in ready) or "none"
+        reason = f"{len(ready)} of {min_nodes} nodes have joined ({names})"
+        reason += "".join(f"; {m.node_id} is unhealthy ({view.unfit_reason(m.node_id)})" for m in unhealthy)
+        if len(usable) < min_nodes or not rules.observed.healthy_overdue:
+            return Wait(reason=reason, freeze=True)
+        # Training on unhealthy nodes is better than not training.
+        reason += "; no healthy node has joined, so the run starts with these"
+        ready += unhealthy
+    waits = rules.wait_for_holdings(None)
+    if waits is not None:
+        return waits
+    active = active_nodes(ready[:min_nodes])
+    state, fallback = rules.resume(None, active), Fallback()
+    has_files = rules.checkpointing.directory is not None
+    hindrance = _check_files(rules, active, state) if state is not None and has_files else None
+    if hindrance is not None:
+        return hindrance
+    if state is not None and state.refused and rules.policy.on_no_standby == "shrink":
+        state = rules.resume(None, active, by_itself=True)
+        reason_to_begin = "the states in files are of a group of another size, and stay there"
+        fallback = Fallback(reason=reason_to_begin, begins_again=True)
+    if state is not None and state.lost:
+        return _never_started(_refusal(rules, state.words), ExitCode.BAD_CONFIGURATION)
+    plan = Plan(
+        plan_id="",
+        generation=1,
+        from_generation=0,
+        action="start",
+        failure_class="none",
+        active=active,
+        standby=tuple(m.node_id for m in ready[min_nodes:]),
+        quarantined=(),
+        reason=reason,
+        recovery_source={str(i): "none" for i in range(min_nodes)},
+        dismissed={},
+        origin=1,
+        fallback=fallback,
+        is_new_job=state is not None and state.step > 0,
+    )
+    return Commit(plan=named(resumed(plan, state)), settle="now")
+
+
+def _part(rules: _Rules, head: Plan, parting: leaving.Farewell) -> Decision:
+    """Decide for nodes that leave without a replacement.
+
+    No step is lost if all workers first pause at the same step and its state is kept.
+    """
+    if parting.gathering:
+        return Wait(reason=parting.reason)
+    view, observed, kept = rules.view, rules.observed, rules.checkpointing
+    made = max(observed.step, head.recovery_step)
+    has_use = made > head.recovery_step and (kept.directory is not None if parting.whole else kept.enabled)
+    broken = bool(blame.witnesses(view, head, frozenset(view.by_node(Done, head.generation))))
+    pause = has_use and not broken and observed.leaving in ("gather", "pause") and pausing.is_possible(view, head)
+    moving = rules.wait_for_pause(head, parting.reason) if pause else None
+    if moving is not None:
+        return moving
+    if not parting.whole:
+        return Wait(
+            reason=f"{parting.reason}; not enough standbys are there to take over", pause=pause, going=parting.nodes
+        )
+    plan = stop_plan(head, parting.reason, ExitCode.TRAINING_FAILED, None, head.streak)
+    if kept.directory is None:
+        return Commit(plan=named(replace(plan, reason=plan.reason + leaving.loss_notice(made))), settle="now")
+    waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None
+    if waits is not None:
+        return replace(waits, pause=pause)
+    plan = _keeping(rules, head, plan, rules.resume(head, head.active), made, is_asked=True)
+    return Commit(plan=plan, settle="now", pause=pause)
+
+
+def _keeping(rules: _Rules, head: Plan, plan: Plan, state: Resume | None, made: int, *, is_asked: bool = False) -> Plan:
+    """Return the stop plan with the orders that keep the newest state. ``is_asked``: say so even if there is none.
+
+    The state from which the next run continues goes to the directory. Without a directory it is set aside. So is a
+    newer one that is banned, and one that only a silent node could complete.
+    """
+    if state is None:
+        return plan
+    newest = state.newest or (newest_in_part(rules.known(head)) if state.silence else None)
+    has_directory = rules.checkpointing.directory is not None
+    if has_directory and (is_asked or (state.step and not is_inherited(rules.view, head, made))):
+        plan = _with_files(rules, head, plan, state, made)
+    aside = _unless_kept(newest, state if has_directory else None)
+    if aside is not None:
+        notice = aside_notice(aside) + ("" if state.newest else ", as far as the nodes have it")
+        plan = replace(plan, set_aside=aside, reason=f"{plan.reason}; {notice}")
+    return named(plan)
+
+
+def _unless_kept(newest: tuple[int, int] | None, kept: Resume | None) -> tuple[int, int] | None:
+    """Return the state to set aside: the newest one, unless the run continues from it."""
+    return None if kept is not None and newest == (kept.step, kept.from_origin) else newest
+
+
+def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume, made: int) -> Plan:
+    """Return the stop plan with the order to write this state to files, from which the next run continues."""
+    directory, size = rules.checkpointing.directory, rules.config.local_world_size
+    assert directory is not None
+    homes = {n.slot * size + i: n.node_id for n in head.active for i in range(size)}
+    return leaving.with_files(
+        plan,
+        state,
+        rules.known(head).held,
+        homes=homes,
+        silent=[n for n in untold(rules.view, head, frozenset()) if n in homes.values()],
+        directory=directory,
+        made=made,
+    )
+
+
+def _run_on(rules: _Rules, head: Plan) -> Decision:
+    """Decide for a generation in which nothing is wrong."""
+    at_step = rehearsal.appointment(rules.view, head, rules.policy.rehearse_at_step)
+    request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
+    if request is not None:
+        return _rehearse(rules, head, request)
+    can_pause = rules.checkpointing.enabled and not rules.checkpointing.is_replica
+    return Wait(reason=f"generation {head.generation} is running", pause_at=at_step if can_pause else None)
+
+
+def _rehearse(rules: _Rules, head: Plan, request: Rehearsal) -> Decision:
+    """Restart the workers at the step at which all of them are paused, or decline."""
+    view, why = rules.view, f"a rehearsal of the way back ({request.reason})"
+
+    def decline(reason: str) -> Wait:
+        # Paused workers go on only after the record is written, because another agent may commit the plan first.
+        declined = Declined(number=request.number, reason=reason)
+        is_paused = pausing.reach(view, head) > 0
+        return Wait(reason=f"generation {head.generation} is running", pause=is_paused, declined=declined)
+
+    if obstacle := rehearsal.obstacle(view, head, rules.checkpointing):
+        return decline(obstacle)
+    if moving := pausing.moving(view, head):
+        late = f"the workers of {', '.join(moving)} did not stop at a step with their state saved in time"
+        return rules.wait_for_pause(head, why) or decline(late)
+    waits = rules.wait_for_holdings(head, rules.observed.silent - {n.node_id for n in head.active})
+    if waits is not None:
+        return replace(waits, pause=True)
+    step, state = pausing.target(view, head), rules.resume(head, head.active)
+    if state is None or state.step != step:
+        return decline(f"the state is not protected: step {step} could not be restored by all ranks")
+    case = Case(
+        first=None,
+        final=True,
+        clear=True,
+        charged=None,
+        strikes=head.strikes,
+        streak=Streak(),
+        run_ms=head.run_ms + rules.observed.generation_ms,
+        vacancies=[],
+        state=state,
+        fallback=Fallback(own_failure=head.fallback.own_failure),
+    )
+    plan = recovery_plan(view, head, case, head.active, assign(view, head, (), ()))
+    plan = replace(plan, reason=why, rehearsal=True, steps_made=step)
+    return Commit(plan=named(resumed(plan, state)), settle="now", pause=True, rehearsals=(request.number,))
+
+
+def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
+    view, policy, observed = rules.view, rules.policy, rules.observed
+    found = blame.witnesses(view, head, done) + blame.late_witnesses(view, head, observed.late)
+    vacancies = missing(view, head, found)
+    needed = [v for v in vacancies if v.node.node_id not in done]
+    alarm = hang_reports.alarmed(view, head) if rules.watched else None
+    if not found and not needed and alarm is None:
+        return _run_on(rules, head)
+    first = blame.first_cause(found)
+    if rules.watched and (first is None or first.weight != "primary"):
+        seen = _look(rules, head, done, is_vague=first is not None)
+        if isinstance(seen, Wait):
+            return seen
+        found += seen
+        first = blame.first_cause(found)
+        if not found and not needed:
+            return Wait(reason=f"generation {head.generation} is running; a rank is slow, and may be")
+    vague = first is not None and first.weight != "primary"
+    unheard = observed.unconfirmed - {v.node.node_id for v in vacancies if v.hard}
+    if vague and unheard:
+        names = ", ".join(sorted(unheard))
+        return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat of {names}", freeze=True)
+    final = any(
+        w.fit or w.slot is not None for w in found
+    )  # otherwise all are late nodes, which may still become ready
+    silent = observed.silent - {n.node_id for n in head.active}
+    waits = rules.wait_for_holdings(head, silent) if final else None
+    if waits is not None:
+        return waits
+    state = rules.resume(head, head.active)
+    run_ms = head.run_ms + observed.generation_ms
+    clear = blame.is_clear(first, found)
+    streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
+    rung = _next_rung(rules, head, first, streak, state)
+    if (
+        first is not None
+        and rung.is_counted
+        and ladder.has_no_progress(first.cause, streak, limit=policy.no_progress_limit)
+    ):
+        reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
+        plan = stop_plan(head, reason, ExitCode.NO_PROGRESS, first.cause, streak, clear=clear)
+        return Commit(plan=_keeping(rules, head, plan, state, _made(rules, head, first)), settle="brief")
+    lost = frozenset(v.node.node_id for v in vacancies if v.hard)
+    charged = blame.charged_node(first, head, lost) if rung.is_counted else None
+    strikes = blame.next_strikes(head, first, charged if clear else None, run_ms, policy)
+    vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
+    return _fill(
+        rules,
+        head,
+        Case(
+            first=first,
+            final=final,
+            clear=clear,
+            charged=charged,
+            strikes=strikes,
+            streak=rung.streak,
+            run_ms=run_ms,
+            vacancies=vacancies,
+            state=state,
+            fallback=rung.fallback,
+        ),
+    )
+
+
+def _next_rung(
+    rules: _Rules, head: Plan, first: blame.FaultWitness | None, streak: Streak, state: Resume | None
+) -> ladder.Rung:
+    cause = first.cause if first is not None else None
+    if ladder.is_consequence(head, cause):
+        return ladder.same_rung(head)
+    if state is None:
+        return ladder.Rung(fallback=Fallback(), streak=streak)
+    limit, exact = rules.policy.no_progress_limit, rules.checkpointing.exact
+    return ladder.next_rung(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
+
+
+def _made(rules: _Rules, head: Plan, first: blame.FaultWitness | None) -> int:
+    """Return the number of steps that the run has completed."""
+    return max(rules.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
+
+
+def _look(rules: _Rules, head: Plan, done: frozenset[str], *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
+    """Find the cause in the workers' own progress marks, if there is an alarm or the evidence is vague (``is_vague``).
+
+    An alarm alone does not freeze the vaults, because it may be withdrawn.
+    """
+    alarm = hang_reports.alarmed(rules.view, head)
+    if alarm is None and not is_vague:
+        return []
+    names = tuple(n for n in hang_reports.unseen(rules.view, head, done) if n not in rules.observed.sightings_overdue)
+    if names:
+        what = "workers lost the connection to a peer" if is_vague else "a worker makes no progress"
+        reason = f"{what}; waiting for reports on the workers of {', '.join(names)}"
+        return Wait(reason=reason, freeze=is_vague, unseen=names)
+    found = hang_reports.localized(rules.view, head)
+    if found.excused or (is_vague and found.failure_class != "collective_desync"):
+        return []
+    return [hang_reports.witness(rules.view, head, found)]
+
+
+def _fill(rules: _Rules, head: Plan, case: Case) -> Decision:
+    """Decide what happens to the vacant slots, and wait for what the plan needs."""
+    view, observed = rules.view, rules.observed
+    slots = assign(view, head, case.vacancies, observed.silent)
+    made = _made(rules, head, case.first)
+    pause = False
+    if case.first is None:
+        waits = _put_off(rules, slots, made)
+        pause = waits is None and rules.checkpointing.enabled and pausing.is_possible(view, head)
+        if pause:
+            waits = rules.wait_for_pause(head, slots.filled[0].reason)
+        if waits is not None:
+            return waits
+    elif slots.empty and not _can_shrink(rules, head, slots):
+        return _no_standby(head, rules, case, slots.empty, made)
+    used = {n.node_id for n in head.active} | {m.node_id for m in slots.chosen.values()}
+    waits = rules.wait_for_holdings(head, observed.silent - used)
+    if waits is not None:
+        return replace(waits, pause=pause)
+    return _restart(rules, head, case, slots, made, pause=pause)
+
+
+def _put_off(rules: _Rules, slots: SlotChanges, made: int) -> Wait | None:
+    """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
+    if slots.empty or not slots.filled:
+        wanted = (slots.kept or slots.empty)[0]
+        return Wait(reason=f"{wanted.reason}; training goes on until a standby joins", for_standby=False)
+    why = ""
+    if not slots.is_wanted and not rules.checkpointing.enabled and made:
+        why = _all_lost(made)
+    elif rules.observed.abandoned == slots.wish:
+        why = "too much would be lost"
+    return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}") if why else None
+
+
+def _can_shrink(rules: _Rules, head: Plan, slots: SlotChanges) -> bool:
+    """Return whether the other nodes go on without the empty slots."""
+    is_allowed = rules.policy.on_no_standby == "shrink" and not any(v.dismissed for v in slots.empty)
+    return is_allowed and len(slots.empty) < len(head.active)
+
+
+def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
+    """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
+    active, has_failed = slots.nodes_after(head), bool(case.fallback.reason)
+    if slots.empty and not has_failed:
+        reason = f"the captured states fit a group of {len(head.active)} nodes, not of {len(active)}"
+        case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
+    state = case.state if active == head.active or slots.empty else rules.resume(head, active)
+    newest = state.newest if state is not None else None
+    if state is not None and not state.step and (state.lost or made):
+        waits = rules.wait_for_holdings(head) or (rules.wait_for_state(head) if case.first is not None else None)
+        if waits is not None:
+            return waits
+    if state is not None and state.lost and not case.fallback.reason:
+        if case.first is None:
+            reason = f"{slots.filled[0].reason}; training goes on, because {state.words}"
+            return Wait(reason=reason, abandoned=slots.wish)
+        case = replace(case, fallback=replace(case.fallback, reason=state.words))
+    if case.fallback.reason:
+        end = _end_instead(rules, head, case, made, has_failed=has_failed, shrinks=bool(slots.empty))
+        if end is not None:
+            return end
+        state = rules.resume(head, active, by_itself=True)
+    if state is None or not state.step:
+        if case.first is None and not slots.is_wanted and made:
+            reason = f"{slots.filled[0].reason}; training goes on, because {_all_lost(made)}"
+            return Wait(reason=reason, abandoned=slots.wish)
+        if state is not None:
+            again = made > 0 or rules.observed.generation_ms >= SHORT_MS
+            case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
+    plan = recovery_plan(rules.view, head, case, active, slots)
+    is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, head, max(made, state.step))
+    plan = replace(plan, steps_made=made, set_aside=_unless_kept(newest, state), is_new_job=is_new_job)
+    return Commit(plan=named(resumed(plan, state)), settle=settle_time(rules.view, case, slots), pause=pause)
+
+
+def _all_lost(made: int) -> str:
+    return f"no state is kept: all {made} steps would be made again"
+
+
+def _end_instead(rules: _Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
+    """Return the last plan of a run that may not go on without its state. ``has_failed``: the way back has."""
+    cause = case.first.cause if case.first is not None else None
+    is_new_job = (has_failed or not shrinks) and is_inherited(rules.view, head, made)
+    exact = rules.checkpointing.exact
+    code = ladder.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
+    if code is None:
+        return None
+    reason = case.fallback.reason
+    if code == ExitCode.TRAINING_FAILED:
+        reason += f"; the run is ended after step {made}, because workers.resume is exact"
+    elif code == ExitCode.BAD_CONFIGURATION:
+        reason = _refusal(rules, reason)
+    plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
+    return Commit(plan=_keeping(rules, head, plan, case.state, made), settle="window")
+
+
+def _no_standby(head: Plan, rules: _Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
+    """Wait for a standby, or end the run. The newest state is then written to files."""
+    what = "; ".join(v.reason for v in empty)
+    code = ExitCode.TRAINING_FAILED
+    settle: Settle = "window"
+    if any(v.dismissed for v in empty):
+        reason, settle = f"{what}, and no standby is there to take over", "brief"
+    elif rules.policy.on_no_standby == "fail":
+        reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
+    elif rules.observed.wait_over:
+        reason, code, settle = f"{what}; no standby came within join_timeout", ExitCode.INFRASTRUCTURE_LOST, "now"
+    else:
+        return Wait(reason=f"{what}; waiting for a standby to join", for_standby=True, freeze=case.final)
+    cause = case.first.cause if case.first is not None else None
+    plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
+    waits = rules.wait_for_holdings(head, rules.observed.silent) if made else None
+    return waits or Commit(plan=_keeping(rules, head, plan, case.state, made, is_asked=made > 0), settle=settle)

@@ -1,0 +1,185 @@
+"""Choose how the workers start after a failure, so that a good state is given up last, and never without a copy.
+
+======== ========================================================= ====================================================
+failures what the workers do                                       when
+======== ========================================================= ====================================================
+0, 1     repeat the loop up to the state's step and restore it     after every failure, and once more if that has failed
+2        restore the same state at the first forward (``direct``)  the way back has failed twice
+3        start as under plain torchrun, from the program's own     ``direct`` has failed too, or the state does not fit
+         checkpoint if it has one; the state is set aside in files the program
+======== ========================================================= ====================================================
+
+A way back has failed if the workers fail before their first new step. That spends no restart. A new step sets the count
+back to 0. A later failure that follows each restore at the same step leads to the last row at once: ``direct`` would
+only run the whole loop again on trained weights.
+
+A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
+restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
+an error in the program's set-up. Before an own failure ends the run with "no progress" (exit code 76), one attempt runs
+with nothing captured or watched in the workers (``hands_off``). Failures from outside (SIGKILL, a lost host, a stopped
+process) blame neither the program nor the way back, unless they keep coming.
+"""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import dataclass, replace
+
+from lmres.errors import ExitCode
+from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
+
+NO_WAY_BACK = "lmres.errors.ResumeError"
+"""The exception type in the report of a worker that could not restore its state in this attempt."""
+MISMATCH = "lmres.errors.StateMismatch"
+"""That of a worker whose parameters have other names or shapes than those in the state."""
+NOT_EXACT = "lmres.errors.NotExact"
+"""That of a worker that would differ from a clean run, which the policy forbids."""
+DAMAGED = "lmres.errors.StateError"
+"""That of a worker that found no complete copy of its state."""
+_STATE_LOST = "lmres.quorum.epoch.StateLost"
+"""That of a worker that must begin again, because all other replicas do."""
+DIRECT_AFTER = 2
+MAX_FAILURES = 3
+"""After this many failed ways back in a row, the state is given up."""
+OUTSIDE_FACTOR = 5
+"""The limit for equal failures is this many times higher for failures from outside. They still count, because the
+kernel may kill a program that needs too much memory, and this can not always be detected."""
+_FROM_OUTSIDE = frozenset({"node_lost", "node_unhealthy", "drain", "straggler", "silent_corruption", "store_lost"})
+_SIGNALS_FROM_OUTSIDE = frozenset({-signal.SIGKILL, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rung:
+    """How the next generation starts.
+
+    ``is_counted``: the failure is the program's or its node's, so it spends a restart and may end the run.
+    """
+
+    fallback: Fallback
+    streak: Streak
+    is_counted: bool = True
+
+
+def next_rung(
+    head: Plan, cause: Cause | None, streak: Streak, state: tuple[int, int], *, limit: int, exact: bool = False
+) -> Rung:
+    """Return how the workers start after this first cause; None if nothing has failed.
+
+    ``streak`` includes this failure. ``state``: step and origin of the newest restorable state. ``limit``: the number
+    of equal failures after which the run ends. ``exact``: the policy allows no direct restore.
+    """
+    before = head.fallback
+    has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > head.recovery_step
+    failures = 0 if has_stepped else before.failures
+    same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
+    if cause is None or (cause.in_set_up and head.recovery_step and not _is_ours(cause)):
+        return Rung(fallback=same, streak=streak)  # no state has been touched
+    if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
+        # The agent has banned that state. The older one gets all attempts.
+        return Rung(fallback=Fallback(own_failure=before.own_failure), streak=Streak(), is_counted=False)
+    follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
+    is_repeated = follows_restores and streak.count >= max(2, limit - 1)
+    if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and head.recovery_step):
+        failures = MAX_FAILURES - 1  # another attempt would end in the same way
+    elif failures >= MAX_FAILURES or not way_back_failed(head, cause, streak, limit=limit):
+        return Rung(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
+    return _one_down(head, cause, streak, failures + 1, exact=exact)
+
+
+def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit: int) -> Fallback:
+    if is_from_outside(cause) or not streak.count:
+        return same
+    own = same.own_failure if streak.after_restore else streak.signature
+    return replace(same, own_failure=own, hands_off=streak.count == limit - 1)
+
+
+def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> Rung:
+    """Return the rung after a failed way back, which is number ``failures`` in a row."""
+    own, was_back = head.fallback.own_failure, came_back(cause, streak)
+    # Failed ways back do not interrupt the count of the program's own failure, or the two would take turns for ever.
+    own_streak = head.streak if own and head.streak.signature == own else None
+    if failures < MAX_FAILURES:
+        is_last = failures >= DIRECT_AFTER
+        fallback = Fallback(
+            failures=failures, direct=is_last and not exact, hands_off=is_last and exact and was_back, own_failure=own
+        )
+        return Rung(fallback=fallback, streak=own_streak or streak, is_counted=False)
+    if was_back:  # if it comes once more without a restore and without our parts, the run ends
+        reason = f"the same failure follows each restore: {cause.headline()}"
+        fallback = Fallback(reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or own)
+        return Rung(fallback=fallback, streak=streak, is_counted=False)
+    if _is_ours(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
+        cause = replace(cause, detail=cause.exception.message)  # the detail has only its beginning
+    reason = cause.headline()
+    if not _has_raised(cause, MISMATCH):
+        reason = f"returning to step {head.recovery_step} failed: {reason}"
+    elif "does not fit" not in reason:
+        reason = f"the state of step {head.recovery_step} does not fit the program: {reason}"
+    fallback = Fallback(reason=reason, failures=failures, own_failure=own)
+    return Rung(fallback=fallback, streak=own_streak or Streak(), is_counted=False)
+
+
+def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
+    """Return whether the workers failed before their first new step, and not for a reason of the program's own."""
+    if _has_raised(cause, NO_WAY_BACK):
+        return True
+    is_early = cause.on_way_back if cause.step is None else cause.step <= head.recovery_step
+    if not head.recovery_step or not is_early:
+        return False
+    if is_from_outside(cause):
+        return cause.on_way_back and streak.count >= limit
+    return (streak.after_restore and not streak.is_late) or not streak.count
+
+
+def came_back(cause: Cause, streak: Streak) -> bool:
+    """Return whether the state had been restored when the program failed, so that it fits the program."""
+    return (streak.is_late or not cause.on_way_back) and not _is_ours(cause)
+
+
+def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job: bool) -> ExitCode | None:
+    """Return the exit code of a run that must end instead of giving up its state, None if it goes on.
+
+    ``cause``: the failure of the last way back, None if no state is left. ``is_new_job``: the job found this state in
+    files and has made no step; it is refused only if the files are at fault.
+    """
+    if _has_raised(cause, NOT_EXACT):
+        return ExitCode.TRAINING_FAILED
+    if not exact and not is_new_job:
+        return None
+    if cause is not None and (not _is_ours(cause) if is_new_job else came_back(cause, streak)):
+        return ExitCode.NO_PROGRESS
+    return ExitCode.BAD_CONFIGURATION if is_new_job else ExitCode.TRAINING_FAILED
+
+
+def is_consequence(head: Plan, cause: Cause | None) -> bool:
+    """Return whether a worker has ended only because all replicas begin again. The second time in a row counts."""
+    return _has_raised(cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
+
+
+def same_rung(head: Plan) -> Rung:
+    """Return the rung of the newest plan again. What was captured since then is not given up."""
+    fallback = replace(head.fallback, reason="", begins_again=False, steps_made=0)
+    return Rung(fallback=fallback, streak=head.streak, is_counted=False)
+
+
+def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
+    """Return whether the run ends because this failure came too often without a new step.
+
+    ``limit``: for failures of the program itself.
+    """
+    return streak.count >= (limit * OUTSIDE_FACTOR if is_from_outside(cause) else limit)
+
+
+def _has_raised(cause: Cause | None, type_name: str) -> bool:
+    return cause is not None and cause.exception is not None and cause.exception.type_name == type_name
+
+
+def _is_ours(cause: Cause) -> bool:
+    return any(_has_raised(cause, name) for name in (NO_WAY_BACK, MISMATCH, NOT_EXACT, DAMAGED))
+
+
+def is_from_outside(cause: Cause) -> bool:
+    """Return whether neither the program nor our parts in it caused the failure."""
+    if cause.failure_class == "out_of_memory":
+        return False
+    return cause.failure_class in _FROM_OUTSIDE or cause.exit_status in _SIGNALS_FROM_OUTSIDE

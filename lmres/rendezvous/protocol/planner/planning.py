@@ -1,0 +1,207 @@
+"""Write the next plan of a run: who holds which slot, what is restored, and why.
+
+What a recovery is about was found by ``decide``; nothing is decided here but how long to wait for more evidence.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from lmres.errors import ExitCode
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import Action, ActiveNode, Cause, Fallback, Plan, Quarantined, Streak, Strike
+from lmres.rendezvous.protocol.planner.blame import FaultWitness
+from lmres.rendezvous.protocol.planner.resume import Resume
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, active_node, to_be_replaced
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.view import View
+
+Settle = Literal["now", "brief", "window"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Case:
+    """The facts of one recovery.
+
+    ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
+    restore. ``fallback``: what the next generation gives up.
+    """
+
+    first: FaultWitness | None
+    final: bool
+    clear: bool
+    charged: ActiveNode | None
+    strikes: tuple[Strike, ...]
+    streak: Streak
+    run_ms: int
+    vacancies: list[Vacancy]
+    state: Resume | None
+    fallback: Fallback
+
+
+def recovery_plan(
+    view: View,
+    head: Plan,
+    case: Case,
+    active: tuple[ActiveNode, ...],
+    slots: SlotChanges,
+) -> Plan:
+    """Return the plan for these active nodes. The run continues without the slots that stay empty."""
+    generation = head.generation + 1
+    emptied = (*slots.filled, *slots.empty)
+    quarantined = [q for q in head.quarantined if _still_held(view, q)]
+    quarantined += [
+        Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason) for v in emptied if v.quarantine
+    ]
+    held = {q.node_id for q in quarantined} | {n.node_id for n in head.active}
+    quarantined += [  # accused after another node had taken its slot
+        Quarantined(node_id=node_id, generation=generation, reason=f"{node_id} was at fault ({cause.headline()})")
+        for node_id, cause in sorted(to_be_replaced(view, head).items())
+        if node_id not in held
+    ]
+    quarantined_ids = {q.node_id for q in quarantined}
+    busy = {n.node_id for n in active}
+    dismissed = {v.node.node_id: v.reason for v in slots.filled if v.dismissed}
+    standby = tuple(
+        m.node_id
+        for m in view.live_members()
+        if m.node_id not in busy
+        and m.node_id not in quarantined_ids
+        and m.node_id not in dismissed
+        and view.quarantine_reason(m.node_id) is None
+    )
+    first, charged = case.first, case.charged
+    is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
+    is_told = case.fallback.reason and first is not None and first.cause.headline() in case.fallback.reason
+    action: Action = "shrink" if slots.empty else "replace" if slots.filled else "restart"
+    wish = slots.filled[0] if slots.filled else None  # without a failure and without this, it is a rehearsal
+    return Plan(
+        plan_id="",
+        generation=generation,
+        from_generation=head.generation,
+        action=action,
+        failure_class=first.cause.failure_class if first is not None else wish.failure_class if wish else "none",
+        active=active,
+        standby=standby,
+        quarantined=tuple(quarantined),
+        reason=_reason(None if is_told else first, slots),
+        recovery_source={str(n.slot): "none" for n in active},
+        verdict="attributed" if case.clear else "inconclusive",
+        cause=first.cause if first is not None else wish.cause if wish else None,
+        charged=(charged.node_id,) if charged is not None and is_charged else (),
+        dismissed=dismissed,
+        strikes=tuple(s for s in case.strikes if s.node_id not in quarantined_ids),
+        streak=case.streak,
+        run_ms=case.run_ms,
+        origin=head.origin + 1,
+        fallback=case.fallback,
+    )
+
+
+def _reason(first: FaultWitness | None, slots: SlotChanges) -> str:
+    parts = [first.cause.headline()] if first is not None else []
+    for v in slots.filled:
+        parts.append(
+            f"slot {v.node.slot} goes from {v.node.node_id} to {slots.chosen[v.node.slot].node_id}: {v.reason}"
+        )
+    for v in slots.kept:
+        parts.append(f"{v.node.node_id} keeps slot {v.node.slot} because there is no standby: {v.reason}")
+    for v in slots.empty:
+        parts.append(f"the others go on without {v.node.node_id}, because there is no standby: {v.reason}")
+    return "; ".join(dict.fromkeys(parts))
+
+
+def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
+    """Return how long to wait for more evidence, or for a standby if a slot is empty.
+
+    A node that comes back may register just after an early standby. So the whole window applies if a standby that
+    joined after the loss would take the slot of another node.
+    """
+    if slots.empty or (case.first is not None and case.first.weight != "primary"):
+        return "window"
+    for vacancy in slots.filled:
+        member = slots.chosen[vacancy.node.slot]
+        late = view.revision_of(Member, member.node_id) > vacancy.since_revision > 0
+        if late and member.node_id != vacancy.node.node_id:
+            return "window"
+    if case.first is not None and case.first.cause.rank is not None:
+        return "brief"
+    return "now"
+
+
+def _still_held(view: View, item: Quarantined) -> bool:
+    hold = view.hold(item.node_id)
+    return not (hold is not None and hold.kind == "readmit" and hold.generation >= item.generation)
+
+
+def active_nodes(members: list[Member]) -> tuple[ActiveNode, ...]:
+    return tuple(active_node(i, m) for i, m in enumerate(members))
+
+
+def stop_plan(
+    head: Plan, reason: str, code: ExitCode, cause: Cause | None, streak: Streak, *, clear: bool = True
+) -> Plan:
+    return named(
+        Plan(
+            plan_id="",
+            generation=head.generation + 1,
+            from_generation=head.generation,
+            action="stop",
+            failure_class=cause.failure_class if cause is not None else "none",
+            active=head.active,
+            standby=(),
+            quarantined=head.quarantined,
+            reason=reason,
+            recovery_source={},
+            verdict="attributed" if clear else "inconclusive",
+            cause=cause,
+            dismissed={},
+            strikes=head.strikes,
+            streak=streak,
+            run_ms=head.run_ms,
+            origin=head.origin + 1,
+            exit_code=int(code),
+        )
+    )
+
+
+def named(plan: Plan) -> Plan:
+    digest = hashlib.sha256(encode(plan).encode()).hexdigest()[:10]
+    return replace(plan, plan_id=f"g{plan.generation}-{digest}")
+
+
+def aside_notice(key: tuple[int, int]) -> str:
+    return f"the state of step {key[0]} is set aside in files"
+
+
+def resumed(plan: Plan, state: Resume | None) -> Plan:
+    """Return the plan with the state that it restores."""
+    if state is None:
+        return plan
+    back, parts = plan.fallback, [part for part in (plan.reason,) if part]
+    if back.reason:
+        parts += [
+            back.reason,
+            f"the program starts by itself, from its own newest checkpoint if it has one{state.silence}",
+        ]
+    else:
+        parts.append(state.words)
+        if back.failures and state.step:
+            how = "without repeating the loop" if back.direct else "in the same way"
+            parts.append(f"the way back has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
+    if plan.set_aside is not None:
+        parts.append(aside_notice(plan.set_aside))
+    if back.hands_off:
+        parts.append("the workers run without protection, because it may be the cause")
+    return replace(
+        plan,
+        recovery_step=state.step,
+        recovery_origin=state.from_origin,
+        recovery_source=state.source,
+        trust=state.trust,
+        origin=state.origin,
+        doubts=state.doubts,
+        reason="; ".join(parts),
+    )

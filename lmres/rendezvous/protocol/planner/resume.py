@@ -1,0 +1,293 @@
+"""Find the state that a new generation restores, from the reports of the vaults (``lmres.gemini.protocol.restore``).
+
+A plan that starts workers names the step to restore. So the decision must know what every live vault holds *after* the
+failure. Each agent freezes its vault as soon as it sees that a plan is coming, and publishes what it holds
+(``Holdings``). A report counts if it is from this generation and incarnation. If the group has formed, the report must
+also be newer than that, because before it the workers had not captured anything.
+
+The wait for reports has a limit. A silent member is declared lost when its lease expires. A member that sends
+heartbeats but no report is skipped after ``TELL_MS``. A silent standby is waited for only if the plan would use it, or
+if the state would be lost without it. But a missing report never counts as "no state": if nothing else can be restored,
+the run waits for it, and in the end stops (``unknown``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from lmres.gemini.protocol.inventory import Doubt, Holdings, newest_first, topology_text
+from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, Stock, choose, choose_despite
+from lmres.policy.schema import Policy
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.records import Formed, Member, RunConfig
+from lmres.rendezvous.protocol.view import View
+
+TELL_MS = 10_000
+"""How long a member that sends heartbeats may take to report what it holds."""
+FILES_MS = 60_000
+"""How long a new job waits at least to learn what is in the durable directory."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checkpointing:
+    """Whether and how states are kept. ``replicas``: as in the policy.
+
+    ``exact``: end the run if it can not continue from its exact step. ``directory``: for files, None if there are none.
+    ``is_replica``: the run is one replica of ``mode: quorum``.
+    """
+
+    enabled: bool = False
+    replicas: int = 2
+    exact: bool = False
+    directory: str | None = None
+    is_replica: bool = False
+
+    @staticmethod
+    def of(policy: Policy | None) -> Checkpointing:
+        """Return the settings of a policy. Without a policy, workers run without our parts and no state is captured."""
+        if policy is None:
+            return Checkpointing()
+        wanted = policy.checkpoint.enabled and policy.workers.resume != "none"
+        return Checkpointing(
+            enabled=wanted,
+            replicas=policy.checkpoint.replicas,
+            exact=policy.workers.resume == "exact",
+            directory=policy.checkpoint.durable.directory if wanted else None,
+            is_replica=policy.mode == "quorum",
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resume:
+    """The state that a plan restores. ``words``: the end of the plan's reason.
+
+    - ``origin``: marks the states that the new generation will capture.
+    - ``silence``: names the nodes that have not reported what they hold; it is also part of ``words``.
+    - ``newest``: the newest complete state, also if it is banned; None if there is none.
+    - ``lost``: there was a state, but none can be restored; ``words`` say why.
+    - ``refused``: none can be restored because the states are from a group of another shape.
+    """
+
+    step: int
+    from_origin: int
+    source: dict[str, str]
+    trust: str
+    origin: int
+    words: str
+    newest: tuple[int, int] | None = None
+    lost: bool = False
+    refused: bool = False
+    doubts: tuple[Doubt, ...] = ()
+    silence: str = ""
+
+
+def valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
+    """Return the valid reports of the live vaults, sorted by node id."""
+    formed = view.revision_of(Formed, generation) if generation else 0
+    found = view.holdings()
+    return tuple(
+        found[m.node_id][1]
+        for m in sorted(view.live_members(), key=lambda m: m.node_id)
+        if m.node_id in found and _is_fresh(m, *found[m.node_id], generation=generation, formed=formed)
+    )
+
+
+def _is_fresh(member: Member, revision: int, holdings: Holdings, *, generation: int, formed: int) -> bool:
+    same = holdings.incarnation == member.incarnation and holdings.generation == generation
+    return same and revision > formed
+
+
+def untold(view: View, head: Plan | None, but: frozenset[str]) -> tuple[str, ...]:
+    """Return the live members, except those in ``but``, that have not reported yet what they hold."""
+    heard = {h.node_id for h in valid_holdings(view, head.generation if head is not None else 0)} | but
+    return tuple(sorted(m.node_id for m in view.live_members() if m.node_id not in heard))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Known:
+    """The reports received so far and their summary, computed once for each decision."""
+
+    held: tuple[Holdings, ...]
+    stock: Stock
+
+    @staticmethod
+    def of(view: View, head: Plan | None) -> Known:
+        held = valid_holdings(view, head.generation if head is not None else 0)
+        return Known(held=held, stock=Stock.of(held))
+
+
+def unknown(view: View, known: Known) -> dict[str, str]:
+    """Return the live members that may have a state that is not in the reports, each with the reason."""
+    heard = {h.node_id for h in known.held}
+    silent = {m.node_id: "has not reported its saved state" for m in view.live_members() if m.node_id not in heard}
+    return silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
+
+
+def newest_in_part(known: Known) -> tuple[int, int] | None:
+    """Return the newest state of which each vault that has reported any has a part. A silent one may have the rest."""
+    held = [found for h in known.held if (found := [c for c in h.copies if c.place == "memory" and c.finite])]
+    keys = [{copy.key for copy in copies} for copies in held]
+    return next((key for key in newest_first(held[0] if held else ()) if all(key in each for each in keys)), None)
+
+
+def is_inherited(view: View, head: Plan, made: int) -> bool:
+    """Return whether this job began with a state of an earlier one and has made no step. ``made``: the newest step."""
+    first = view.get(Plan, 1)
+    if first is None or not head.recovery_step or head.recovery_origin >= first.origin:
+        return False
+    return max(made, head.steps_made) <= first.recovery_step
+
+
+def newest_trusted(view: View, head: Plan) -> tuple[int, int] | None:
+    """Return the newest state that may be restored according to the evidence of this generation. None: any state
+    may."""
+    limits = [e.trusted for e in view.evidence(head.generation) if e.reaction == "recover" and e.trusted is not None]
+    # Agents of earlier releases report (0, 0) if they trust nothing, but a doubt never leads back to step 0.
+    return min((limit for limit in limits if limit[0]), default=None)
+
+
+def _is_corrupt(view: View, head: Plan) -> bool:
+    found = view.evidence(head.generation)
+    return any(e.reaction == "recover" and e.cause.failure_class == "silent_corruption" for e in found)
+
+
+def doubts_of(head: Plan | None, trusted: tuple[int, int] | None) -> tuple[Doubt, ...]:
+    """Return the states that must not be restored: those of the newest plan, and the new ones.
+
+    They stay in later plans because files of them may still exist. ``trusted``: the newest state of this generation
+    that may be restored.
+    """
+    if head is None or trusted is None:
+        return head.doubts if head is not None else ()
+    mine = Doubt(step=trusted[0], origin=trusted[1], until=head.origin)
+    return (*(d for d in head.doubts if (d.step, d.origin) < trusted), mine)
+
+
+def resume(
+    view: View,
+    config: RunConfig,
+    head: Plan | None,
+    active: Iterable[ActiveNode],
+    known: Known,
+    *,
+    trusted: tuple[int, int] | None = None,
+) -> Resume:
+    """Return the state to restore, from the reports received so far.
+
+    ``trusted``: the newest state that may be restored, None for any. (0, 0): none may, and the run begins again.
+    """
+    slots = {n.slot: n.node_id for n in active}
+    held, doubts = known.held, doubts_of(head, trusted)
+    newest = max((key.origin for key in known.stock.copies), default=0)
+    origin = 1 + max(newest, head.origin if head is not None else 0)
+
+    banned = frozenset((b.step, b.origin) for b in view.banned())
+
+    def pick(
+        doubts: tuple[Doubt, ...], trusted: tuple[int, int] | None = None, banned: frozenset[tuple[int, int]] = banned
+    ) -> RestoreChoice | NothingToRestore:
+        return choose(
+            known.stock,
+            slots=slots,
+            local_world_size=config.local_world_size,
+            topology=topology_text(nodes=len(slots), local_world_size=config.local_world_size),
+            banned=banned,
+            trusted=trusted,
+            doubts=doubts,
+        )
+
+    found, silence = pick(doubts, trusted), _without(view, held)
+    best = pick(doubts, trusted, frozenset()) if banned else found
+    newest_key = (best.step, best.origin) if isinstance(best, RestoreChoice) else None
+    if head is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and not silence:
+        found, doubts = choose_despite(pick, head.doubts, doubts) or (found, doubts)
+    elif head is not None and isinstance(found, RestoreChoice) and trusted is None and _is_corrupt(view, head):
+        found = replace(found, trust="unverified")
+    match found:
+        case RestoreChoice():
+            return Resume(
+                step=found.step,
+                from_origin=found.origin,
+                source={str(s): name for s, name in found.source.items()},
+                trust=found.trust,
+                origin=origin,
+                words=f"resumes at {found.reason}{silence}",
+                newest=newest_key or (found.step, found.origin),
+                doubts=doubts,
+            )
+        case NothingToRestore():
+            began_again = head is not None and not head.recovery_step and bool(known.stock.copies)
+            none_left = began_again and all(any(d.covers(key) for d in doubts) for key in known.stock.copies)
+            from_zero = trusted == (0, 0) or none_left
+            if head is None and not found.refused:
+                found = replace(found, lost=_was_complete(known.stock))
+            has_files = bool(known.stock.durable)
+            nothing = _from_nothing(found, head, slots, origin, silence, from_zero=from_zero, has_files=has_files)
+            if nothing.lost and not nothing.refused and not has_files and (aside := _given_up(view, head)):
+                words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
+                nothing = replace(nothing, words=words)
+            return replace(nothing, newest=newest_key, doubts=doubts, silence=silence)
+
+
+def _given_up(view: View, plan: Plan | None) -> tuple[int, int] | None:
+    """Return the state that was set aside last, if no plan has restored one since."""
+    while plan is not None and not plan.recovery_step:
+        if plan.set_aside is not None:
+            return plan.set_aside
+        plan = view.get(Plan, plan.generation - 1)
+    return None
+
+
+def _was_complete(stock: Stock) -> bool:
+    """Return whether an earlier job had a state in files, although none can be restored.
+
+    A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
+    """
+    is_any_whole = any(copy.for_all for copies in stock.copies.values() for copy in copies)
+    histories = {copies[0].root for copies in stock.copies.values()}
+    return is_any_whole or (bool(stock.ever) and not 0 < len(histories) == len(stock.copies))
+
+
+def _from_nothing(
+    found: NothingToRestore,
+    head: Plan | None,
+    slots: dict[int, str],
+    origin: int,
+    silence: str,
+    *,
+    from_zero: bool,
+    has_files: bool,
+) -> Resume:
+    """Return the result if no state can be restored.
+
+    If there was a state, it counts as lost, unless none is trusted (``from_zero``).
+    """
+    was_there = not from_zero and (found.lost or (head is not None and head.recovery_step > 0))
+    refused = found.refused and not from_zero
+    lost = was_there or refused
+    reason = (
+        found.reason if found.lost or not was_there else f"no node has a copy of the state any more ({found.reason})"
+    )
+    words = f"begins at step 0: {reason}{silence}"
+    if refused:
+        words = f"{reason}{silence}; start with the old shape"
+    elif lost and has_files:
+        words = f"{reason}{silence}"
+    elif lost:
+        words = f"{reason}{silence}; checkpoint.durable.directory would have kept states on disk"
+    return Resume(
+        step=0,
+        from_origin=0,
+        source={str(s): "none" for s in slots},
+        trust="none",
+        origin=origin,
+        words=words,
+        lost=lost,
+        refused=refused,
+    )
+
+
+def _without(view: View, held: tuple[Holdings, ...]) -> str:
+    missing = sorted({m.node_id for m in view.live_members()} - {h.node_id for h in held})
+    return f"; without a report from {', '.join(missing)}" if missing else ""

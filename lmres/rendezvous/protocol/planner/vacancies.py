@@ -1,0 +1,248 @@
+"""Find the slots that their nodes can not or should not keep, and the standbys that take them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+
+from lmres.errors import ExitCode
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
+from lmres.rendezvous.protocol.planner import blame
+from lmres.rendezvous.protocol.records import Member, Ready
+from lmres.rendezvous.protocol.view import View
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Vacancy:
+    """A slot that its node can not keep (``hard``) or should not keep."""
+
+    node: ActiveNode
+    reason: str
+    hard: bool
+    quarantine: bool = False
+    dismissed: bool = False
+    since_revision: int = 0
+    failure_class: str = "drain"
+    cause: Cause | None = None
+
+    @property
+    def wanted(self) -> bool:
+        """Return whether a person or a scheduler asked for this replacement."""
+        return self.failure_class == "drain"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SlotChanges:
+    """What happens to the vacant slots.
+
+    Those in ``filled`` go to the standbys in ``chosen``. There is no standby for the others: in ``kept`` the old node
+    stays, and in ``empty`` it can not.
+    """
+
+    chosen: dict[int, Member]
+    filled: tuple[Vacancy, ...]
+    kept: tuple[Vacancy, ...]
+    empty: tuple[Vacancy, ...]
+
+    @property
+    def is_wanted(self) -> bool:
+        """Return whether a person or a scheduler asked for one of the replacements."""
+        return any(v.wanted for v in self.filled)
+
+    @property
+    def wish(self) -> str:
+        """Return a text that is the same for the same replacements."""
+        return ", ".join(f"{v.failure_class} {v.node.node_id}" for v in self.filled)
+
+    def nodes_after(self, head: Plan) -> tuple[ActiveNode, ...]:
+        """Return the active nodes of the next plan. If a slot stays empty, the slots are numbered again."""
+        empty = {v.node.slot for v in self.empty}
+        nodes = [n for n in head.active if n.slot not in empty]
+        nodes = [active_node(n.slot, self.chosen[n.slot]) if n.slot in self.chosen else n for n in nodes]
+        return tuple(replace(node, slot=slot) for slot, node in enumerate(nodes))
+
+
+def active_node(slot: int, member: Member) -> ActiveNode:
+    return ActiveNode(slot=slot, node_id=member.node_id, incarnation=member.incarnation)
+
+
+def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
+    """Return one vacancy for each slot, so that only one standby takes it.
+
+    Of several, the hard one counts, else the first. Quarantine and dismissal apply if any of them asks for it.
+    """
+    slots: dict[int, Vacancy] = {}
+    for vacancy in found:
+        other = slots.get(vacancy.node.slot)
+        if other is None:
+            slots[vacancy.node.slot] = vacancy
+            continue
+        first, second = (vacancy, other) if vacancy.hard and not other.hard else (other, vacancy)
+        slots[vacancy.node.slot] = replace(
+            first,
+            quarantine=first.quarantine or second.quarantine,
+            dismissed=first.dismissed or second.dismissed,
+            since_revision=max(first.since_revision, second.since_revision),
+            cause=first.cause if first.cause is not None else second.cause,
+        )
+    return list(slots.values())
+
+
+def missing(view: View, head: Plan, witnesses: list[blame.FaultWitness]) -> list[Vacancy]:
+    """Return the slots whose node has gone, is unfit, or is to be drained or replaced."""
+    unfit = {w.cause.node_id: w.cause for w in witnesses if not w.fit}
+    replaced = to_be_replaced(view, head)
+    swapped = to_be_swapped(view, head)
+    found = []
+    for node in head.active:
+        hold = view.hold(node.node_id)
+        lost = blame.gone_witness(view, node)
+        if lost is not None:
+            found.append(
+                Vacancy(
+                    node=node,
+                    reason=f"{node.node_id} is gone ({unfit.get(node.node_id, lost.cause).detail})",
+                    hard=True,
+                    quarantine=node.node_id in unfit,
+                    since_revision=lost.revision,
+                )
+            )
+        elif node.node_id in unfit:
+            reason = f"{node.node_id} is unfit ({unfit[node.node_id].detail})"
+            found.append(Vacancy(node=node, reason=reason, hard=True, quarantine=True))
+        elif hold is not None and hold.kind == "drain":
+            reason = f"{node.node_id} is drained by the operator ({hold.reason})"
+            found.append(Vacancy(node=node, reason=reason, hard=False, quarantine=True))
+        elif (notice := view.leaving(node.node_id)) is not None:
+            reason = f"{node.node_id} was told to end ({notice.reason})"
+            found.append(Vacancy(node=node, reason=reason, hard=False))
+        elif (why := view.unfit_reason(node.node_id)) is not None:
+            reason = f"{node.node_id} is unhealthy ({why})"
+            found.append(Vacancy(node=node, reason=reason, hard=False, quarantine=True, failure_class="node_unhealthy"))
+        elif node.node_id in replaced:
+            cause = replaced[node.node_id]
+            reason = f"{node.node_id} is replaced ({cause.headline()})"
+            found.append(
+                Vacancy(
+                    node=node,
+                    reason=reason,
+                    hard=False,
+                    quarantine=True,
+                    failure_class=cause.failure_class,
+                    cause=cause,
+                )
+            )
+        elif node.node_id in swapped:
+            reason = "to find out which of two replicas is wrong"
+            found.append(Vacancy(node=node, reason=reason, hard=False, failure_class="silent_corruption"))
+    return found
+
+
+def to_be_swapped(view: View, head: Plan) -> dict[str, Cause]:
+    """Return the nodes whose slot a standby takes as a third opinion, because it is not known which of two replicas is
+    wrong.
+
+    That is the node with the higher slot. It is not quarantined, because it may be right.
+    """
+    slots = {n.node_id: n.slot for n in head.active}
+    found = {}
+    for e in view.evidence(head.generation):
+        nodes = {s.node_id for s in e.cause.suspects} & slots.keys()
+        if e.evict and not e.attributed and len(nodes) > 1:
+            found[max(nodes, key=slots.__getitem__)] = e.cause
+    return found
+
+
+def to_be_replaced(view: View, head: Plan) -> dict[str, Cause]:
+    """Return the nodes that must be quarantined according to the evidence of this generation, with the cause."""
+    return {
+        e.cause.node_id: e.cause
+        for e in view.evidence(head.generation)
+        if e.attributed and (e.reaction == "replace" or e.evict)
+    }
+
+
+def struck(
+    view: View,
+    head: Plan,
+    charged: ActiveNode | None,
+    strikes: tuple[Strike, ...],
+    run_ms: int,
+    policy: Recovery,
+) -> list[Vacancy]:
+    """Return a vacancy if the charged node has no restarts left in torch's budget, or has too many strikes."""
+    if charged is None:
+        return []
+    ready = view.get(Ready, head.generation, charged.node_id)
+    if ready is not None and ready.restarts_left == 0:
+        reason = f"{charged.node_id} has no restarts left (--max-restarts)"
+        return [Vacancy(node=charged, reason=reason, hard=True, dismissed=True)]
+    count = sum(s.node_id == charged.node_id for s in strikes)
+    if count >= policy.node_strikes:
+        reason = _too_many_faults(charged.node_id, count, policy)
+        return [Vacancy(node=charged, reason=reason, hard=False, quarantine=True)]
+    return []
+
+
+def sickness(view: View, me: Member, policy: Recovery) -> str:
+    """Return why a standby should replace this node in ``mode: quorum``, "" if it should not.
+
+    A worker there ends with code 75 if it must start again because of another replica. That is no strike.
+    """
+    if (why := view.unfit_reason(me.node_id)) is not None:
+        return f"{me.node_id} is unhealthy ({why})"
+    head = view.head()
+    strikes = {s.at_run_ms for s in head.strikes if s.node_id == me.node_id} if head is not None else set()
+    causes = [p.cause for p in view.plans_after(0) if p.cause and p.run_ms in strikes] if strikes else []
+    count = sum(c.incarnation == me.incarnation and c.exit_status != ExitCode.INFRASTRUCTURE_LOST for c in causes)
+    return _too_many_faults(me.node_id, count, policy) if count >= policy.node_strikes else ""
+
+
+def _too_many_faults(node_id: str, count: int, policy: Recovery) -> str:
+    return f"{node_id} has had {count} process faults (recovery.node_strikes is {policy.node_strikes})"
+
+
+def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str]) -> SlotChanges:
+    """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late."""
+    pool = candidates(view, silent)
+    chosen: dict[int, Member] = {}
+    ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
+    for vacancy in ordered:
+        member = pick(view, pool, vacancy, head)
+        if member is not None:
+            pool.remove(member)
+            chosen[vacancy.node.slot] = member
+    unfilled = [v for v in ordered if v.node.slot not in chosen]
+    return SlotChanges(
+        chosen=chosen,
+        filled=tuple(v for v in ordered if v.node.slot in chosen),
+        kept=tuple(v for v in unfilled if not v.hard),
+        empty=tuple(v for v in unfilled if v.hard),
+    )
+
+
+def candidates(view: View, silent: Collection[str]) -> list[Member]:
+    """Return the healthy standbys in order of registration, but those with late heartbeats last."""
+    head = view.head()
+    accused = to_be_replaced(view, head) if head is not None else {}
+    fit = (m for m in view.standbys() if view.unfit_reason(m.node_id) is None and m.node_id not in accused)
+    fit = (m for m in fit if view.leaving(m.node_id) is None)
+    return sorted(fit, key=lambda m: m.node_id in silent)
+
+
+def pick(view: View, pool: list[Member], vacancy: Vacancy, head: Plan) -> Member | None:
+    """Return the member that takes the slot, or None.
+
+    The node that held the slot comes first if it has returned. Then come standbys in other failure domains, because the
+    fault may affect the whole domain of the old node.
+    """
+    taken = {n.node_id for n in head.active if n.slot != vacancy.node.slot}
+    usable = [m for m in pool if m.node_id not in taken]
+    for member in usable:
+        if member.node_id == vacancy.node.node_id and not vacancy.quarantine:
+            return member
+    usable = [m for m in usable if not (m.node_id == vacancy.node.node_id and vacancy.quarantine)]
+    previous = view.member(vacancy.node.node_id)
+    domain = previous.failure_domain if previous is not None else None
+    return min(usable, key=lambda m: m.failure_domain == domain, default=None)

@@ -1,0 +1,298 @@
+"""What happens when nodes are told to end, and how long each part may take.
+
+A scheduler that stops a job sends a signal to every agent within a second or two. It kills the remaining processes
+after a grace period (often 30 s). By then the newest state must be in files, because the memory of the hosts is lost:
+
+    signal ─▶ gather ─▶ pause ─▶ tell ─▶ last plan ─▶ write ─▶ end
+              │         │        │       │            └ each vault writes the state of its ranks (``Saved``)
+              │         │        │       └ ``stop``, with the step and its writers; workers are stopped
+              │         │        └ vaults report what they hold; the newest state that all ranks have is chosen
+              │         └ all ranks pause at one captured step (``pausing``)
+              └ was the whole job told to end, or can a standby take over?
+
+Each part ends as soon as it is done, or when its share of the grace period is over. The next part then uses what there
+is: if the workers did not pause, the newest captured step is written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.resume import Resume
+from lmres.rendezvous.protocol.records import Saved
+from lmres.rendezvous.protocol.view import View
+
+Phase = Literal["gather", "pause", "tell", "over"]
+"""The latest part of leaving that there is still time for."""
+
+GATHER_MS = 2_500
+"""The agents of one job get the signal within a second or two of each other."""
+PAUSE_SHARE, TELL_SHARE, WRITE_SHARE = 0.4, 0.6, 0.9
+"""When each part is over, as a share of the grace. The rest is for the agent's own end."""
+ASK_SHARE = 0.05
+"""The least time for the vaults' reports, if an outage of the store has used up all the time before writing."""
+UNHURRIED_MS = 600_000
+"""The time limit if no kill follows soon: after the operator's stop, and after a warning signal."""
+WARNINGS = frozenset({"SIGUSR1"})
+"""Signals that a scheduler sends some time before the final one (``sbatch --signal``)."""
+SAME_SIGNAL_MS = 1_000
+"""Launchers may forward a signal that the agent already got. A second one this soon after the first counts as the
+same."""
+
+
+# -- one agent's signals ----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Notice:
+    """A signal told this agent to end ``within_ms``, at ``at_ms`` of its own clock. ``is_warning``: the final one is
+    yet to come."""
+
+    reason: str
+    at_ms: int
+    within_ms: int
+    is_warning: bool = False
+
+    def is_over(self, now_ms: int) -> bool:
+        """Return whether the agent must end now, even if its work is not done."""
+        return now_ms - self.at_ms >= WRITE_SHARE * self.within_ms
+
+
+def heard(before: Notice | None, signal: str, now_ms: int, grace_ms: int) -> Notice | None:
+    """Return the notice that counts after this signal, or None if the agent must end at once."""
+    warning = signal in WARNINGS
+    within_ms = UNHURRIED_MS if warning else grace_ms
+    notice = Notice(reason=f"{signal} received", at_ms=now_ms, within_ms=within_ms, is_warning=warning)
+    if before is None:
+        return notice
+    if warning:
+        return before
+    if before.is_warning:
+        return notice  # the final signal after the warning
+    return before if now_ms - before.at_ms < SAME_SIGNAL_MS else None
+
+
+# -- time -------------------------------------------------------------------------------------------------------------
+
+
+def phase_of(waited_ms: int, within_ms: int) -> Phase:
+    """Return the part of leaving that there is time for, ``waited_ms`` after a signal."""
+    if waited_ms < min(GATHER_MS, PAUSE_SHARE / 2 * within_ms):
+        return "gather"
+    if waited_ms < PAUSE_SHARE * within_ms:
+        return "pause"
+    return "tell" if waited_ms < TELL_SHARE * within_ms else "over"
+
+
+@dataclass(slots=True)
+class Notices:
+    """When this agent first read each node's notice, and when it first had to ask the vaults, on its own clock."""
+
+    _read_ms: dict[tuple[str, int], int] = field(default_factory=dict)
+    _asked_ms: dict[tuple[str, int], int] = field(default_factory=dict)
+
+    def phase(self, view: View, head: Plan | None, now_ms: int) -> Phase:
+        """Return the latest phase that any notice has reached."""
+        notices = [view.leaving(n) for n in told_to_leave(view, head)] if head is not None else []
+        keys = [(notice.incarnation, notice.within_ms) for notice in notices if notice is not None]
+        self._read_ms = {key: self._read_ms.get(key, now_ms) for key in keys}
+        order: tuple[Phase, ...] = ("gather", "pause", "tell", "over")
+        return max((self._phase(key, now_ms) for key in keys), key=order.index, default="gather")
+
+    def _phase(self, key: tuple[str, int], now_ms: int) -> Phase:
+        within_ms = key[1]
+        phase = phase_of(now_ms - self._read_ms[key], within_ms)
+        if phase in ("tell", "over") and now_ms - self._asked_ms.setdefault(key, now_ms) < ASK_SHARE * within_ms:
+            return "tell"
+        return phase
+
+
+# -- nodes that leave -------------------------------------------------------------------------------------------------
+
+
+def told_to_leave(view: View, head: Plan) -> tuple[str, ...]:
+    """Return the live active nodes that were told to end."""
+    return tuple(
+        n.node_id for n in head.active if view.is_live(n.node_id, n.incarnation) and view.leaving(n.node_id) is not None
+    )
+
+
+def was_told_to_end(view: View) -> bool:
+    """Return whether a scheduler stopped the job. Agents of the next job may then start before the last ones have
+    ended."""
+    head = view.head()
+    return head is not None and head.action == "stop" and any(view.leaving(n.node_id) for n in head.active)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Farewell:
+    """Nodes leave and no standby can take over. ``whole``: the run ends with them. ``gathering``: this is not known
+    yet."""
+
+    reason: str
+    nodes: tuple[str, ...] = ()
+    whole: bool = False
+    gathering: bool = False
+
+
+def farewell(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Farewell | None:
+    """Return which nodes leave, or None if none does or standbys take over.
+
+    ``spare``: the number of available standbys. ``others_wait``: nodes that were not told to end wait for a new
+    standby.
+    """
+    stop = view.stop_request()
+    if stop is not None:
+        return Farewell(reason=f"stopped by the operator: {stop.reason}", whole=True)
+    nodes = told_to_leave(view, head)
+    if not nodes:
+        return None
+    reasons = {notice.reason for n in nodes if (notice := view.leaving(n)) is not None}
+    what = f"{', '.join(nodes)}: {', '.join(sorted(reasons))}"
+    if phase == "gather" and any(m.node_id not in nodes for m in view.live_members()):
+        return Farewell(reason=f"{what}; waiting to see whether the whole job was told to end", gathering=True)
+    if len(nodes) <= spare:
+        return None
+    if all(n.node_id in nodes for n in head.active if view.is_live(n.node_id, n.incarnation)):
+        return Farewell(reason=f"the job was told to end ({what})", nodes=nodes, whole=True)
+    if not others_wait:
+        reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
+        return Farewell(reason=reason, nodes=nodes, whole=True)
+    return Farewell(reason=what, nodes=nodes)
+
+
+# -- the last plan ----------------------------------------------------------------------------------------------------
+
+
+def with_files(
+    plan: Plan,
+    state: Resume,
+    held: tuple[Holdings, ...],
+    *,
+    homes: Mapping[int, str],
+    silent: Collection[str],
+    directory: str,
+    made: int,
+) -> Plan:
+    """Return the stop plan with the state to write to files.
+
+    ``homes``: rank to node. ``silent``: nodes that have not reported what they hold. ``made``: steps completed so far.
+    """
+    if not state.step:
+        why = "no state that all ranks have is left"
+        if silent:
+            why = f"{', '.join(silent)} did not report in time what is in memory"
+        return replace(plan, reason=f"{plan.reason}; of {made} steps made none is written to {directory}: {why}")
+    key = Key(state.step, state.from_origin)
+    writers = writers_of(held, key, homes)
+    scattered = [str(rank) for rank, node in writers.items() if node is None]
+    if scattered:
+        why = f"no host has all parts of rank {', '.join(scattered)}"
+        return replace(plan, reason=f"{plan.reason}; the state of step {key.step} is not written: {why}")
+    lost = f", of {made} made," if made > key.step else ""
+    return replace(
+        plan,
+        reason=f"{plan.reason}; the state of step {key.step}{lost} goes to {directory}",
+        recovery_step=key.step,
+        recovery_origin=key.origin,
+        trust=state.trust,
+        writers={str(rank): node for rank, node in writers.items() if node is not None},
+        sharing=sharing_of(held, key, writers),
+    )
+
+
+def sharing_of(held: Iterable[Holdings], key: Key, ranks: Iterable[int]) -> tuple[int, ...]:
+    """Return the ranks whose shared part equals that of a lower rank, as all vaults report. It is written only once.
+
+    These are replicas in data-parallel training.
+    """
+    parts: dict[int, set[StatePart]] = {}
+    for copy in (c for h in held for c in h.copies if c.key == key):
+        parts.setdefault(copy.rank, set()).add(copy.shared)
+    found, seen = [], set[StatePart]()
+    for rank in sorted(parts.keys() & ranks):
+        (part, *others) = parts[rank]
+        if part in seen and not others:
+            found.append(rank)
+        seen |= parts[rank] if not others else set()
+    return tuple(found)
+
+
+def writers_of(held: Collection[Holdings], key: Key, homes: Mapping[int, str]) -> dict[int, str | None]:
+    """Return for each rank a node that has its complete state in memory or in files, None if there is none.
+
+    ``homes``: rank to the node that is preferred.
+    """
+    nodes: dict[int, set[str]] = {}
+    for h in held:
+        for copy in h.copies:
+            if copy.key == key and (copy.place == "durable" or _has_all(h, copy)):
+                nodes.setdefault(-1 if copy.for_all else copy.rank, set()).add(h.node_id)
+    of_all = nodes.get(-1, set())
+    return {
+        rank: home if home in of_all or home in nodes.get(rank, ()) else min(nodes.get(rank, of_all), default=None)
+        for rank, home in homes.items()
+    }
+
+
+def _has_all(held: Holdings, copy: Copy) -> bool:
+    """Return whether the node has all parts of this copy. A part may be stored with another copy in the same vault."""
+    if set(copy.has) == set(PART_NAMES):
+        return True
+    there = {part for c in held.copies if c.place == "memory" for part in c.held()}
+    return all(part in there for _, part in copy.parts())
+
+
+def loss_notice(made: int) -> str:
+    """Return the end of the reason for a stop that writes no files."""
+    if not made:
+        return ""
+    return (
+        f"; the {made} steps made so far are lost, unless the program has saved a checkpoint of its own:"
+        f" checkpoint.durable.directory in the policy (a folder that all hosts share) would have kept them"
+    )
+
+
+# -- after the last plan ----------------------------------------------------------------------------------------------
+
+
+def unsaved(view: View, head: Plan) -> tuple[str, ...]:
+    """Return the live nodes that have not yet reported whether they wrote their files."""
+    saved = view.by_node(Saved, head.generation)
+    live = {m.node_id for m in view.live_members()}
+    return tuple(sorted({n for n in head.writers.values() if n in live and n not in saved}))
+
+
+def files_result(view: View, head: Plan) -> str:
+    """Return whether the last plan's files were written, as the end of the agents' last message."""
+    if not head.writers:
+        return ""
+    saved = view.by_node(Saved, head.generation)
+    writers = sorted({*head.writers.values()})
+    problems = [f"{n}: {saved[n].problem}" for n in writers if n in saved and saved[n].problem]
+    unfinished = ", ".join(n for n in writers if n not in saved)
+    if not problems and not unfinished:
+        few = view.config is not None and len(head.active) < view.config.min_nodes
+        limit = f" if it has --nnodes={len(head.active)}" * few  # a run of the usual size can not use them
+        return f"; all files are written, and the next run with this --rdzv-id continues from them{limit}"
+    older = _newest_in_files(view, head)
+    left = f"from step {older}, which is in files" if older else "from the program's own checkpoint, if it has one"
+    if problems:
+        return f"; some files are missing ({'; '.join(problems)}), so the next run continues {left}"
+    late = f"{unfinished} had not finished writing when this agent ended"
+    return f"; {late}; without these files the next run continues {left}"
+
+
+def _newest_in_files(view: View, head: Plan) -> int:
+    """Return the newest step of which every rank had a file when the last plan was made, 0 if there is none."""
+    ranks: dict[Key, set[int]] = {}
+    wanted = len(head.active) * (view.config.local_world_size if view.config is not None else 1)
+    for _, held in view.holdings().values():
+        for copy in held.copies:
+            if copy.place == "durable" and len(ranks.setdefault(copy.key, set())) < wanted:
+                ranks[copy.key].update(range(wanted) if copy.for_all else [copy.rank])
+    return max((key.step for key, found in ranks.items() if len(found) == wanted), default=0)

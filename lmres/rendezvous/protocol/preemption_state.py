@@ -1,0 +1,104 @@
+"""One agent's part in leaving the run after a signal: report the signal, save the state, and end at the right time.
+
+``leaving`` describes the whole sequence. An agent without a slot has nothing to save and ends at once. Any other agent
+stays until the run's last plan is carried out, a standby has its slot, or its time is over.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from lmres.errors import ExitCode
+from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
+from lmres.rendezvous.protocol.pausing import target
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.preemption import UNHURRIED_MS, Notices, unsaved
+from lmres.rendezvous.protocol.records import Leaving, Paused
+from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
+from lmres.rendezvous.protocol.store_cache import Ledger
+
+
+@dataclass(slots=True)
+class Departure:
+    """``save``: the state that this agent's vault must save first. ``reason``: what the agent waits for, or ""."""
+
+    ledger: Ledger
+    notices: Notices = field(default_factory=Notices)
+    save: Save | None = None
+    reason: str = ""
+    _over_ms: int | None = None
+
+    def tell(self, inputs: Inputs, slot: int | None) -> Requests:
+        """Publish the signal's notice and the result of saving.
+
+        The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
+        """
+        ledger, me, notice, saved = self.ledger, self.ledger.me, inputs.notice, inputs.saved
+        if notice is not None and slot is not None:
+            yield from ledger.publish(
+                Leaving(
+                    node_id=me.node_id, incarnation=me.incarnation, reason=notice.reason, within_ms=notice.within_ms
+                )
+            )
+        head = ledger.view.head()
+        if head is None or saved is None or me.node_id not in head.writers.values():
+            return
+        if (saved.step, saved.origin) == (head.recovery_step, head.recovery_origin):
+            yield from ledger.publish(ledger.signed(replace(saved, generation=head.generation)))
+
+    def follow(self, inputs: Inputs, slot: int | None, going: tuple[str, ...]) -> End | None:
+        """Return how this agent ends, or None if it must stay.
+
+        ``going``: nodes that the decision allows to leave although the run continues.
+        """
+        view, notice = self.ledger.view, inputs.notice
+        head, self.save, self.reason = view.head(), None, ""
+        is_late = notice is not None and notice.is_over(inputs.now_ms)
+        if run_is_over(view):
+            return self._after_the_run(head, inputs, is_late=is_late)
+        if notice is None or head is None or slot is None:
+            return None if notice is None else _end(notice.reason)
+        if is_late:
+            return _end(f"{notice.reason}; no time is left to wait for the others")
+        if self.ledger.me.node_id not in going:
+            return None
+        self.save = self._own_images(head, slot)
+        if self.save is None or _is_done(inputs, self.save):
+            return _end(f"{notice.reason}; the others wait for a standby")
+        self.reason = (
+            f"{notice.reason}; waiting until the state of step {self.save.step} is in files or on another node"
+        )
+        return None
+
+    def _after_the_run(self, head: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
+        view, me = self.ledger.view, self.ledger.me.node_id
+        left = unsaved(view, head) if head is not None and view.finished is None else ()
+        if self._over_ms is None:
+            self._over_ms = inputs.now_ms
+        if head is None or not left or is_late or inputs.now_ms - self._over_ms >= UNHURRIED_MS:
+            return end_of_run(view)
+        ranks = tuple(sorted(int(rank) for rank, node in head.writers.items() if node == me))
+        if me in left:
+            sharing = tuple(rank for rank in ranks if rank in head.sharing)
+            self.save = Save(step=head.recovery_step, origin=head.recovery_origin, ranks=ranks, sharing=sharing)
+        self.reason = f"{head.reason}; still writing: {', '.join(left)}"
+        return None
+
+    def _own_images(self, head: Plan, slot: int) -> Save | None:
+        """Return the order to save the step at which the local workers are paused, None if they are not."""
+        view, me = self.ledger.view, self.ledger.me
+        paused, config = view.get(Paused, head.generation, me.node_id), view.config
+        step = target(view, head)
+        if paused is None or config is None or paused.incarnation != me.incarnation or paused.step != step:
+            return None
+        size = config.local_world_size
+        return Save(step=step, origin=head.origin, ranks=tuple(range(slot * size, (slot + 1) * size)))
+
+
+def _is_done(inputs: Inputs, save: Save) -> bool:
+    saved = inputs.saved
+    return saved is not None and (saved.step, saved.origin) == (save.step, save.origin)
+
+
+def _end(reason: str) -> End:
+    return End(exit_code=int(ExitCode.TRAINING_FAILED), reason=reason)

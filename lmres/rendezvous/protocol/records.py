@@ -1,0 +1,536 @@
+"""The records that agents write to the store. Each is declared once, with its key, its fields and its meaning.
+
+``stored`` gives the key of a class below the run's folder, for example ``reg/ready/{generation}/{node_id}``. No other
+module needs to know it: ``Keys.of`` builds the key, the view reads every declared class, and ``Ledger.publish`` writes
+the facts of a host. There are two areas:
+
+- ``ctl``: what every agent follows (plans, formations, the end of the run);
+- ``reg``: what only the deciding agents must react to.
+
+Leases have their own area, and no agent waits for changes there. So the number of wake-ups grows only linearly with the
+number of agents.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Literal, TypeVar
+
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.scout.hangs.report import RankPace, Sighting
+
+T = TypeVar("T")
+ROOT = "/lmres"
+
+
+# -- where records are ------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyPattern:
+    """The key of a record class. ``path``: area and name, such as ``reg/ready``. ``parts``: the fields that complete
+    the key.
+
+    ``is_lasting``: the record is still useful after its generation.
+    """
+
+    path: str
+    parts: tuple[str, ...]
+    is_lasting: bool
+
+    @property
+    def is_of_generation(self) -> bool:
+        return self.parts[:1] == ("generation",)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether any agent may write the record, because its key names no writer."""
+        return not {"node_id", "reporter", "by"} & set(self.parts)
+
+
+PLACES: dict[type, KeyPattern] = {}
+KINDS: dict[str, type] = {}
+"""Record classes by path."""
+
+
+def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]]:
+    """Declare the key of a record class, with the names of its fields in braces."""
+
+    def declare(kind: type[T]) -> type[T]:
+        parts = tuple(re.findall(r"\{(\w+)\}", key))
+        path = key.partition("/{")[0]
+        PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting)
+        KINDS[path] = kind
+        return kind
+
+    return declare
+
+
+@lru_cache(maxsize=4096)  # a round asks for the same few keys hundreds of times
+def _path(kind: type, parts: tuple[str | int, ...]) -> str:
+    """Return the key below the run's folder."""
+    place = PLACES[kind]
+    path = "/".join((place.path, *(p if isinstance(p, str) else f"{p:08d}" for p in parts)))
+    return path if len(parts) == len(place.parts) else f"{path}/"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Keys:
+    """The keys of one run. ``run``: the run id as key-safe text."""
+
+    run: str
+    root: str = ROOT
+
+    @property
+    def base(self) -> str:
+        return f"{self.root}/{self.run}/"
+
+    @property
+    def ctl(self) -> str:
+        return f"{self.base}ctl/"
+
+    @property
+    def reg(self) -> str:
+        return f"{self.base}reg/"
+
+    @property
+    def leases(self) -> str:
+        return f"{self.base}lease/"
+
+    @property
+    def quorum(self) -> str:
+        """The folder in which the replicas of ``mode: quorum`` meet."""
+        return f"{self.base}quorum/"
+
+    @property
+    def quorum_agents(self) -> str:
+        """The list of the agents in ``mode: quorum``. No other run has it."""
+        return f"{self.quorum}agents"
+
+    def lease(self, node_id: str) -> str:
+        return f"{self.leases}{node_id}"
+
+    def of(self, kind: type, *parts: str | int) -> str:
+        """Return the key of a record. If only the first parts are given, return the prefix of all keys that start
+        with them."""
+        return self.base + _path(kind, parts)
+
+    def of_record(self, record: object) -> str:
+        return self.of(type(record), *(getattr(record, part) for part in PLACES[type(record)].parts))
+
+
+# -- the run ----------------------------------------------------------------------------------------------------------
+
+
+@stored("reg/config")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunConfig:
+    """The settings that all agents of the run must share. The first agent writes them; they never change.
+
+    ``policy`` is the canonical policy as JSON text, or None. ``token`` is unique to this set of records, also among
+    runs with the same id. A vault may still hold snapshots of an earlier run; their token shows that they are not from
+    this one.
+    """
+
+    min_nodes: int
+    max_nodes: int
+    local_world_size: int
+    role: str
+    heartbeat_interval_ms: int
+    heartbeat_timeout_ms: int
+    policy: str | None
+    written_by: str
+    version: str
+    token: str = ""
+
+
+stored("ctl/plan/{generation}")(Plan)
+
+
+@stored("ctl/formed/{generation}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Formed:
+    """The address where the group meets. Slot 0 writes it when all nodes of the plan are ready; it never changes."""
+
+    generation: int
+    master_address: str
+    master_port: int
+
+
+@stored("ctl/finished")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finished:
+    """The result of the run. Written once, by one agent."""
+
+    outcome: Literal["succeeded", "failed"]
+    exit_code: int
+    reason: str
+    generation: int
+
+
+@stored("reg/stop")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopRequest:
+    """The operator's request to stop the run."""
+
+    reason: str
+
+
+@stored("reg/rehearsal")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rehearsal:
+    """The operator's request to restart the workers of ``generation`` without a loss. ``number`` counts from 1."""
+
+    number: int
+    generation: int
+    reason: str
+
+
+@stored("reg/declined/{number}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Declined:
+    """The rehearsal with this number does not take place, and why."""
+
+    number: int
+    reason: str
+
+
+# -- members ----------------------------------------------------------------------------------------------------------
+
+
+@stored("reg/member/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """The registration of an agent, written by the agent itself. A new incarnation replaces it.
+
+    ``boot_id``, ``pid`` and ``pid_start`` (clock ticks since boot) identify the process exactly. ``pulse_port``: the
+    port at ``address`` to which neighbours connect, 0 if there is none. ``kernel``, ``lmres``, ``torch``, ``python``:
+    versions, which should be the same on all hosts. ``join_timeout_s``: how long the agent waits for missing nodes,
+    0 if not known.
+    """
+
+    node_id: str
+    incarnation: str
+    address: str
+    host: str
+    boot_id: str
+    pid: int
+    pid_start: int
+    failure_domain: str
+    state_dir: str = ""
+    pulse_port: int = 0
+    kernel: str = ""
+    lmres: str = ""
+    torch: str = ""
+    python: str = ""
+    join_timeout_s: int = 0
+
+
+@stored("reg/door")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Door:
+    """The agent that registered last. An agent that deletes the records compares it, so that no new registration is
+    lost."""
+
+    node_id: str
+    incarnation: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Keeping:
+    """What a node's vault keeps, for display. ``copies`` and ``copies_wanted`` include the node's own copy.
+
+    ``interval_steps``: steps between two captures, 0 if not known. ``overhead``: the share of the step time that
+    protection costs, by its source, for the rank with the highest cost. ``bytes_per_s``: how fast a copy from another
+    vault has arrived, 0 if not known.
+    """
+
+    memory_bytes: int
+    memory_limit_bytes: int
+    safe_step: int | None
+    copies: int
+    copies_wanted: int
+    durable_step: int | None = None
+    verified_step: int | None = None
+    interval_steps: int = 0
+    overhead: dict[str, float] = field(default_factory=dict)
+    bytes_per_s: int = 0
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lease:
+    """A counter that an agent increases with each heartbeat, and data that may be slightly old.
+
+    ``step``: the newest step that a worker has completed. ``warm``: the number of warm workers that are ready, None if
+    the node keeps none. ``paces``: the speed of the local ranks. ``clock_s``: what the host's clock showed (Unix
+    seconds), to find clocks that differ.
+    """
+
+    incarnation: str
+    counter: int
+    step: int | None = None
+    warm: int | None = None
+    keeping: Keeping | None = None
+    paces: tuple[RankPace, ...] = ()
+    clock_s: float | None = None
+
+
+@stored("reg/gone/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Gone:
+    """The final record of an incarnation that left or was declared lost. Written by its own agent or by an observer.
+
+    ``how``: ``left`` by itself, declared ``lost`` by another agent, or ``refused`` when it joined. ``planned``: it was
+    told to leave. ``quiet_ms``: how long its lease had not changed when it was declared lost. ``step``: the last step
+    in its lease. ``witnesses``: the nodes whose closed connections led to the declaration.
+    """
+
+    node_id: str
+    incarnation: str
+    how: Literal["left", "lost", "refused"]
+    reason: str
+    by: str
+    planned: bool = False
+    quiet_ms: int | None = None
+    step: int | None = None
+    witnesses: tuple[str, ...] = ()
+
+
+@stored("reg/refused/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Refused:
+    """An agent that could not join, and why. It writes this itself, so that the others can say why it is missing."""
+
+    node_id: str
+    host: str
+    reason: str
+
+
+@stored("reg/parted/{node_id}/{by}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Parted:
+    """A witness (``by``) reports that its connections to this incarnation broke (``parting.py``). ``back``: they work
+    again.
+
+    ``number`` counts the breaks that this witness has seen, so each break gives a new record. ``refused``: nothing
+    listens at the member's port any more, so its process has ended.
+    """
+
+    node_id: str
+    incarnation: str
+    by: str
+    by_incarnation: str
+    number: int
+    refused: bool = False
+    back: bool = False
+
+
+@stored("reg/hold/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hold:
+    """The operator drains or readmits a node; the latest record counts. ``generation``: the newest one at that time."""
+
+    node_id: str
+    kind: Literal["drain", "readmit"]
+    generation: int
+    reason: str
+
+
+@stored("reg/leaving/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Leaving:
+    """A signal told this agent to end. ``within_ms``: its time limit, counted from this record.
+
+    Only an agent that holds a slot writes it.
+    """
+
+    node_id: str
+    incarnation: str
+    reason: str
+    within_ms: int
+
+
+@stored("reg/health/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostHealth:
+    """Whether the host of this incarnation is healthy enough to train. ``reason``: one line, empty if it is."""
+
+    node_id: str
+    incarnation: str
+    fit: bool
+    reason: str = ""
+
+
+# -- a generation -----------------------------------------------------------------------------------------------------
+
+
+@stored("reg/ready/{generation}/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ready:
+    """The node has stopped its old workers and waits for the new group.
+
+    ``restarts_left``: torch's remaining restarts on this agent, None if not known.
+    """
+
+    generation: int
+    node_id: str
+    incarnation: str
+    address: str
+    master_port: int
+    restarts_left: int | None
+
+
+@stored("reg/done/{generation}/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Done:
+    """All workers of the node ended with exit code 0."""
+
+    generation: int
+    node_id: str
+    incarnation: str
+
+
+@stored("reg/recovered/{generation}/{node_id}", is_lasting=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recovered:
+    """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
+
+    ``level``: the lowest that a worker here has reported (``exact``, ``state``, ``own_checkpoint``, ``start``), empty
+    if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known.
+    """
+
+    generation: int
+    node_id: str
+    cause: str
+    phases: dict[str, float | None]
+    level: str = ""
+    reason: str = ""
+    steps_lost: int | None = None
+
+
+@stored("reg/unprotected/{generation}/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unprotected:
+    """Why the workers of a node train without captures that can be restored. Empty: they are protected again."""
+
+    generation: int
+    node_id: str
+    reason: str
+
+
+@stored("reg/imports/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProgramImports:
+    """What the program imports, so that fork servers of standbys can import it in advance. Slot 0 writes it.
+
+    ``names``: as packed by ``lmres.adapters.runtime.modules``.
+    """
+
+    node_id: str
+    incarnation: str
+    names: str
+
+
+# -- failures ---------------------------------------------------------------------------------------------------------
+
+
+@stored("reg/evidence/{generation}/{reporter}/{number}", is_lasting=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """One failure as a witness saw it. ``number`` counts the evidence of this witness.
+
+    ``reaction`` says what follows:
+
+    - ``recover``: a new plan;
+    - ``replace``: nothing has failed yet, but the suspect's node is replaced as soon as there is a standby;
+    - ``report``: only an event.
+
+    With ``recover``, ``evict`` quarantines the node if there is a standby, and ``trusted`` is the newest state (step,
+    origin) that may be restored. If ``attributed`` is False, the guilty node is not known: no node gets a strike or is
+    quarantined. If ``fit`` is False, the suspect's node can not continue at all.
+
+    ``cause`` names node, rank, exit code or exception. ``at_ms`` is the witness's CLOCK_MONOTONIC; compare it only
+    between records with the same ``boot_id``.
+    """
+
+    generation: int
+    reporter: str
+    incarnation: str
+    weight: Literal["primary", "ambiguous", "secondary"]
+    cause: Cause
+    boot_id: str
+    at_ms: int
+    fit: bool = True
+    reaction: Literal["recover", "replace", "report"] = "recover"
+    evict: bool = False
+    trusted: tuple[int, int] | None = None
+    attributed: bool = True
+    number: int = 0
+
+
+@stored("reg/output/{generation}/{node_id}", is_lasting=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LastOutput:
+    """The last lines that rank 0 printed in a generation that failed, if torchrun writes them to a file."""
+
+    generation: int
+    node_id: str
+    incarnation: str
+    lines: tuple[str, ...]
+
+
+stored("reg/sighting/{generation}/{node_id}")(Sighting)
+
+
+@stored("reg/paused/{generation}/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Paused:
+    """Where the workers of a node are paused, or how far they may still run (``pausing.py``).
+
+    ``reach``: the step that no worker here passes without a pause, 0 if they run again. ``step``: the boundary at which
+    all of them are paused with their states captured, None before that. ``problem``: why they can not pause.
+    """
+
+    generation: int
+    node_id: str
+    incarnation: str
+    reach: int
+    step: int | None = None
+    problem: str = ""
+
+
+# -- states -----------------------------------------------------------------------------------------------------------
+
+stored("reg/holdings/{node_id}")(Holdings)
+
+
+@stored("reg/saved/{generation}/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Saved:
+    """Whether this node wrote the states that it had to write to files. ``problem``: why not."""
+
+    generation: int
+    node_id: str
+    incarnation: str
+    step: int
+    origin: int
+    problem: str = ""
+
+
+@stored("reg/banned/{step}/{origin}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Banned:
+    """A state that led to a failure or can not be restored. It is never restored again."""
+
+    step: int
+    origin: int
+    reason: str
+
+
+DETAILS = tuple(kind for kind, place in PLACES.items() if place.path.startswith("reg/") and place.is_of_generation)
+"""The classes that are deleted when their generation is old."""

@@ -1,0 +1,193 @@
+"""Define the input and the output of an agent's round: facts go in, orders come out.
+
+A *fact* is a record (``records``) that this host reports. The agent publishes every fact that the store does not have
+yet, and the rules that read the record decide what it means. An *order* is carried out by the part of the agent that
+owns its class. So a new detector needs one record, one rule and one handler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeAlias, TypeVar
+
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
+from lmres.rendezvous.protocol.preemption import Notice
+from lmres.rendezvous.protocol.records import Formed, Keys, Lease, Member, RunConfig, Saved
+from lmres.store.api import Txn, TxnResult
+
+Requests: TypeAlias = Generator[Txn, TxnResult, None]
+Asked: TypeAlias = Generator[Txn, TxnResult, bool]
+Standing = Literal["joining", "standby", "quarantined", "active", "ended"]
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentSettings:
+    """Settings that do not change during an agent's life, except that ``me.incarnation`` is only the first one.
+
+    ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a new job waits to learn
+    what is in the durable directory.
+    """
+
+    keys: Keys
+    me: Member
+    config: RunConfig
+    recovery: Recovery
+    join_timeout_ms: int
+    form_timeout_ms: int
+    files_timeout_ms: int = FILES_MS
+    checkpointing: Checkpointing = field(default_factory=Checkpointing)
+    watched: bool = False
+
+
+# -- in ---------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Leave:
+    """This agent leaves the run. ``planned``: it was told to leave."""
+
+    reason: str
+    planned: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Inputs:
+    """The state of this host at the start of a round.
+
+    ``facts``: records to publish, in this order. A fact stays here as long as it is true; the agent fills in its own
+    node id and incarnation. ``lease``: sent with the next heartbeat.
+
+    - ``waiting``: torch's agent is inside ``next_rendezvous``.
+    - ``workers_generation``: the generation whose workers were last started here, 0 for none.
+    - ``workers_alive``: at least one process of these workers still exists.
+    - ``succeeded``: the generation in which all local workers ended with exit code 0.
+    - ``holdings``: what the vault held when ``Freeze`` stopped it; None again after workers of that generation start.
+    - ``saved``: the result of the last ``Save``, None until it is known.
+    - ``notice``: a signal told this agent to end.
+    """
+
+    now_ms: int
+    waiting: bool
+    workers_generation: int = 0
+    workers_alive: bool = False
+    succeeded: int = 0
+    restarts_left: int | None = None
+    master_port: int = 0
+    lease: Lease = field(default_factory=lambda: Lease(incarnation="", counter=0))
+    facts: tuple[object, ...] = ()
+    holdings: Holdings | None = None
+    saved: Saved | None = None
+    notice: Notice | None = None
+    leave: Leave | None = None
+
+
+# -- out --------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopWorkers:
+    """Stop the workers of this generation, but not newer ones that were started during the round.
+
+    ``at_once``: other nodes may train in their place by now, so they get no time to save anything.
+    """
+
+    generation: int
+    at_once: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShowSuccess:
+    """Let torch see that the workers ended with exit code 0, because the whole run has succeeded."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Freeze:
+    """Let the vault report what it holds in this generation and keep that unchanged, because a plan is coming."""
+
+    generation: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Thaw:
+    """Let the vault store new states again, because no plan is coming."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Look:
+    """Report what the workers of this generation are doing, because an agent has raised an alarm."""
+
+    generation: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pause:
+    """Stop the workers of this generation at the boundary of ``step`` (1: the next boundary). None: let them
+    continue. ``ahead``: the step may be far away, so nothing is reported until a worker is there."""
+
+    generation: int
+    step: int | None
+    ahead: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Save:
+    """Let the vault save the state of one step and these ranks outside this host, before the agent ends.
+
+    ``sharing``: ranks whose shared part is in the file of another rank.
+    """
+
+    step: int
+    origin: int
+    ranks: tuple[int, ...]
+    sharing: tuple[int, ...] = ()
+
+
+Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | Look | Pause | Save
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class End:
+    """The exit code and the reason with which this agent ends. ``cause``: the first cause of a failed run."""
+
+    exit_code: int
+    reason: str
+    cause: Cause | None = None
+    run_over: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Note:
+    """An event to report, with its name and its fields."""
+
+    event: str
+    fields: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """The result of a round: the state of this agent, and the orders for its host.
+
+    ``orders`` are repeated in each round as long as they apply. ``next_ms``: the longest time until the next round.
+    ``charged``: torch's agent here spends a restart. ``alert``: tell a person about ``waiting_for``.
+    """
+
+    standing: Standing
+    waiting_for: str
+    next_ms: int
+    plan: Plan | None = None
+    formed: Formed | None = None
+    slot: int | None = None
+    charged: bool = False
+    alert: bool = False
+    end: End | None = None
+    orders: tuple[Order, ...] = ()
+    notes: tuple[Note, ...] = ()
+
+    def order(self, kind: type[T]) -> T | None:
+        """Return the order of this class, or None."""
+        return next((order for order in self.orders if isinstance(order, kind)), None)

@@ -1,0 +1,252 @@
+"""What depends on this agent's own clock: how long something has lasted, and how long the agent has waited.
+
+``decide`` receives these times as facts (``Observed``). Waits for other nodes do not count the time in which this agent
+could not read the store (``LeaseTable.attended_ms``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from lmres.rendezvous.protocol.hang_reports import LOOK_MS, is_wanted, unseen
+from lmres.rendezvous.protocol.pausing import allowed_ms
+from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed, Wait
+from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
+from lmres.rendezvous.protocol.preemption import Phase
+from lmres.rendezvous.protocol.records import Done, Member, Ready
+from lmres.rendezvous.protocol.rounds import AgentSettings
+from lmres.rendezvous.protocol.store_cache import Ledger
+
+BRIEF_MS = 20
+"""The wait after a clear cause. It is usually enough to see failures that belong together, so that one plan covers
+them."""
+HEALTHY_MS = 30_000
+"""How long the first start waits for healthy nodes if there are enough nodes but some are unhealthy."""
+ABANDONED_MS = 60_000
+"""The pause before a replacement is tried again that would have lost too many steps."""
+STAGGER_MS = 150
+MAX_STAGGER = 10
+
+
+@dataclass(slots=True)
+class Timing:
+    """One agent's memory of when it saw what.
+
+    - ``_head_seen``, ``_formed_seen``, ``_evidence_seen``, ``_proposed``: a generation, and when the agent first saw
+      its plan, its formation, its first evidence of a failure, and the first proposal for it.
+    - ``_holdings_awaited_ms``: by incarnation, since when the agent waits for the report of its vault.
+    - ``_sightings_awaited_ms``: by node id, since when the agent waits for a report on its workers.
+    """
+
+    settings: AgentSettings
+    ledger: Ledger
+    _started_ms: int | None = None
+    _head_seen: tuple[int, int] = (0, 0)
+    _formed_seen: tuple[int, int] = (0, 0)
+    _evidence_seen: tuple[int, int] = (0, 0)
+    _proposed: tuple[int, int] | None = None
+    _enough_ms: int | None = None
+    _waiting_ms: int | None = None
+    _pausing_ms: int | None = None
+    _unknown_ms: int | None = None
+    _abandoned: tuple[str, int] = ("", 0)
+    _holdings_awaited_ms: dict[str, int] = field(default_factory=dict)
+    _sightings_awaited_ms: dict[str, int] = field(default_factory=dict)
+
+    def begin(self, now_ms: int) -> None:
+        """Remember when the first round began."""
+        if self._started_ms is None:
+            self._started_ms = now_ms
+
+    def mark_evidence(self, now_ms: int) -> None:
+        """Remember when this agent first saw evidence of a failure in this generation, together with the leases.
+
+        Evidence that is read later in a round may be newer than the heartbeats that the next round reads.
+        """
+        view, generation = self.ledger.view, self.ledger.view.generation
+        failed = any(e.reaction == "recover" for e in view.evidence(generation))
+        if self._evidence_seen[0] != generation and failed:
+            self._evidence_seen = (generation, now_ms)
+
+    def mark_plan(self, now_ms: int) -> None:
+        """Remember when the newest plan and its formation were first seen. A new plan ends every wait."""
+        generation = self.ledger.view.generation
+        if self._head_seen[0] != generation:
+            self._head_seen = (generation, self.ledger.leases.attended_ms(now_ms))
+            self._waiting_ms = self._pausing_ms = self._unknown_ms = None
+            self._abandoned = ("", 0)
+            self._holdings_awaited_ms.clear()
+            self._sightings_awaited_ms.clear()
+        if self._formed_seen[0] != generation and self.ledger.view.formed(generation) is not None:
+            self._formed_seen = (generation, now_ms)
+
+    # -- before a decision --------------------------------------------------------------------------------------------
+
+    def observed(self, now_ms: int, leaving: Phase) -> Observed:
+        ledger, leases, settings = self.ledger, self.ledger.leases, self.settings
+        generation, attended_ms = self.ledger.view.generation, self.ledger.leases.attended_ms(now_ms)
+        formed = self._formed_seen[0] == generation and generation > 0
+        generation_ms = now_ms - self._formed_seen[1] if formed else 0
+        waited_ms = attended_ms - self._waiting_ms if self._waiting_ms is not None else 0
+        return Observed(
+            unconfirmed=self._unconfirmed(),
+            late=self._late(attended_ms),
+            silent=frozenset(m.node_id for m in ledger.watched() if leases.is_silent(m.node_id, now_ms)),
+            unreadable=frozenset(n for n in ledger.view.unreadable_members() if leases.may_be_alive(n, now_ms)),
+            generation_ms=generation_ms,
+            wait_over=waited_ms >= settings.join_timeout_ms,
+            pause_overdue=self._pause_overdue(attended_ms, generation_ms),
+            step=self._newest_step(),
+            abandoned=self._abandoned[0] if attended_ms - self._abandoned[1] < ABANDONED_MS else "",
+            leaving=leaving,
+            sightings_overdue=frozenset(
+                n for n, ms in self._sightings_awaited_ms.items() if attended_ms - ms >= LOOK_MS
+            ),
+            holdings_overdue=frozenset(
+                m.node_id for m in ledger.view.live_members() if self._holdings_overdue(m, attended_ms)
+            ),
+            state_overdue=self._is_state_overdue(attended_ms),
+            healthy_overdue=self._is_healthy_overdue(attended_ms),
+        )
+
+    def _is_state_overdue(self, attended_ms: int) -> bool:
+        """Return whether the run has waited too long to learn whether there is a state.
+
+        A run that has trained waits longer than a new job, because its end would lose what is in memory.
+        """
+        settings, is_new = self.settings, self.ledger.view.head() is None
+        limit_ms = settings.files_timeout_ms if is_new else settings.join_timeout_ms
+        return self._unknown_ms is not None and attended_ms - self._unknown_ms >= limit_ms
+
+    def _is_healthy_overdue(self, attended_ms: int) -> bool:
+        """Return whether enough nodes for a start have been there for a while, whatever their health."""
+        view, settings = self.ledger.view, self.settings
+        if view.head() is not None:
+            return False
+        there = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
+        if len(there) < settings.config.min_nodes:
+            self._enough_ms = None
+            return False
+        if self._enough_ms is None:
+            self._enough_ms = attended_ms
+        return attended_ms - self._enough_ms >= min(HEALTHY_MS, settings.join_timeout_ms // 2)
+
+    def _lasted_ms(self, attended_ms: int) -> int:
+        """Return how long this agent has taken part."""
+        return attended_ms - (self._started_ms or 0)
+
+    def _unconfirmed(self) -> frozenset[str]:
+        """Return the active nodes that have sent no heartbeat since the evidence arrived."""
+        head, leases, seen = self.ledger.view.head(), self.ledger.leases, self._evidence_seen
+        if head is None:
+            return frozenset()
+        others = [n.node_id for n in head.active if n.node_id != self.ledger.me.node_id]
+        return frozenset(n for n in others if seen[0] != head.generation or leases.seen(n).heard_ms <= seen[1])
+
+    def _late(self, attended_ms: int) -> frozenset[str]:
+        """Return nodes that are alive but do not become ready, for example because their old workers can not be
+        killed."""
+        view = self.ledger.view
+        head = view.head()
+        if head is None or head.action == "stop" or view.formed(head.generation) is not None:
+            return frozenset()
+        if attended_ms - self._head_seen[1] < self.settings.form_timeout_ms:
+            return frozenset()
+        ready = view.by_node(Ready, head.generation)
+        return frozenset(n.node_id for n in head.active if n.node_id not in ready)
+
+    def _pause_overdue(self, attended_ms: int, generation_ms: int) -> bool:
+        """Return whether the time limit for pausing the workers is over."""
+        head = self.ledger.view.head()
+        if head is None or self._pausing_ms is None:
+            return False
+        return attended_ms - self._pausing_ms >= allowed_ms(generation_ms, self._newest_step() - head.recovery_step)
+
+    def _newest_step(self) -> int:
+        """Return the newest step in the leases of the active nodes, 0 if none reports one."""
+        head, leases = self.ledger.view.head(), self.ledger.leases
+        active = head.active if head is not None else ()
+        return max((leases.seen(n.node_id).lease.step or 0 for n in active), default=0)
+
+    def _holdings_overdue(self, member: Member, attended_ms: int) -> bool:
+        since_ms = self._holdings_awaited_ms.get(member.incarnation)
+        return since_ms is not None and attended_ms - since_ms >= TELL_MS
+
+    # -- after a decision ---------------------------------------------------------------------------------------------
+
+    def note_abandoned(self, what: str, now_ms: int) -> None:
+        """Remember that this replacement was given up, because it would lose too many steps."""
+        self._abandoned = (what, self.ledger.leases.attended_ms(now_ms))
+
+    def note_pause(self, now_ms: int, *, wanted: bool) -> None:
+        if not wanted:
+            self._pausing_ms = None
+        elif self._pausing_ms is None:
+            self._pausing_ms = self.ledger.leases.attended_ms(now_ms)
+
+    def must_look(self, asked: Iterable[str], now_ms: int) -> bool:
+        """Return whether this agent must report on its workers. ``asked``: the nodes whose reports the decision waits
+        for.
+
+        An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
+        """
+        view = self.ledger.view
+        head = view.head()
+        if head is not None and self._sightings_awaited_ms:
+            left = unseen(view, head, frozenset(view.by_node(Done, head.generation))) if is_wanted(view, head) else ()
+            self._sightings_awaited_ms = {n: ms for n, ms in self._sightings_awaited_ms.items() if n in left}
+        for node_id in asked:
+            self._sightings_awaited_ms.setdefault(node_id, self.ledger.leases.attended_ms(now_ms))
+        return self.ledger.me.node_id in {*asked, *self._sightings_awaited_ms}
+
+    def note_wait(self, wait: Wait, now_ms: int) -> bool:
+        """Remember since when the decision waits, and for which nodes. Return whether the first start has taken too
+        long."""
+        view, attended_ms = self.ledger.view, self.ledger.leases.attended_ms(now_ms)
+        self._proposed = None
+        if not wait.for_standby and not wait.untold:
+            self._waiting_ms = None
+        elif wait.for_standby and self._waiting_ms is None:
+            self._waiting_ms = attended_ms
+        if not wait.for_state and not wait.untold:
+            self._unknown_ms = None
+        elif self._unknown_ms is None:
+            self._unknown_ms = attended_ms
+        left = untold(view, view.head(), frozenset()) if wait.freeze else ()  # without a freeze no node has to report
+        live = {m.incarnation for m in view.live_members() if m.node_id in left}
+        self._holdings_awaited_ms = {i: ms for i, ms in self._holdings_awaited_ms.items() if i in live}
+        for member in view.live_members():
+            if member.node_id in wait.untold:
+                self._holdings_awaited_ms.setdefault(member.incarnation, attended_ms)
+        return view.head() is None and self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms
+
+    def left_ms(self, decision: Commit, now_ms: int) -> int:
+        """Return how long this agent waits for more evidence before it commits the plan; 0 or less means that it
+        commits now.
+
+        The time starts with the first proposal for this generation, so that new evidence can not delay a plan for ever.
+        After a clear cause it starts with the first evidence, because the wait for the vaults' reports counts too.
+        Observers that are earlier in the order commit first.
+        """
+        generation = decision.plan.generation
+        if self._proposed is None or self._proposed[0] != generation:
+            self._proposed = (generation, now_ms)
+        window_ms = round(self.settings.recovery.evidence_window_s * 1000)
+        listen_ms = {"now": 0, "brief": min(BRIEF_MS, window_ms), "window": window_ms}[decision.settle]
+        since_ms = self._proposed[1]
+        if decision.settle == "brief" and self._evidence_seen[0] == decision.plan.from_generation:
+            listen_ms = max(0, listen_ms - max(0, since_ms - self._evidence_seen[1]))
+        index = self.ledger.observer_index() or 0
+        return listen_ms + STAGGER_MS * min(index, MAX_STAGGER) - (now_ms - since_ms)
+
+
+def wants_freeze(decision: Decision) -> bool:
+    """Return whether a plan is coming that depends on what the vaults hold."""
+    match decision:
+        case Wait():
+            return decision.freeze
+        case Commit():
+            return decision.plan.action != "stop"
+        case _:
+            return False

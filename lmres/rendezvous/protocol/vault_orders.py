@@ -1,0 +1,137 @@
+"""Turn a plan into orders for the vault of one node: what it keeps, where its copies go, and what it restores."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from lmres.gemini.protocol.inventory import Holdings, Key, topology_text
+from lmres.gemini.protocol.limits import write_limit_s
+from lmres.gemini.protocol.messages import Assignment, Prepare, SetAside, VaultPeer
+from lmres.gemini.protocol.placement import PlacedHost, placement
+from lmres.gemini.protocol.restore import copies_of
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.preemption import sharing_of, writers_of
+from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.view import View
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VaultScene:
+    """A plan, with the ``holdings`` and failure ``domains`` of all live nodes by node id.
+
+    ``standbys``: those available now, which may differ from those in the plan.
+    """
+
+    plan: Plan
+    slot: int | None
+    holdings: Mapping[str, Holdings]
+    domains: Mapping[str, str]
+    standbys: tuple[str, ...] = ()
+
+    @property
+    def places(self) -> tuple[VaultPeer, ...]:
+        """Return the addresses of the vaults that this node's vault may need. An address changes when a vault is
+        restarted."""
+        nodes = {*self.standbys, *(n.node_id for n in self.plan.active)}
+        return tuple(p for n in sorted(nodes) if (p := _peer(self.holdings.get(n))) is not None)
+
+
+def assignment(scene: VaultScene, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
+    """Return what this node's vault keeps in the plan's generation."""
+    plan = scene.plan
+    size = len(plan.active)
+    active = [PlacedHost(node_id=n.node_id, domain=scene.domains.get(n.node_id, n.node_id)) for n in plan.active]
+    spare = [
+        PlacedHost(node_id=n, domain=scene.domains.get(n, n)) for n in scene.standbys if _peer(scene.holdings.get(n))
+    ]
+    partners = placement(active, replicas, spare).get(node_id, ())
+    hub = plan.active[0].node_id
+    return Assignment(
+        generation=plan.origin,
+        ranks=_ranks(scene.slot, local_world_size),
+        world_size=size * local_world_size,
+        topology=topology_text(nodes=size, local_world_size=local_world_size),
+        safe=(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None,
+        peers=tuple(p for n in partners if (p := _peer(scene.holdings.get(n))) is not None),
+        hub=None if hub == node_id else _peer(scene.holdings.get(hub)),
+        members=tuple(n.node_id for n in plan.active),
+    )
+
+
+def preparation(scene: VaultScene, *, local_world_size: int) -> Prepare | None:
+    """Return what this vault must prepare before the workers start, None if no step is restored or the node is a
+    standby."""
+    plan = scene.plan
+    if not plan.recovery_step or scene.slot is None:
+        return None
+    ranks = _ranks(scene.slot, local_world_size)
+    key = (plan.recovery_step, plan.recovery_origin)
+    return Prepare(
+        generation=plan.origin,
+        step=plan.recovery_step,
+        origin=plan.recovery_origin,
+        ranks=ranks,
+        sources=tuple(p for n in sorted(scene.holdings) if (p := _peer(scene.holdings[n])) is not None),
+        manifests=copies_of(scene.holdings.values(), key, ranks),
+    )
+
+
+def setting_aside(
+    scene: VaultScene, node_id: str, *, local_world_size: int, directories: tuple[str, ...]
+) -> SetAside | None:
+    """Return what this vault writes of the state that the plan gives up, None if nothing.
+
+    A rank is written by its node, unless only another has reported it. So a node whose report is missing still tries.
+    """
+    plan, held = scene.plan, scene.holdings.values()
+    if plan.set_aside is None:
+        return None
+    key = Key(*plan.set_aside)
+    copies = [copy for h in held for copy in h.copies if copy.key == key]
+    if plan.writers and any(copy.for_all and copy.is_aside for copy in copies):
+        return None  # it stays in the run's directory
+    count = max((max(copy.rank + 1, copy.world_size) for copy in copies), default=0)
+    nodes = {n.slot: n.node_id for n in plan.active}
+    homes = {rank: nodes.get(rank // local_world_size, nodes[0]) for rank in range(count)}
+    writers = writers_of(held, key, homes)
+    mine = tuple(rank for rank, writer in writers.items() if (writer or homes[rank]) == node_id)
+    if not mine:
+        return None
+    size = sum({c.rank: c.shared.length + c.own.length + c.log.length for c in copies}.values())
+    return SetAside(
+        key=key,
+        ranks=mine,
+        sharing=sharing_of(held, key, writers),
+        directories=directories[1:] if plan.writers else directories,  # the run's own must end with the writers' step
+        for_good=plan.action != "stop",  # after a stop, the next run continues from it
+        within_s=write_limit_s(size * len(mine) // count),
+    )
+
+
+def _ranks(slot: int | None, local_world_size: int) -> tuple[int, ...]:
+    return () if slot is None else tuple(range(slot * local_world_size, (slot + 1) * local_world_size))
+
+
+def _peer(holdings: Holdings | None) -> VaultPeer | None:
+    if holdings is None or not holdings.port:
+        return None
+    return VaultPeer(node_id=holdings.node_id, address=holdings.address, port=holdings.port)
+
+
+def scene_of(plan: Plan, slot: int | None, view: View) -> VaultScene:
+    """Return the scene of a plan. The holdings of a node count only if its current incarnation reported them."""
+    members, found = view.live_members(), view.holdings()
+    reported = {m.node_id: found[m.node_id][1] for m in members if m.node_id in found}
+    holdings = {m.node_id: reported[m.node_id] for m in members if _is_from(reported.get(m.node_id), m)}
+    return VaultScene(
+        plan=plan,
+        slot=slot,
+        holdings=holdings,
+        domains={m.node_id: m.failure_domain for m in members},
+        standbys=tuple(m.node_id for m in view.standbys()),
+    )
+
+
+def _is_from(holdings: Holdings | None, member: Member) -> bool:
+    return holdings is not None and holdings.incarnation == member.incarnation

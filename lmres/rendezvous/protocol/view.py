@@ -1,0 +1,317 @@
+"""What an agent has read from the store: each record with the revision of its last change.
+
+If a record can not be read, or is stored under the key of another record, the last readable version counts, or none.
+Its revision is kept, so that a compare-and-set can replace it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from lmres.errors import RecordError
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.rendezvous.protocol.records import (
+    DETAILS,
+    KINDS,
+    PLACES,
+    Banned,
+    Evidence,
+    Finished,
+    Formed,
+    Gone,
+    Hold,
+    HostHealth,
+    Keys,
+    Leaving,
+    Member,
+    Parted,
+    Refused,
+    RunConfig,
+    StopRequest,
+)
+from lmres.store.api import StoreEntry
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stored:
+    """A record with the revision of its last change. ``length``: of its newest text.
+
+    ``problem``: why the newest text could not be read. ``record`` is then the last readable version, or None.
+    """
+
+    record: Any
+    revision: int
+    created: int
+    problem: str = ""
+    length: int = 0
+
+
+@dataclass(slots=True)
+class View:
+    """The records read so far. ``apply`` adds changes; ``revision`` is the newest revision read."""
+
+    keys: Keys
+    revision: int = 0
+    stored: dict[str, Stored] = field(default_factory=dict)
+    problems: dict[str, str] = field(default_factory=dict)
+    _sections: dict[type, dict[str, Stored]] = field(default_factory=dict)
+    _head: Plan | None = None
+    _live: tuple[Member, ...] | None = None
+    _live_lives: frozenset[tuple[str, str]] = frozenset()
+    """Node id and incarnation of each one in ``_live``."""
+    _parted: dict[str, tuple[tuple[int, Parted], ...]] | None = None
+
+    def apply(self, entries: Iterable[StoreEntry], revision: int) -> None:
+        for entry in entries:
+            self._apply_one(entry)
+        self.revision = max(self.revision, revision)
+
+    def _apply_one(self, entry: StoreEntry) -> None:
+        key = entry.key
+        kind = self._kind(key)
+        if kind is None:
+            return
+        try:
+            record: Any = decode(kind, entry.value)
+            if not self._belongs(record, key):
+                raise RecordError(f"{type(record).__name__} of another key found under {key}")
+            problem = ""
+            self.problems.pop(key, None)
+        except RecordError as error:
+            before = self.stored.get(key)
+            record, problem = before.record if before is not None else None, str(error)
+            self.problems[key] = problem
+        stored = Stored(
+            record=record,
+            revision=entry.mod_revision,
+            created=entry.create_revision,
+            problem=problem,
+            length=len(entry.value),
+        )
+        self.stored[key] = stored
+        self._sections.setdefault(kind, {})[key] = stored
+        if kind in (Member, Gone):
+            self._live = self._parted = None
+        elif kind is Parted:
+            self._parted = None
+        if isinstance(record, Plan) and (self._head is None or record.generation >= self._head.generation):
+            self._head = record
+
+    def _belongs(self, record: object, key: str) -> bool:
+        return self.keys.of_record(record) == key
+
+    def _kind(self, key: str) -> type | None:
+        """Return the class of the records under such a key."""
+        if not key.startswith(self.keys.base):
+            return None
+        return KINDS.get("/".join(key[len(self.keys.base) :].split("/", 2)[:2]))
+
+    def drop(self, prefixes: tuple[str, ...]) -> None:
+        """Forget records that were deleted from the store."""
+        for key in [k for k in self.stored if k.startswith(prefixes)]:
+            del self.stored[key]
+            for section in self._sections.values():
+                section.pop(key, None)
+            self.problems.pop(key, None)
+        self._live = self._parted = None
+
+    # -- any record ---------------------------------------------------------------------------------------------------
+
+    def get(self, kind: type[T], *parts: str | int) -> T | None:
+        """Return the record of this class with these key parts, or None."""
+        stored = self.stored.get(self.keys.of(kind, *parts))
+        return stored.record if stored is not None and isinstance(stored.record, kind) else None
+
+    def revision_of(self, kind: type, *parts: str | int) -> int:
+        """Return the revision of the record's last change, 0 if there is none."""
+        return self.mod_revision(self.keys.of(kind, *parts))
+
+    def mod_revision(self, key: str) -> int:
+        stored = self.stored.get(key)
+        return stored.revision if stored is not None else 0
+
+    def holds(self, record: object) -> bool:
+        """Return whether the store has exactly this record, in readable form."""
+        stored = self.stored.get(self.keys.of_record(record))
+        return stored is not None and not stored.problem and stored.record == record
+
+    def under(self, kind: type[T], *parts: str | int) -> Iterator[tuple[Stored, T]]:
+        """Yield the readable records of a class whose keys begin with these parts, in key order."""
+        section, prefix = self._sections.get(kind, {}), self.keys.of(kind, *parts) if parts else ""
+        for key in sorted(k for k in section if k.startswith(prefix)):
+            stored = section[key]
+            if isinstance(stored.record, kind):
+                yield stored, stored.record
+
+    def by_node(self, kind: type[T], generation: int) -> dict[str, T]:
+        """Return the records of a generation by node id, for a class of which each node writes one."""
+        assert PLACES[kind].parts == ("generation", "node_id")
+        return {getattr(record, "node_id"): record for _, record in self.under(kind, generation)}  # noqa: B009
+
+    def details(self) -> dict[int, int]:
+        """Return the length of each generation's records together, without its plan and formation."""
+        found: Counter[int] = Counter()
+        for kind in DETAILS:
+            for stored in self._sections.get(kind, {}).values():
+                if stored.record is not None:
+                    found[stored.record.generation] += stored.length
+        return dict(found)
+
+    # -- what the protocol asks ---------------------------------------------------------------------------------------
+
+    @property
+    def config(self) -> RunConfig | None:
+        return self.get(RunConfig)
+
+    @property
+    def finished(self) -> Finished | None:
+        return self.get(Finished)
+
+    def head(self) -> Plan | None:
+        """Return the plan of the newest generation."""
+        return self._head
+
+    @property
+    def generation(self) -> int:
+        """Return the newest generation, 0 before the first plan."""
+        return self._head.generation if self._head is not None else 0
+
+    def plans_after(self, generation: int) -> tuple[Plan, ...]:
+        """Return the plans of all newer generations, oldest first."""
+        return tuple(p for _, p in self.under(Plan) if p.generation > generation)
+
+    def formed(self, generation: int) -> Formed | None:
+        return self.get(Formed, generation)
+
+    def member(self, node_id: str) -> Member | None:
+        return self.get(Member, node_id)
+
+    def gone(self, node_id: str) -> Gone | None:
+        """Return the ``Gone`` record of the node's newest incarnation, or None."""
+        member, gone = self.member(node_id), self.get(Gone, node_id)
+        if gone is None or member is None or gone.incarnation != member.incarnation:
+            return None
+        return gone
+
+    def cause(self, node: ActiveNode | Gone, failure_class: str, detail: str, **more: Any) -> Cause:
+        """Return a failure of this node as a cause. ``more``: further fields of ``Cause``."""
+        member = self.member(node.node_id)
+        return Cause(
+            failure_class=failure_class,
+            node_id=node.node_id,
+            incarnation=node.incarnation,
+            host=member.host if member is not None else "unknown",
+            detail=detail,
+            **more,
+        )
+
+    def gone_cause(self, gone: Gone) -> Cause:
+        """Return the loss or the planned end of a node as a cause."""
+        failure_class = "drain" if gone.planned else "node_lost"
+        return self.cause(gone, failure_class, gone.reason, step=gone.step, detect_ms=gone.quiet_ms)
+
+    def is_live(self, node_id: str, incarnation: str) -> bool:
+        self.live_members()
+        return (node_id, incarnation) in self._live_lives
+
+    def live_members(self) -> tuple[Member, ...]:
+        """Return the members that are not gone, in order of registration."""
+        if self._live is None:
+            members = [pair for pair in self.under(Member) if self.gone(pair[1].node_id) is None]
+            self._live = tuple(m for _, m in sorted(members, key=lambda pair: pair[0].revision))
+            self._live_lives = frozenset((m.node_id, m.incarnation) for m in self._live)
+        return self._live
+
+    def parted(self) -> dict[str, tuple[tuple[int, Parted], ...]]:
+        """Return the reports of broken connections to each live node, by node id, with their revisions. Only live
+        witnesses count."""
+        if self._parted is None:
+            found: dict[str, list[tuple[int, Parted]]] = {}
+            for stored, p in self.under(Parted):
+                is_valid = not p.back and not stored.problem and p.by != p.node_id
+                if is_valid and self.is_live(p.node_id, p.incarnation) and self.is_live(p.by, p.by_incarnation):
+                    found.setdefault(p.node_id, []).append((stored.revision, p))
+            self._parted = {node_id: tuple(noted) for node_id, noted in found.items()}
+        return self._parted
+
+    def refused(self) -> tuple[Refused, ...]:
+        """Return the agents that could not join since the newest plan, and have not joined later."""
+        plan = self.revision_of(Plan, self.generation)
+        found = self.under(Refused)
+        return tuple(r for stored, r in found if stored.revision > max(plan, self.revision_of(Member, r.node_id)))
+
+    def unreadable_members(self) -> tuple[str, ...]:
+        """Return the node ids whose registration could never be read. An agent may be running there."""
+        section, prefix = self._sections.get(Member, {}), self.keys.of(Member)
+        return tuple(key[len(prefix) :] for key in sorted(section) if section[key].record is None)
+
+    def evidence(self, generation: int) -> tuple[Evidence, ...]:
+        """Return the evidence of a generation in order of arrival."""
+        found = sorted(self.under(Evidence, generation), key=lambda pair: pair[0].created)
+        return tuple(e for _, e in found)
+
+    def holdings(self) -> dict[str, tuple[int, Holdings]]:
+        """Return the last report of each node's vault, with its revision."""
+        return {h.node_id: (stored.revision, h) for stored, h in self.under(Holdings)}
+
+    def leaving(self, node_id: str) -> Leaving | None:
+        """Return the signal notice of the node's newest incarnation, or None."""
+        notice, member = self.get(Leaving, node_id), self.member(node_id)
+        if notice is None or member is None or notice.incarnation != member.incarnation:
+            return None
+        return notice
+
+    def unfit_reason(self, node_id: str) -> str | None:
+        """Return why the host of the node's newest incarnation is unhealthy, or None. Its own agent reports this."""
+        health, member = self.get(HostHealth, node_id), self.member(node_id)
+        if health is None or health.fit or member is None or member.incarnation != health.incarnation:
+            return None
+        return health.reason or "unfit"
+
+    def banned(self) -> tuple[Banned, ...]:
+        return tuple(b for _, b in self.under(Banned))
+
+    def stop_request(self) -> StopRequest | None:
+        return self.get(StopRequest)
+
+    def hold(self, node_id: str) -> Hold | None:
+        return self.get(Hold, node_id)
+
+    def quarantine_reason(self, node_id: str) -> str | None:
+        """Return why this node may not be used now, or None."""
+        hold, head = self.hold(node_id), self.head()
+        if hold is not None and hold.kind == "drain":
+            return f"drained by the operator: {hold.reason}"
+        for item in head.quarantined if head is not None else ():
+            if item.node_id == node_id and not (hold is not None and hold.generation >= item.generation):
+                return item.reason
+        return None
+
+    def standbys(self) -> tuple[Member, ...]:
+        """Return the live members that may take a slot, in order of registration.
+
+        They are not quarantined, and the newest plan neither uses nor dismisses them.
+        """
+        head = self.head()
+        busy = {(s.node_id, s.incarnation) for s in head.active} if head is not None else set()
+        return tuple(
+            m
+            for m in self.live_members()
+            if (m.node_id, m.incarnation) not in busy
+            and self.quarantine_reason(m.node_id) is None
+            and not self._is_dismissed(m.node_id)
+        )
+
+    def _is_dismissed(self, node_id: str) -> bool:
+        """Return whether the newest plan dismisses this node. An agent that registered after the plan is a new one."""
+        head = self.head()
+        if head is None or node_id not in head.dismissed:
+            return False
+        return self.revision_of(Member, node_id) < self.revision_of(Plan, head.generation)

@@ -1,0 +1,193 @@
+"""All access to the internals of torch's own agent, except for ``workers.patch``.
+
+torch calls the handler from ``SimpleElasticAgent`` but does not pass the agent. It is therefore found on the call
+stack. If it is not found, the run continues without the number of restarts left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed.elastic.agent.server import WorkerState
+from torch.distributed.elastic.agent.server.api import _TERMINAL_STATE_SYNC_ID, ElasticAgent
+from torch.distributed.elastic.multiprocessing import SignalException
+from torch.distributed.elastic.multiprocessing import api as multiprocessing
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+from torch.distributed.elastic.utils import macros
+from torch.distributed.elastic.utils.store import _NUM_MEMBERS
+
+from lmres.adapters.bootstrap import bootstrap_env
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.preemption import WARNINGS
+from lmres.rendezvous.workers.process import handled_by_torch
+from lmres.rendezvous.workers.warm_fit import Launch
+
+_TORCHS_HANDLER = "_terminate_process_handler"
+_ask: Callable[[str], bool] | None = None
+"""``on_signal`` of the newest agent."""
+_ignored: set[int] = set()
+"""Signals that were ignored when torchrun started, for example by ``nohup``. torch alone would end on them."""
+
+
+def calling_agent(depth: int = 12) -> Any | None:
+    """Return the ElasticAgent that has called the handler, or None."""
+    frame: FrameType | None = sys._getframe(1)
+    for _ in range(depth):
+        if frame is None:
+            return None
+        candidate = frame.f_locals.get("self")
+        if isinstance(candidate, ElasticAgent):
+            return candidate
+        frame = frame.f_back
+    return None
+
+
+def expected_launch(agent: Any) -> Launch | None:
+    """Return how torch will start the first worker, so that an agent without workers can have a fork server.
+
+    None if the structure of torch's agent is unknown, or if it runs a function instead of a command. A wrong answer
+    does no harm: the first worker is then cold, and later fork servers follow the real launch.
+    """
+    try:
+        spec = agent._worker_group.spec
+        if not isinstance(spec.entrypoint, str) or getattr(spec, "numa_options", None) is not None:
+            return None
+        args = macros.substitute([str(word) for word in spec.args], "0")
+    except (AttributeError, TypeError, ValueError, LookupError):
+        return None
+    env = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **os.environ}
+    return Launch(args=(spec.entrypoint, *args), env=bootstrap_env(env))
+
+
+def worker_settings(agent: Any | None) -> tuple[int, str, str]:
+    """Return ``--nproc-per-node``, ``--role`` and ``--event-log-handler``."""
+    spec = getattr(getattr(agent, "_worker_group", None), "spec", None)
+    return (
+        int(getattr(spec, "local_world_size", 1)),
+        str(getattr(spec, "role", "default_role")),
+        str(getattr(spec, "event_log_handler", None) or "null"),
+    )
+
+
+def restarts_left(agent: Any | None) -> int | None:
+    """Return how many of ``--max-restarts`` this agent has left; None if unknown."""
+    left = getattr(agent, "_remaining_restarts", None)
+    return left if isinstance(left, int) else None
+
+
+def keep_logs(agent: Any | None, generation: int) -> None:
+    """Rename the folder with the logs of the last workers. torch would empty it, unless this agent spent a restart.
+
+    ``generation``: that of the last workers.
+    """
+    specs = getattr(agent, "_logs_specs", None)
+    folder = getattr(specs, "_run_log_dir", None)
+    if folder is None or generation == 0:
+        return
+    spec = agent._worker_group.spec  # type: ignore[union-attr]
+    current = Path(folder, f"attempt_{spec.max_restarts - agent._remaining_restarts}")  # type: ignore[union-attr]
+    kept = Path(f"{current}.generation_{generation}")
+    if kept.exists():  # in quorum mode, generations begin anew after a node was drained
+        kept = Path(f"{kept}.{time.time_ns()}")
+    with contextlib.suppress(FileNotFoundError):
+        current.rename(kept)
+
+
+def group_state(agent: Any | None) -> str:
+    """Return torch's state of the local workers: ``succeeded``, ``failed`` or ``other``."""
+    state = getattr(getattr(agent, "_worker_group", None), "state", None)
+    if state == WorkerState.SUCCEEDED:
+        return "succeeded"
+    return "failed" if state in (WorkerState.FAILED, WorkerState.UNHEALTHY) else "other"
+
+
+def passed_barrier_store(world_size: int) -> dist.Store:
+    """Return a store in which torch's exit barrier is already complete, so that this agent does not wait.
+
+    When torch sees its workers succeed, the end of the run is committed, so there is no agent left to wait for.
+    """
+    store = dist.HashStore()
+    store.add(_TERMINAL_STATE_SYNC_ID + _NUM_MEMBERS, world_size - 1)
+    return store
+
+
+def child_failed(name: str, cause: Cause, folder: Path) -> ChildFailedError:
+    """Return torch's own error for failed workers, with the first cause of the whole run as its root cause."""
+    error_file = folder / "first_cause.json"
+    with contextlib.suppress(OSError):  # for example a full disk: the error is then raised without a traceback
+        _write_error_file(error_file, cause)
+    failure = ProcessFailure(
+        local_rank=cause.local_rank if cause.local_rank is not None else 0,
+        pid=cause.pid if cause.pid is not None else 0,
+        exitcode=cause.exit_status if cause.exit_status is not None else 1,
+        error_file=str(error_file),
+    )
+    return ChildFailedError(name=name, failures={cause.rank if cause.rank is not None else 0: failure})
+
+
+def _write_error_file(path: Path, cause: Cause) -> None:
+    printed = cause.exception.last_lines if cause.exception is not None else cause.output
+    lines = [f"first cause: {cause.headline()}", *printed]
+    extra = {"py_callstack": "\n".join(lines), "timestamp": str(int(time.time()))}
+    body = {"message": {"message": lines[0], "extraInfo": extra}}
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    with open(fd, "w", encoding="utf-8") as file:
+        json.dump(body, file)
+
+
+def install_signal_handlers(on_signal: Callable[[str], bool]) -> None:
+    """Call ``on_signal`` before torch acts on a termination signal. Does nothing outside the main thread.
+
+    If ``on_signal`` returns True, torch does not see the signal: the agent saves its work and ends by itself. torch
+    installs its own handler each time it starts workers, so that handler is wrapped as well.
+    """
+    global _ask
+    if threading.current_thread() is not threading.main_thread():
+        return
+    _ask = on_signal
+    torchs = getattr(multiprocessing, _TORCHS_HANDLER, None)
+    if torchs is not None and not getattr(torchs, "lmres", False):
+        setattr(multiprocessing, _TORCHS_HANDLER, _asking_first(torchs))
+    for number in _handled_signals():
+        current = signal.getsignal(number)
+        if current is signal.SIG_IGN:
+            _ignored.add(number)
+        elif not getattr(current, "lmres", False):
+            signal.signal(number, _asking_first(current))
+
+
+def ignore_signals() -> None:
+    """Ignore termination signals while the process exits."""
+    if threading.current_thread() is threading.main_thread():
+        for number in _handled_signals():
+            signal.signal(number, signal.SIG_IGN)
+
+
+@cache  # called at each of torch's polls
+def _handled_signals() -> frozenset[signal.Signals]:
+    return handled_by_torch() | {signal.Signals[name] for name in WARNINGS}
+
+
+def _asking_first(previous: Any) -> Callable[[int, FrameType | None], None]:
+    def handle(number: int, frame: FrameType | None) -> None:
+        if number in _ignored or (_ask is not None and _ask(signal.Signals(number).name)):
+            return
+        if callable(previous) and previous is not signal.default_int_handler:
+            previous(number, frame)
+            return
+        raise SignalException(f"Process {os.getpid()} got signal: {number}", sigval=signal.Signals(number))
+
+    handle.lmres = True  # type: ignore[attr-defined]
+    return handle

@@ -1,0 +1,160 @@
+"""The process of a fork server, seen from the agent: how it is started, its messages, its end.
+
+The other side is ``bootstrap.fork_server``. A message is a length and one JSON object, in both directions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import json
+import os
+import select
+import signal
+import socket
+import struct
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from lmres.adapters.bootstrap.fork_server import FD_VARIABLE, LENGTH, MARK_VARIABLE, MAX_MESSAGE_BYTES
+from lmres.rendezvous.workers.process import start_tied
+from lmres.rendezvous.workers.proctree import read_process
+from lmres.rendezvous.workers.warm_fit import Imports, Launch
+from lmres.system.oom_score import FORK_SERVER, set_score, take_back
+
+_READ_BYTES = 256 * 1024
+_ANSWER_S = 5.0
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+class ForkedChild:
+    """A child of this process that another one has forked, with the part of ``Popen`` that ``WorkerProcess`` uses."""
+
+    def __init__(self, pid: int, args: Sequence[str]) -> None:
+        self.pid = pid
+        self.args = args
+        self.returncode: int | None = None
+
+    def wait(self) -> int:
+        if self.returncode is None:
+            self.returncode = 0  # as in Popen, if other code has reaped the process
+            with contextlib.suppress(ChildProcessError):
+                self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        return self.returncode
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class ForkProcess:
+    """The process, which was started for ``launch``. ``names`` are the modules it was asked to import; ``imports`` is
+    None until it has imported them."""
+
+    child: subprocess.Popen[bytes]
+    channel: socket.socket
+    launch: Launch
+    names: list[str] = field(default_factory=list)
+    imports: Imports | None = None
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the connection is closed. An idle process sends nothing, so nothing else makes it readable."""
+        poller = select.poll()
+        poller.register(self.channel, select.POLLIN)
+        return bool(poller.poll(0))
+
+    def abandon(self) -> None:
+        """Close the connection. This ends a call that waits for an answer."""
+        with contextlib.suppress(OSError):
+            self.channel.shutdown(socket.SHUT_RDWR)
+
+    def import_modules(self, names: Sequence[str]) -> dict[str, Any]:
+        """Return the answer, which may take minutes. Raises OSError if the process has ended or was abandoned."""
+        self.names += names
+        self._send({"modules": names})
+        data = b""
+        while len(data) < LENGTH.size or len(data) < LENGTH.size + LENGTH.unpack_from(data)[0]:
+            try:
+                part = self.channel.recv(_READ_BYTES)
+            except TimeoutError:
+                continue
+            if not part or len(data) > MAX_MESSAGE_BYTES:
+                raise ConnectionError("it closed the connection or sent too much")
+            data += part
+        return dict(json.loads(data[LENGTH.size :]))
+
+    def fork(self, env: Mapping[str, str], descriptors: Sequence[int]) -> ForkedChild:
+        """Fork a worker, which becomes a child of this process. Raises OSError; then there is no worker.
+
+        ``descriptors``: see ``bootstrap.fork_server``.
+        """
+        ours, theirs = socket.socketpair()
+        ours.settimeout(_ANSWER_S)
+        with ours, adopting():
+            try:
+                with theirs:
+                    self._send({"env": env, "agent": os.getpid()}, (*descriptors, theirs.fileno()))
+                answer = ours.recv(4)
+            except TimeoutError:
+                self.abandon()
+                raise
+            if len(answer) < 4:
+                raise OSError("it closed the connection")
+            child = ForkedChild(struct.unpack("!I", answer)[0], self.launch.args)
+            try:
+                take_back(child.pid)
+                ours.sendall(b"+")
+            except OSError:
+                os.kill(child.pid, signal.SIGKILL)
+                child.wait()
+                raise
+        return child
+
+    def _send(self, message: Mapping[str, Any], descriptors: Sequence[int] = ()) -> None:
+        body = json.dumps(message).encode("ascii")
+        data = LENGTH.pack(len(body)) + body
+        sent = socket.send_fds(self.channel, [data], list(descriptors), socket.MSG_NOSIGNAL)
+        self.channel.sendall(data[sent:], socket.MSG_NOSIGNAL)
+
+    def why_not_waiting(self) -> str | None:
+        """Return why the process cannot take a launch now, for example because it was stopped. None: it can."""
+        process = read_process(self.child.pid)
+        if process is not None and process.state in "SR":  # R: it has just become ready and is about to wait
+            return None
+        return f"the fork server is not waiting (state {process.state if process is not None else 'gone'})"
+
+    def kill(self) -> None:
+        self.channel.close()
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.child.pid, signal.SIGKILL)  # not reaped yet, so no other group can have this number
+        self.child.wait()
+
+
+def start_server(launch: Launch, *, token_length: int) -> ForkProcess:
+    """Start the command of ``launch`` as a fork server. Raises OSError.
+
+    The token of the workers is not known yet, so ``token_length`` dashes take its place in the environment.
+    """
+    ours, theirs = socket.socketpair()
+    try:
+        ours.settimeout(_ANSWER_S)
+        env = {**launch.env, FD_VARIABLE: str(theirs.fileno()), MARK_VARIABLE: "-" * token_length}
+        child = start_tied(launch.args, env, stdout=None, stderr=None, pass_fds=(theirs.fileno(),))
+    except OSError:
+        ours.close()
+        raise
+    finally:
+        theirs.close()
+    set_score(child.pid, FORK_SERVER)
+    return ForkProcess(child=child, channel=ours, launch=launch)
+
+
+@contextlib.contextmanager
+def adopting() -> Iterator[None]:
+    """Let this process become the parent of processes below it that lose theirs."""
+    prctl = ctypes.CDLL(None).prctl
+    prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)

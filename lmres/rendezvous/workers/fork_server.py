@@ -1,0 +1,401 @@
+"""The agent's side of its fork server: a process that has imported the program's modules, and forks workers.
+
+Most of the time of a worker's restart goes into imports. So the agent starts one process in advance, with the workers'
+own command. It imports the modules and stops before the program begins. A worker is then a fork of it, which takes
+milliseconds, for all ranks of the node and for any number of restarts. Memory that no worker writes to is shared.
+
+1. A launch never waits for the server. The worker starts cold (as a new process) unless the server is ready and a fork
+   of it certainly behaves the same. The exception is ``preload``: the first workers then wait for the imports, which
+   they would otherwise make themselves.
+2. ``warm_fit`` says when that is certain. The log says why a worker starts cold, once for each reason.
+3. ``refill`` starts the server. Call it when training goes on: during a start, the imports would take processor time
+   from the new workers. A server that lacks some modules imports only those.
+4. If the import of a module makes the server unusable, a new one skips that module, a limited number of times.
+5. The server ends when its channel closes, when the thread of this class ends, or by the guardian. Its workers are
+   children of the agent, and do not depend on it. If the server dies, another one is started.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import IO, Any
+
+from lmres.adapters.bootstrap import ONPATH
+from lmres.adapters.runtime.modules import MAX_NAMES, OWN, SET
+from lmres.gemini.memory import host_room
+from lmres.rendezvous.workers.fork_process import ForkProcess, start_server
+from lmres.rendezvous.workers.process import Gate, WorkerPipe, WorkerPlace, WorkerProcess
+from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE
+from lmres.rendezvous.workers.warm_fit import (
+    Imports,
+    Launch,
+    difference,
+    is_from_torchrun,
+    read_too_early,
+    unfit,
+)
+
+log = logging.getLogger("lmres")
+
+FIRST_GUESS = ("torch", "torch.distributed", "torch.nn.parallel", "torch.optim", "torch._dynamo",
+               "torch.profiler._cupti_monitor")  # fmt: skip
+"""Modules that nearly every program needs. The first optimizer step imports the last two. Missing ones are skipped."""
+
+MIN_AVAILABLE_BYTES = 2560 * 1024**2
+PRELOAD_S = 120.0
+"""How long the first workers wait for the imports. After that they start cold."""
+
+_DIFFERS = "differs"
+"""In place of a checksum: workers have set a variable to different values."""
+_MAX_EXCLUDED = 6
+_TRIES = 4
+_CHECK_S = 5.0
+"""How often to check that the server still lives."""
+_JOIN_S = 5.0
+
+
+class ForkServer:
+    """The fork server of one agent. Any thread may call any method, but only one at a time ``fork``. No method
+    raises."""
+
+    def __init__(
+        self,
+        *,
+        token_length: int,
+        preload: bool = False,
+        on_spawn: Callable[[int], None] = lambda pid: None,
+        on_gone: Callable[[int], None] = lambda pid: None,
+        min_available_bytes: int = MIN_AVAILABLE_BYTES,
+    ) -> None:
+        """``token_length`` is the number of characters in the workers' token.
+        ``preload``: the first workers are forked too. ``on_spawn`` and ``on_gone`` get the pid of a server that started
+        or ended. No server is started while less than ``min_available_bytes`` of memory are available on the host (or
+        in this control group)."""
+        self._token_length = token_length
+        self._preload = preload
+        self._on_spawn = on_spawn
+        self._on_gone = on_gone
+        self._min_available_bytes = min_available_bytes
+        self._changed = threading.Condition()
+        """Guards the fields below. Notified when ``_wanted`` or ``_closing`` changes."""
+        self._launch: Launch | None = None
+        self._server: ForkProcess | None = None
+        self._modules: tuple[str, ...] = FIRST_GUESS
+        self._own: dict[str, str] | None = None
+        """The program's own variables (``$NAME``, with checksums) and modules (``!NAME``); None before a report."""
+        self._keeps_first_guess = False
+        self._excluded: dict[str, str] = {}
+        self._tries_left = 0
+        self._wanted = False
+        """Whether the thread must bring the server up to date."""
+        self._is_hopeless = False
+        self._closing = False
+        self._logged: dict[str, str] = {}
+        self._thread = threading.Thread(target=self._run, name="lmres-warm", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+        if self._preload and self._launch is not None:
+            self.refill()
+
+    def close(self) -> None:
+        """End the server. Workers go on."""
+        with self._changed:
+            self._closing = True
+            self._interrupt()
+        if self._thread.ident is not None:
+            self._thread.join(_JOIN_S)
+
+    def expect(self, launch: Launch | None) -> None:
+        """Set the expected launch of the first worker of this node. A real launch replaces it."""
+        with self._changed:
+            self._launch = self._launch or launch
+
+    def learn(self, names: Iterable[str]) -> bool:
+        """Add what a worker of the running program, here or on another node, has reported (``modules.report``). Return
+        whether some is new; the next ``refill`` makes the server import it."""
+        names = tuple(names)
+        if not names:
+            return False
+        modules = (name for name in names if not name.startswith((SET, OWN)))
+        with self._changed:
+            before = self._own, self._modules
+            own = dict(self._own or {})
+            for name, _, checksum in (name.partition("=") for name in names if name.startswith((SET, OWN))):
+                own[name] = checksum if own.get(name, checksum) == checksum else _DIFFERS
+            if not self._keeps_first_guess:
+                known = self._modules if self._own is not None else ()
+                self._modules = tuple(dict.fromkeys((*known, *modules)))[:MAX_NAMES]
+            self._own = own
+            return before != (self._own, self._modules)
+
+    @property
+    def learned(self) -> tuple[str, ...]:
+        """What workers have reported; empty before the first report."""
+        with self._changed:
+            if self._own is None:
+                return ()
+            return (*(f"{k}={v}" if k.startswith(SET) else k for k, v in self._own.items()), *self._modules)
+
+    def refill(self) -> None:
+        """Bring the server up to date, or start it. Call it when training goes on; on a standby, at once."""
+        with self._changed:
+            self._wanted = True
+            self._tries_left = _TRIES
+            self._changed.notify_all()
+
+    @property
+    def ready(self) -> bool:
+        """Whether workers can be forked now."""
+        server = self._server
+        return server is not None and server.imports is not None and self._knows_program()
+
+    def _knows_program(self) -> bool:
+        """Return whether a fork may be used: whether it is known what the program sets before its imports."""
+        return self._own is not None or self._preload
+
+    @property
+    def pid(self) -> int | None:
+        server = self._server
+        return server.child.pid if server is not None else None
+
+    # -- a launch -----------------------------------------------------------------------------------------------------
+
+    def fork(
+        self,
+        args: Sequence[str],
+        env: Mapping[str, str],
+        *,
+        place: WorkerPlace,
+        token: str,
+        gate: Gate,
+        stdout: IO[Any] | int | None = None,
+        stderr: IO[Any] | int | None = None,
+    ) -> WorkerProcess | None:
+        """Fork this worker. None: the caller must start it cold. Later servers are started for the same command and
+        environment."""
+        if not self._thread.is_alive() or self._closing:
+            return None
+        try:
+            launch = Launch(args=tuple(args), env=dict(env))
+            server = self._await_server(launch, place)
+            imports = server.imports if server is not None else None
+            if not self._knows_program():
+                reason: str | None = "no worker has reported yet what the program sets in its environment"
+            elif server is None or imports is None:
+                reason = "the fork server is not ready"
+            else:
+                reason = unfit(server.launch, imports, launch) or server.why_not_waiting()
+                if reason is None:
+                    streams = _descriptor(stdout, 1), _descriptor(stderr, 2)
+                    return self._fork(server, launch, streams, place=place, token=token, gate=gate)
+            if place.generation > 1 or self._preload:  # without preload, the first workers always start cold
+                self._log_change("launch", f"a worker starts cold: {reason}")
+        except Exception:
+            log.exception("the fork server failed; the worker starts cold")
+        return None
+
+    def _await_server(self, launch: Launch, place: WorkerPlace) -> ForkProcess | None:
+        with self._changed:
+            expected = self._launch
+            if self._preload and place.generation <= 1 and expected and difference(expected, launch) is None:
+                self._changed.wait_for(lambda: not self._wanted or self._closing, PRELOAD_S)
+            if place.local_rank == 0 or self._launch is None:
+                self._launch = launch
+            self._interrupt()
+            return self._server
+
+    def _interrupt(self) -> None:
+        """End a server that still imports, which would take processor time from the start. The caller holds the
+        lock."""
+        self._wanted = False
+        if self._server is not None and self._server.imports is None:
+            self._server.abandon()
+        self._changed.notify_all()
+
+    def _fork(
+        self,
+        server: ForkProcess,
+        launch: Launch,
+        streams: tuple[int, int],
+        *,
+        place: WorkerPlace,
+        token: str,
+        gate: Gate,
+    ) -> WorkerProcess | None:
+        pipe = WorkerPipe()
+        try:
+            child = server.fork({**launch.env, TOKEN_VARIABLE: token}, (*pipe.worker_fds, *streams))
+        except OSError as error:
+            pipe.close()
+            self._log_change("launch", f"a worker starts cold: the fork server did not fork it: {error}")
+            return None
+        pipe.handed_over()
+        return WorkerProcess(child, pipe, place=place, token=token, gate=gate)
+
+    # -- the thread ---------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        try:
+            while not self._closing:
+                with self._changed:
+                    self._changed.wait_for(lambda: self._wanted or self._closing, _CHECK_S)
+                if self._server is not None and self._server.is_gone:
+                    self._drop(self._server)
+                    self._want(not self._closing)
+                while self._wanted and not self._closing:
+                    self._prepare()
+        except Exception:
+            log.exception("the fork server failed; workers start cold from now on")
+        self._closing = True
+        self._want(False)
+        if self._server is not None:
+            self._drop(self._server)
+
+    def _prepare(self) -> None:
+        """Start the server or let it import what it lacks. Another call follows as long as ``_wanted`` is true."""
+        launch, server = self._launch, self._server
+        if launch is None or self._is_hopeless:
+            self._want(False)
+            return
+        if server is not None and server.imports is not None:
+            reason = unfit(server.launch, server.imports, launch) or (self._conflict(server.imports) or ("", None))[1]
+            if reason is not None:
+                log.debug("fork server %s is replaced: %s", server.child.pid, reason)
+                self._drop(server)
+                server = None
+        server = server or self._spawn(launch)
+        if server is None:
+            return
+        with self._changed:
+            known = set(server.names)
+            missing = [name for name in self._modules if name not in known and not self._is_excluded(name)]
+            must_import = missing and self._wanted
+            if must_import:
+                server.imports = None  # a launch does not wait for more imports
+            else:
+                self._want(False)
+        if must_import:
+            self._import(server, missing)
+        elif server.imports is None:  # a launch has begun before the imports
+            self._drop(server)
+
+    def _spawn(self, launch: Launch) -> ForkProcess | None:
+        reason = self._refusal(launch)
+        if reason is not None:
+            self._give_up_for_now(reason)
+            return None
+        self._tries_left -= 1
+        try:
+            server = start_server(launch, token_length=self._token_length)
+        except OSError as error:
+            self._stop(f"cannot start a process: {error}")
+            return None
+        self._server = server
+        self._on_spawn(server.child.pid)
+        return server
+
+    def _import(self, server: ForkProcess, names: list[str]) -> None:
+        """Let the server import modules, and accept it if it still fits the expected launch."""
+        try:
+            answer = server.import_modules(names)
+        except OSError:  # it has died, or a launch has interrupted it
+            self._drop(server)
+            return
+        launch = self._launch
+        assert launch is not None
+        if answer["kind"] != "ready":
+            self._drop(server)
+            self._skip(answer["name"], answer["reason"])
+        elif answer["pid"] != server.child.pid:
+            self._drop(server)
+            self._stop("the interpreter is started through another process")
+        elif (conflict := self._conflict(imports := Imports.from_message(answer))) is not None:
+            self._drop(server)
+            self._skip(*conflict)
+        elif (reason := unfit(server.launch, imports, launch)) is not None:
+            self._drop(server)
+            self._give_up_for_now(reason)  # a new server would have the same problem
+        else:
+            server.imports = imports
+            log.debug("fork server %s is ready, %s modules", server.child.pid, answer["modules"])
+
+    def _refusal(self, launch: Launch) -> str | None:
+        """Return why no server may be started for this launch. None: it may."""
+        if not is_from_torchrun(launch.args):
+            return f"{' '.join(launch.args[:3])!r} is not how torchrun starts a Python program"
+        if launch.env.get("PYTHONPATH", "").split(os.pathsep)[0] != ONPATH:
+            return "lmres is not attached inside the workers"
+        if self._tries_left <= 0:
+            return "the fork server ended too often"
+        if self._is_excluded("torch"):
+            return self._excluded["torch"]
+        available = host_room(held=0, fraction=1.0).available
+        if available < self._min_available_bytes:
+            return f"only {available // 1024**2} MiB of memory are available"
+        return None
+
+    def _conflict(self, imports: Imports) -> tuple[str | None, str] | None:
+        """Return why a fork would differ from a new worker of this program, with the module to blame if it is known."""
+        own = self._own or {}
+        variable = read_too_early(imports, {k.removeprefix(SET): v for k, v in own.items() if k.startswith(SET)})
+        if variable is not None:
+            module = imports.by.get(variable) or None
+            reader = f"import {module}" if module is not None else "a compiled library"
+            return module, f"{reader} reads {variable}, which is not known before the program begins"
+        replaced = sorted(top for top in imports.tops if OWN + top in own)
+        return (None, f"the program has a {replaced[0]} of its own") if replaced else None
+
+    def _is_excluded(self, name: str) -> bool:
+        return any(name == excluded or name.startswith(excluded + ".") for excluded in self._excluded)
+
+    def _skip(self, name: str | None, reason: str) -> None:
+        """Skip a module that made a server useless. If it is unknown, or too many were skipped, import only the first
+        guess from now on, and if that fails too, stop."""
+        if name is not None and len(self._excluded) < _MAX_EXCLUDED:
+            self._log_change(f"exclude {name}", f"warm workers do not import {name}: {reason}")
+            self._excluded[name] = reason
+            self._tries_left += 1  # something was learned, so this try does not count as a failure
+        elif not self._keeps_first_guess:
+            self._log_change("stop", f"warm workers import only torch in advance, nothing else: {reason}")
+            with self._changed:
+                self._modules, self._keeps_first_guess = FIRST_GUESS, True
+            self._tries_left = _TRIES
+        else:
+            self._stop(reason)
+
+    def _want(self, wanted: bool) -> None:
+        with self._changed:
+            self._wanted = wanted
+            self._changed.notify_all()
+
+    def _give_up_for_now(self, reason: str) -> None:
+        self._log_change("spawn", f"no warm workers for now: {reason}")
+        self._want(False)
+
+    def _stop(self, reason: str) -> None:
+        self._log_change("stop", f"no warm workers: {reason}")
+        self._is_hopeless = True
+        self._want(False)
+
+    def _drop(self, server: ForkProcess) -> None:
+        """End a server."""
+        with self._changed:
+            self._server = None
+        server.kill()
+        self._on_gone(server.child.pid)
+
+    def _log_change(self, topic: str, text: str) -> None:
+        """Log a text unless it is the last one logged about this topic."""
+        if self._logged.get(topic) != text:
+            self._logged[topic] = text
+            log.info("%s", text)
+
+
+def _descriptor(stream: IO[Any] | int | None, inherited: int) -> int:
+    if stream is None:
+        return inherited
+    return stream if isinstance(stream, int) else stream.fileno()

@@ -1,0 +1,216 @@
+"""Start workers and notice immediately when they exit or report something.
+
+One daemon thread waits for the pidfd and the report channel of every worker. Rules:
+
+1. A report that a worker sent before its end is delivered before its exit, in whatever order the kernel shows them.
+2. Callbacks run in this thread and must be short. An error in a callback or in the thread ends the thread and is
+   passed to ``on_error``. After that, torch's polls still respect the gate, but exits are no longer noticed early.
+3. The monitor never reaps a process. Only torch's poll (behind the gate) and ``wait`` do.
+4. A worker is watched from its start. ``set_generation`` forgets the workers that are already reaped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any
+
+from lmres.rendezvous.workers.fork_server import ForkServer
+from lmres.rendezvous.workers.process import Gate, WorkerPlace, WorkerProcess
+from lmres.rendezvous.workers.reports import ReportReader
+
+log = logging.getLogger(__name__)
+
+OnExit = Callable[[WorkerProcess, int, int], None]
+"""``on_exit(worker, status, monotonic_ms)``, with ``status`` as in ``Popen.returncode``."""
+OnReport = Callable[[WorkerProcess, dict[str, Any]], None]
+PrepareEnv = Callable[[dict[str, str]], dict[str, str]]
+
+_POLL_S = 0.02
+_READ_BYTES = 256 * 1024
+_JOIN_S = 5.0
+
+
+def _open_gate(_worker: WorkerProcess, _status: int) -> bool:
+    return True
+
+
+class WorkerMonitor:
+    """The workers of one agent. Any thread may call any method, but not while it holds a lock that a callback needs."""
+
+    def __init__(
+        self,
+        *,
+        token: str,
+        on_exit: OnExit,
+        on_report: OnReport,
+        on_error: Callable[[BaseException], None],
+        gate: Gate = _open_gate,
+        on_start: Callable[[WorkerProcess], None] | None = None,
+        prepare_env: PrepareEnv | None = None,
+        forks: ForkServer | None = None,
+    ) -> None:
+        """``token`` marks the environment of every worker; it is unique to this agent and run. ``on_start`` is called
+        right after a worker has started, by the thread that started it. ``prepare_env`` gets torch's environment
+        with that of the generation and returns the worker's. ``forks`` is asked to fork a worker before a new
+        process is started; the caller closes it."""
+        self.token = token
+        self._on_exit = on_exit
+        self._on_report = on_report
+        self._on_error = on_error
+        self._gate = gate
+        self._on_start = on_start
+        self._prepare_env = prepare_env
+        self._forks = forks
+        self._lock = threading.Lock()
+        self._generation = 0
+        self._extra_env: dict[str, str] = {}
+        self._workers: list[WorkerProcess] = []
+        self._watched: dict[WorkerProcess, ReportReader] = {}
+        self._closing = False
+        self._loop = asyncio.new_event_loop()
+        self._loop.set_exception_handler(lambda _, context: self._fail(context["exception"]))
+        self._thread = threading.Thread(target=self._run, name="lmres-workers", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """End the thread and close all descriptors. The worker processes are not touched."""
+        with self._lock:
+            if self._closing:
+                return
+            self._closing = True
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join(_JOIN_S)
+        for worker in self.workers():
+            worker.close()
+        if not self._thread.is_alive():
+            self._loop.close()
+
+    def set_generation(self, generation: int, env: Mapping[str, str]) -> None:
+        """Set the generation of the next workers and the variables ``env`` that are added to torch's environment."""
+        with self._lock:
+            self._generation = generation
+            self._extra_env = dict(env)
+            gone = [worker for worker in self._workers if worker.returncode is not None]
+            self._workers = [worker for worker in self._workers if worker.returncode is None]
+        for worker in gone:
+            self._call(self._forget, worker)
+
+    def workers(self, generation: int | None = None) -> tuple[WorkerProcess, ...]:
+        """Return the known workers of one generation, or of all, in the order of their start."""
+        with self._lock:
+            return tuple(w for w in self._workers if generation in (None, w.place.generation))
+
+    def launch(
+        self,
+        args: Sequence[str],
+        env: Mapping[str, str],
+        *,
+        local_rank: int,
+        stdout: IO[Any] | int | None = None,
+        stderr: IO[Any] | int | None = None,
+    ) -> WorkerProcess:
+        """Start a worker of the current generation and watch it. Raises what ``Popen`` raises."""
+        with self._lock:
+            generation = self._generation
+            full = {**env, **self._extra_env}
+        if self._prepare_env is not None:
+            full = self._prepare_env(full)
+        place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
+        worker = None
+        if self._forks is not None:
+            worker = self._forks.fork(
+                args, full, place=place, token=self.token, gate=self._gate, stdout=stdout, stderr=stderr
+            )
+        if worker is None:
+            worker = WorkerProcess.start(
+                args, full, place=place, token=self.token, gate=self._gate, stdout=stdout, stderr=stderr
+            )
+        worker.logs = tuple(
+            Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int)
+        )
+        with self._lock:
+            self._workers.append(worker)
+        if self._on_start is not None:
+            self._on_start(worker)
+        self._call(self._watch, worker)
+        return worker
+
+    # -- the thread ---------------------------------------------------------------------------------------------------
+
+    def _call(self, action: Callable[[WorkerProcess], None], worker: WorkerProcess) -> None:
+        """Let the thread do this."""
+        with contextlib.suppress(RuntimeError):  # the monitor is closed
+            self._loop.call_soon_threadsafe(action, worker)
+
+    def _run(self) -> None:
+        try:
+            self._loop.run_forever()
+        except BaseException as error:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        log.error(
+            "the thread that watches the workers failed; their exits are noticed later from now on", exc_info=error
+        )
+        self._loop.stop()
+        self._on_error(error)
+
+    def _watch(self, worker: WorkerProcess) -> None:
+        self._watched[worker] = ReportReader()
+        self._loop.add_reader(worker.channel, self._read_reports, worker)
+        if worker.pidfd >= 0:
+            self._loop.add_reader(worker.pidfd, self._ended, worker)
+        else:
+            self._poll(worker)
+
+    def _poll(self, worker: WorkerProcess) -> None:
+        """Check for the exit again and again, on a kernel without pidfds."""
+        if worker in self._watched:
+            self._loop.call_later(_POLL_S, self._poll, worker)
+            self._ended(worker)
+
+    def _forget(self, worker: WorkerProcess) -> None:
+        if worker in self._watched:  # its exit was not noticed yet
+            self._ended(worker)
+        worker.close()
+
+    def _ended(self, worker: WorkerProcess) -> None:
+        now_ms = time.monotonic_ns() // 1_000_000
+        status = worker.exit_status()
+        if status is None:
+            return
+        self._read_reports(worker)
+        self._loop.remove_reader(worker.channel)
+        if worker.pidfd >= 0:
+            self._loop.remove_reader(worker.pidfd)
+        del self._watched[worker]
+        self._on_exit(worker, status, now_ms)
+
+    def _read_reports(self, worker: WorkerProcess) -> None:
+        reader = self._watched[worker]
+        for _ in range(4):  # bounded, so that one busy worker cannot block the reports of the others
+            try:
+                data = worker.channel.recv(_READ_BYTES)
+            except BlockingIOError:
+                return
+            except OSError:
+                data = b""
+            if not data:
+                self._loop.remove_reader(worker.channel)
+                return
+            invalid_before = reader.junk
+            messages = reader.feed(data)
+            if invalid_before == 0 and reader.junk:
+                log.warning("rank %s (pid %s) sent a report that is not a JSON object; all such reports are ignored",
+                            worker.place.rank, worker.pid)  # fmt: skip
+            for message in messages:
+                self._on_report(worker, message)

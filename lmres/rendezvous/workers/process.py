@@ -1,0 +1,305 @@
+"""A worker process that torch polls and that this package controls.
+
+It has the interface of ``subprocess.Popen``. Behind it is either a new process (``start``) or a fork of the fork
+server. It adds three things:
+
+1. **A gate.** ``poll()`` returns None until the gate releases the exit status. The status is read without reaping the
+   process (``WNOWAIT``), so the zombie keeps its pid and its process group, and torch's ``killpg`` cannot hit another
+   process. ``exit_status()`` returns the status at any time, and ``wait()`` ignores the gate.
+2. **A tie to the agent.** The kernel kills the worker when the thread that started it ends (``PR_SET_PDEATHSIG``).
+   That is the agent's main thread, which also adopts forked workers.
+3. **Connections.** The worker inherits a socket for reports and a progress page. ``LMRES_WORKER_FDS=REPORT,PAGE``
+   holds their descriptors. A program that does not use them is not affected.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import select
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, Protocol
+
+from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE, read_process
+from lmres.rendezvous.workers.progress import ProgressPage
+from lmres.rendezvous.workers.reports import Reported
+
+FDS_VARIABLE = "LMRES_WORKER_FDS"
+STATUS_LOST = 255
+"""Exit status of a worker whose real status was taken by other code (for example because SIGCHLD is ignored). It
+counts as a failure."""
+
+Gate = Callable[["WorkerProcess", int], bool]
+"""``gate(worker, status)`` returns whether torch may see this exit status now. The thread that polls calls it."""
+
+_PR_SET_PDEATHSIG = 1
+_POLL_S = 0.02
+_RELEASE = b'{"release": true}\n'
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerPlace:
+    """The place of a worker in the job. ``rank`` is -1 if torch's environment does not contain it."""
+
+    generation: int
+    rank: int
+    local_rank: int
+
+
+class WorkerPipe:
+    """The connections to one worker: the agent's end of the channel, the progress page, and the two descriptors for
+    the worker."""
+
+    def __init__(self) -> None:
+        self.progress = ProgressPage()
+        try:
+            self.channel, self._theirs = socket.socketpair()
+        except OSError:
+            self.progress.close()
+            raise
+        self.channel.setblocking(False)
+
+    @property
+    def worker_fds(self) -> tuple[int, int]:
+        """The descriptors of the report channel and the progress page, in the order of ``LMRES_WORKER_FDS``."""
+        return self._theirs.fileno(), self.progress.fd
+
+    def handed_over(self) -> None:
+        """Close this process's copy of the worker's end. Call it when the worker has its own."""
+        self._theirs.close()
+
+    def close(self) -> None:
+        self._theirs.close()
+        self.channel.close()
+        self.progress.close()
+
+
+class Child(Protocol):
+    """A child process of this one: a ``Popen``, or a ``ForkedChild``."""
+
+    pid: int
+    args: Any
+    returncode: int | None
+
+    def wait(self) -> int: ...
+
+
+class WorkerProcess:
+    """A worker, with the interface of ``Popen``. ``child`` is its process. It must not be reaped yet, and from now on
+    only this object may poll it."""
+
+    def __init__(
+        self,
+        child: Child,
+        pipe: WorkerPipe,
+        *,
+        place: WorkerPlace,
+        token: str,
+        gate: Gate,
+    ) -> None:
+        self.args = child.args
+        self.pid = child.pid
+        self.place = place
+        self.token = token
+        self.progress = pipe.progress
+        self.channel = pipe.channel
+        self.reported = Reported()
+        self.logs: tuple[Path, ...] = ()
+        """The files to which torchrun writes its standard error and its output, if any."""
+        self.is_overdue = False
+        """Whether it has made no progress for longer than its timeout."""
+        self._child = child
+        self._gate = gate
+        self._status: int | None = None
+        # The process is not reaped yet, so no other process can have its pid.
+        self._pidfd = _open_pidfd(self.pid)
+        process = read_process(self.pid)
+        self.started_ticks = process.started if process is not None else 0
+
+    @classmethod
+    def start(
+        cls,
+        args: Sequence[str],
+        env: Mapping[str, str],
+        *,
+        place: WorkerPlace,
+        token: str,
+        gate: Gate,
+        stdout: IO[Any] | int | None = None,
+        stderr: IO[Any] | int | None = None,
+    ) -> WorkerProcess:
+        """Start a new process. Raises what ``Popen`` raises."""
+        pipe = WorkerPipe()
+        try:
+            numbers = pipe.worker_fds
+            child = start_tied(
+                args,
+                {**env, TOKEN_VARIABLE: token, FDS_VARIABLE: f"{numbers[0]},{numbers[1]}"},
+                stdout=stdout,
+                stderr=stderr,
+                pass_fds=numbers,
+            )
+        except BaseException:
+            pipe.close()
+            raise
+        pipe.handed_over()
+        return cls(child, pipe, place=place, token=token, gate=gate)
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit status once the process is reaped, else None."""
+        return self._child.returncode
+
+    @property
+    def pidfd(self) -> int:
+        """A descriptor that becomes readable when the process ends; -1 if the kernel does not support it."""
+        return self._pidfd
+
+    def exit_status(self) -> int | None:
+        """Return the exit status (negative: the signal) without reaping the process or asking the gate. None: it still
+        runs."""
+        if self._status is None:
+            self._status = self.returncode if self.returncode is not None else self._peek(os.WNOHANG)
+        return self._status
+
+    def poll(self) -> int | None:
+        """Return the exit status for torch, or None while the process runs or the gate holds the status back."""
+        if self.returncode is None:
+            status = self.exit_status()
+            if status is None or not self._gate(self, status):
+                return None
+            self._reap()
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait until the process ends, and reap it. The gate does not matter. Raises ``subprocess.TimeoutExpired``."""
+        if self.returncode is None:
+            end = None if timeout is None else time.monotonic() + timeout
+            while self.exit_status() is None:
+                left_s = None if end is None else end - time.monotonic()
+                if timeout is not None and left_s is not None and left_s <= 0:
+                    raise subprocess.TimeoutExpired(self.args, timeout)
+                self._sleep(left_s)
+            self._reap()
+        assert self.returncode is not None
+        return self.returncode
+
+    def send_signal(self, sig: int) -> None:
+        """Send a signal to the process if it still runs."""
+        if self.exit_status() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, sig)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+    def release(self) -> None:
+        """Allow a worker that waits after an exception to exit."""
+        with contextlib.suppress(OSError):  # the worker is gone or never used the channel, so it does not wait
+            self.channel.send(_RELEASE, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+
+    def close(self) -> None:
+        """Close the descriptors. The exit status and the progress remain readable."""
+        self.channel.close()
+        self.progress.close()
+        if self._pidfd >= 0:
+            self.exit_status()
+            fd, self._pidfd = self._pidfd, -1
+            os.close(fd)
+
+    def _peek(self, flags: int) -> int | None:
+        kind, number = (os.P_PIDFD, self._pidfd) if self._pidfd >= 0 else (os.P_PID, self.pid)
+        try:
+            result = os.waitid(kind, number, os.WEXITED | os.WNOWAIT | flags)
+        except ChildProcessError:
+            # This class stores the status before it reaps. Without a stored status, other code has reaped the process.
+            return self._status if self._status is not None else STATUS_LOST
+        if result is None:
+            return None
+        return result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
+
+    def _reap(self) -> None:
+        self._child.wait()
+        if self._status == STATUS_LOST:
+            self._child.returncode = STATUS_LOST  # Popen reports 0 if other code has reaped the process
+
+    def _sleep(self, timeout_s: float | None) -> None:
+        if self._pidfd < 0:
+            time.sleep(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
+            return
+        poller = select.poll()
+        poller.register(self._pidfd, select.POLLIN)
+        poller.poll(None if timeout_s is None else max(1, int(timeout_s * 1000)))
+
+
+def _open_pidfd(pid: int) -> int:
+    try:
+        return os.pidfd_open(pid)
+    except (AttributeError, OSError):
+        return -1
+
+
+def handled_by_torch() -> frozenset[signal.Signals]:
+    """Return the signals that torch's agent handles once it starts workers. A worker then starts with their default
+    actions.
+
+    Before that they may be ignored. For example, a shell that starts the agent in the background ignores SIGINT.
+    """
+    names = os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT").split(",")
+    return frozenset(signal.Signals[name.strip()] for name in names if name.strip() in signal.Signals.__members__)
+
+
+def start_tied(
+    args: Sequence[str],
+    env: Mapping[str, str],
+    *,
+    stdout: IO[Any] | int | None,
+    stderr: IO[Any] | int | None,
+    pass_fds: Sequence[int],
+) -> subprocess.Popen[bytes]:
+    """Start a process as torch does, in its own session. The kernel kills it when the calling thread ends."""
+    return subprocess.Popen(
+        args,
+        env=env,
+        stdout=stdout,
+        stderr=stderr,
+        start_new_session=True,
+        pass_fds=pass_fds,
+        preexec_fn=_die_with_parent(),  # noqa: PLW1509 (it takes no lock)
+    )
+
+
+def _die_with_parent() -> Callable[[], None]:
+    """Return the function that the child runs between fork and exec.
+
+    The agent has several threads, so this function must not take a lock or import anything. All names are bound in
+    advance, and ``PyDLL`` does not touch the interpreter lock.
+    """
+    libc = ctypes.PyDLL(None)
+    prctl, handle = libc.prctl, libc.signal
+    prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
+    handle.argtypes, handle.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
+    arguments = (_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+    # A scheduler may send SIGUSR1 to all processes. Only the agent reacts to it; the program must go on.
+    handlers = [(int(signal.SIGUSR1), int(signal.SIG_IGN))]
+    handlers += [(int(number), int(signal.SIG_DFL)) for number in handled_by_torch()]
+    parent, getppid, leave = os.getpid(), os.getppid, os._exit
+
+    def in_child() -> None:
+        prctl(*arguments)
+        for handler in handlers:
+            handle(*handler)
+        if getppid() != parent:  # the agent died before prctl, so the kernel will not send the signal
+            leave(127)
+
+    return in_child

@@ -1,0 +1,245 @@
+"""The progress page: shared memory in which a worker records what it does.
+
+The agent creates the page as an anonymous ``memfd``, so nothing remains on a disk. It can read the page at any time,
+also while the worker is stopped and after its death, when the last step is evidence. The worker writes with plain
+stores, without system calls. There is one writer, values are whole machine words, and times are from CLOCK_MONOTONIC.
+The byte order is native, because the page never leaves the host. ``lmres.adapters.runtime.page`` holds the writer's
+copy of the layout; a test compares the two.
+
+The page belongs to the user's process, so it may contain anything. The agent reads it with ``pread`` and does not map
+it, because access to a truncated mapping would kill the agent with SIGBUS. It reads the page twice and skips the parts
+that changed between the two reads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import struct
+import threading
+from dataclasses import dataclass
+
+from lmres.scout.hangs.report import MAX_RECENT, PHASES, GroupSight, OpMark, Phase
+
+MAGIC = b"lmresPG\x02"
+VERSION = 2
+LAYOUT = struct.Struct("8sQQQQQ")  # magic, version, pid of the writer, step, last step's ns, first step's ns
+PAGE_BYTES = 65536
+
+ACTIVITY = struct.Struct("@9Q")  # events, last one's ns, phase, its ns, waiting, input, files, armed, groups
+ACTIVITY_AT = LAYOUT.size
+PAUSE = struct.Struct("@Q")
+PAUSE_AT = 120
+NOTES = struct.Struct("@4Q")  # in the loop, first batch, saves, the last one's ns
+NOTES_AT = 128
+MAX_GROUPS = 16
+GROUP_AT = 256
+GROUP_BYTES = 4080
+GROUP = struct.Struct("@QQQ64s512s")  # written to the ring, entered, left, name, ranks
+RING_AT = 608
+RING = 32
+OP = struct.Struct("@QQQ32s40sQ")  # place from 1, number in the group, step, op, shape, place again
+
+MAX_RANKS = 65536
+"""Groups with more ranks are shown without their ranks."""
+
+_READS = 4
+_SPAN = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9})(?:/([1-9][0-9]{0,8}))?)?")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PageView:
+    """The contents of a progress page. Times are nanoseconds of CLOCK_MONOTONIC.
+
+    ``collective_ns``, ``loader_ns`` and ``io_ns`` are total durations of finished operations. ``step_ns`` and
+    ``event_ns`` are 0 before the first step or event; a step is also an event. If ``armed`` is false, the worker
+    records only steps and marks of progress, so the phase, the durations and the groups have no meaning.
+
+    ``in_loop``: the first forward has begun. ``first_batch``: it waits for one of the first batches of an iterator.
+    ``saves``: calls that are saving a checkpoint, in any thread. ``saved_ns``: when the last one ended.
+
+    ``groups`` holds the used groups with more than one rank, in the order of their first use. There is room for 16; a
+    further one replaces the group that was not used for the longest time. An ``OpMark`` with number 0 is a send or a
+    receive, which are not counted. ``left`` is the number of the newest operation that is known to be finished; the
+    end of an asynchronous operation is not known.
+    """
+
+    pid: int
+    step: int
+    step_ns: int
+    first_ns: int
+    event_count: int
+    event_ns: int
+    phase: Phase
+    phase_ns: int
+    collective_ns: int
+    loader_ns: int
+    io_ns: int
+    armed: bool
+    groups: tuple[GroupSight, ...] = ()
+    in_loop: bool = False
+    first_batch: bool = False
+    saves: int = 0
+    saved_ns: int = 0
+
+
+class ProgressPage:
+    """The agent's side of one worker's page."""
+
+    def __init__(self) -> None:
+        self._fd = os.memfd_create("lmres-progress", os.MFD_CLOEXEC)
+        try:
+            os.ftruncate(self._fd, PAGE_BYTES)
+            os.pwrite(self._fd, LAYOUT.pack(MAGIC, VERSION, 0, 0, 0, 0), 0)
+        except OSError:
+            os.close(self._fd)
+            raise
+        self._step = 0
+        self._lock = threading.Lock()
+        self.blind = ""
+        """Why the last ``look`` failed; empty if it succeeded."""
+
+    @property
+    def fd(self) -> int:
+        """The descriptor to pass to the worker."""
+        return self._fd
+
+    @property
+    def step(self) -> int:
+        """The number of completed steps. It remains readable after ``close``."""
+        with self._lock:  # the lock keeps the descriptor open
+            data = os.pread(self._fd, LAYOUT.size, 0) if self._fd >= 0 else b""
+        if len(data) == LAYOUT.size:
+            magic, version, _pid, step, _last_ns, _first_ns = LAYOUT.unpack(data)
+            self._step = step if (magic, version) == (MAGIC, VERSION) else self._step
+        return self._step
+
+    def pause(self, step: int) -> None:
+        """Ask the worker to pause at the first step boundary from this step on. 0 withdraws the request."""
+        with self._lock, contextlib.suppress(OSError):
+            if self._fd >= 0:
+                os.pwrite(self._fd, PAUSE.pack(step), PAUSE_AT)
+
+    def look(self, pid: int | None = None) -> PageView | None:
+        """Return the contents of the page. None: it cannot be read, and ``blind`` holds the reason. Never raises.
+
+        ``pid`` is the worker's. A page that another process has written is not accepted.
+        """
+        try:
+            view = self._look(pid)
+        except (OSError, ValueError, struct.error) as error:
+            self.blind = str(error)
+            return None
+        self.blind = ""
+        return view
+
+    def close(self) -> None:
+        self._step = self.step
+        with self._lock:
+            fd, self._fd = self._fd, -1
+            if fd >= 0:
+                os.close(fd)
+
+    def _look(self, pid: int | None) -> PageView:
+        if self._fd < 0:
+            raise ValueError("the page is closed")
+        before = os.pread(self._fd, PAGE_BYTES, 0)
+        data = os.pread(self._fd, PAGE_BYTES, 0)
+        for _ in range(_READS):
+            if data[:GROUP_AT] == before[:GROUP_AT]:
+                break
+            before, data = data, os.pread(self._fd, PAGE_BYTES, 0)
+        if len(data) < PAGE_BYTES or len(before) < PAGE_BYTES:
+            raise ValueError(f"the page has {len(data)} bytes, expected {PAGE_BYTES}")
+        return decode(data, before, pid)
+
+
+def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
+    """Return the contents of a page from two reads of it, of which ``before`` is the earlier one. Raises ValueError if
+    the data is not a page or another process has written it."""
+    magic, version, writer, step, step_ns, first_ns = LAYOUT.unpack_from(data)
+    if magic != MAGIC or version != VERSION:
+        raise ValueError(f"the page begins with {magic!r} version {version}, expected {MAGIC!r} version {VERSION}")
+    if writer == 0:
+        raise ValueError("no worker has attached")
+    if pid is not None and writer != pid:
+        raise ValueError(f"the page was written by process {writer}, expected {pid}")
+    events, event_ns, phase, phase_ns, waiting, loader, files, armed, groups = ACTIVITY.unpack_from(data, ACTIVITY_AT)
+    if phase >= len(PHASES) or groups > MAX_GROUPS or armed > 1:
+        raise ValueError(
+            f"the page has phase {phase} and {groups} groups, which are invalid: other code has written to it"
+        )
+    in_loop, first_batch, saves, saved_ns = NOTES.unpack_from(data, NOTES_AT)
+    return PageView(
+        pid=writer,
+        step=step,
+        step_ns=step_ns,
+        first_ns=first_ns,
+        event_count=events,
+        event_ns=max(event_ns, step_ns),
+        phase=PHASES[phase],
+        phase_ns=phase_ns,
+        collective_ns=waiting,
+        loader_ns=loader,
+        io_ns=files,
+        armed=bool(armed),
+        groups=tuple(g for slot in range(groups) if (g := _group(data, before, slot)) is not None),
+        in_loop=bool(in_loop),
+        first_batch=bool(first_batch),
+        saves=saves,
+        saved_ns=saved_ns,
+    )
+
+
+def _group(data: bytes, before: bytes, slot: int) -> GroupSight | None:
+    at = GROUP_AT + slot * GROUP_BYTES
+    written, entered, left, name, ranks = GROUP.unpack_from(data, at)
+    texts = slice(at + 24, at + GROUP.size)
+    if data[texts] != before[texts]:  # the entry is being replaced by another group
+        return None
+    name_text = _text(name)
+    if not name_text:
+        return None
+    marks = []
+    for place in range(max(1, written - MAX_RECENT + 1), written + 1):
+        mark = _op(data, before, at + RING_AT + (place - 1) % RING * OP.size, place)
+        if mark is not None:
+            marks.append(mark)
+    return GroupSight(
+        name=name_text, ranks=parse_ranks(_text(ranks)), entered=entered, left=min(left, entered), recent=tuple(marks)
+    )
+
+
+def _op(data: bytes, before: bytes, at: int, place: int) -> OpMark | None:
+    first, number, step, op, shape, last = OP.unpack_from(data, at)
+    if first != place or last != place or data[at : at + OP.size] != before[at : at + OP.size]:
+        return None  # the worker was writing this entry
+    name = _text(op)
+    return OpMark(number=number, op=name, shape=_text(shape), step=step) if name else None
+
+
+def _text(field: bytes) -> str:
+    """Return the text before the first zero byte, or "" if it is not printable text."""
+    try:
+        text = field.split(b"\0", 1)[0].decode("utf-8")
+    except UnicodeDecodeError:
+        return ""
+    return text if text.isprintable() else ""
+
+
+def parse_ranks(text: str) -> tuple[int, ...]:
+    """Return the ranks of a text like ``0-3,8`` or ``0-12/4`` (every fourth). The result is empty if the text is not
+    valid."""
+    result: list[int] = []
+    for part in text.split(",") if text else ():
+        match = _SPAN.fullmatch(part)
+        if match is None:
+            return ()
+        first, last, step = (int(number) if number else None for number in match.groups())
+        assert first is not None
+        ranks = range(first, (first if last is None else last) + 1, step or 1)
+        if len(result) + len(ranks) > MAX_RANKS:
+            return ()
+        result += ranks
+    return tuple(result)

@@ -1,0 +1,106 @@
+"""Read the stack of a worker's main thread without the worker's cooperation.
+
+A watched worker has a signal handler in C (``faulthandler``). It writes the stacks of all threads into a file in
+memory. It takes no lock, so it also works while a thread holds the interpreter lock. The worker reports the number of
+the signal and the file's descriptor. Before each signal, this module checks that both are still valid: without the
+handler the signal would kill the process, and the descriptor may refer to another file by now.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import re
+import time
+
+from lmres.scout.hangs.report import MAX_STACK_LINES
+
+FILE = "/memfd:lmres-stacks"
+MAX_WAIT_S = 0.5
+MAX_BYTES = 1 << 20
+
+_POLL_S = 0.005
+_QUIET_POLLS = 4
+_FRAME = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$')
+
+
+def read_stacks(pid: int, signal: int, fd: int, timeout_s: float = MAX_WAIT_S) -> tuple[str, ...]:
+    """Return the frames of the main thread, outermost first, as ``FILE:LINE FUNCTION``; at most the 40 innermost ones.
+
+    The result is empty if the process has no handler, is stopped, gone or does not answer in time, or if the
+    descriptor refers to another file. The caller must ensure that ``pid`` is still the worker, for example as its
+    parent that has not reaped it. Blocks for up to ``timeout_s``, at most half a second.
+    """
+    try:
+        return _read(pid, signal, fd, min(timeout_s, MAX_WAIT_S))
+    except (OSError, ValueError):
+        return ()
+
+
+def _read(pid: int, signal: int, fd: int, timeout_s: float) -> tuple[str, ...]:
+    if signal <= 0 or not _answers(pid, signal):
+        return ()
+    path = f"/proc/{pid}/fd/{fd}"
+    if not os.readlink(path).startswith(FILE):  # noqa: PTH115
+        return ()
+    file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    try:
+        if not _is_ours(file):
+            return ()
+        if os.fstat(file).st_size > MAX_BYTES:
+            os.ftruncate(file, 0)  # the handler appends, so the file would grow without limit
+        start = os.fstat(file).st_size
+        _signal_main_thread(pid, signal)
+        end = _settled(file, start, time.monotonic() + timeout_s)
+        return parse(os.pread(file, min(end - start, MAX_BYTES), start).decode("utf-8", "replace"))
+    finally:
+        os.close(file)
+
+
+def _answers(pid: int, signal: int) -> bool:
+    """Return whether the process handles ``signal`` and its main thread can run."""
+    with open(f"/proc/{pid}/status", "rb") as file:
+        fields = dict(line.split(b":", 1) for line in file.read().splitlines() if b":" in line)
+    caught = int(fields[b"SigCgt"], 16) >> (signal - 1) & 1
+    blocked = int(fields[b"SigBlk"], 16) >> (signal - 1) & 1
+    return bool(caught) and not blocked and fields[b"State"].split()[0] in (b"R", b"S", b"D")
+
+
+def _is_ours(file: int) -> bool:
+    return os.readlink(f"/proc/self/fd/{file}").startswith(FILE)  # noqa: PTH115
+
+
+def _signal_main_thread(pid: int, signal: int) -> None:
+    """Signal the main thread itself if the C library can. ``faulthandler`` then marks it as the current thread."""
+    tgkill = getattr(ctypes.CDLL(None, use_errno=True), "tgkill", None)
+    if tgkill is None:
+        os.kill(pid, signal)
+    elif tgkill(pid, pid, signal) != 0:
+        raise OSError(ctypes.get_errno(), "tgkill")
+
+
+def _settled(file: int, start: int, deadline_s: float) -> int:
+    """Return the size of the file when it has stopped growing; ``start`` if nothing was written."""
+    size, quiet = start, 0
+    while time.monotonic() < deadline_s and quiet < _QUIET_POLLS:
+        time.sleep(_POLL_S)
+        now = os.fstat(file).st_size
+        quiet = quiet + 1 if now == size and now > start else 0
+        size = now
+    return size
+
+
+def parse(text: str) -> tuple[str, ...]:
+    """Return the frames of the main thread from the output of ``faulthandler``: those of the last "current" thread."""
+    frames: list[str] = []
+    current = False
+    for line in text.splitlines():
+        if line.startswith("Current thread "):
+            current, frames = True, []
+        elif not line.startswith("  "):
+            current = False
+        elif current and len(frames) < MAX_STACK_LINES and (frame := _FRAME.match(line)) is not None:
+            with contextlib.suppress(ValueError):
+                frames.append(f"{frame[1]}:{frame[2]} {frame[3]}")
+    return tuple(reversed(frames))

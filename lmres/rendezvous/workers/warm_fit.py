@@ -1,0 +1,188 @@
+"""Check whether a fork of the fork server behaves as a new process would.
+
+1. The command is torchrun's own: ``PYTHON -u [-m] PROGRAM ...``. Other commands always start cold.
+2. The environment differs only in variables that belong to a rank, a place in the group or a generation, and no import
+   has read them. The list names the variables that may differ, not those that matter: torch 2.13 reads about 330
+   variables while it is imported, and its C++ code reads more that cannot be observed.
+3. The agent still passes on the same folder and limits.
+4. No imported file has changed, and the program's folder has no module that would be imported instead.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Any
+
+from lmres.adapters.bootstrap.preimport import ALL_NAMES, file_stamp
+from lmres.adapters.runtime.modules import SET
+
+LAUNCH_VARIABLES = frozenset(
+    {
+        "RANK",
+        "LOCAL_RANK",
+        "WORLD_SIZE",
+        "LOCAL_WORLD_SIZE",
+        "GROUP_RANK",
+        "GROUP_WORLD_SIZE",
+        "ROLE_RANK",
+        "ROLE_WORLD_SIZE",
+        "ROLE_NAME",
+        "MASTER_ADDR",
+        "MASTER_PORT",
+        "TORCHELASTIC_ERROR_FILE",
+        "TORCHELASTIC_MAX_RESTARTS",
+        "TORCHELASTIC_RESTART_COUNT",
+        "TORCHELASTIC_RUN_ID",
+        "TORCHELASTIC_USE_AGENT_STORE",
+        "TORCH_ELASTIC_WORKER_IDENTICAL",
+        "LMRES_CHECKPOINT",
+        "LMRES_GENERATION",
+        "LMRES_NODE_ID",
+        "LMRES_REPLICA",
+        "LMRES_RESTART_CONTEXT",
+        "LMRES_RESUME_STEP",
+        "LMRES_RUN_ID",
+        "LMRES_SLOT",
+        "LMRES_STATE_DIR",
+        "LMRES_WATCH",
+        "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP",
+    }
+)
+"""Variables that differ between the workers of one program, or between its generations. torch and numpy read none of
+them during their import (checked with torch 2.13). Other packages may; the fork server then reports it."""
+
+_READ_BY_LIBRARIES = (
+    *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "LD_", "MALLOC_", "PYTHON"),
+    *("DNNL_", "MKLDNN_", "ONEDNN_", "NPY_", "GFORTRAN_", "GOTO_NUM_THREADS", "OPENSSL_CONF", "KINETO_"),
+    *("TORCH_DISTRIBUTED_DEBUG", "TORCH_CPP_LOG_LEVEL", "TORCH_SHOW_CPP_STACKTRACES", "TORCH_CUSTOM_TERMINATE"),
+    *("TORCH_ALLOW_TF32", "TORCH_BLAS_PREFER_", "TORCH_LINALG_PREFER_", "TORCH_ROCM_"),
+    *("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_API_USAGE_STDERR"),
+)
+"""Compiled libraries and the interpreter read variables with these prefixes when they are loaded."""
+
+_INHERITED = ("Umask", "Uid", "Gid", "Groups", "Cap", "NoNewPrivs", "Seccomp", "Cpus_allowed", "Mems_allowed")
+"""Lines of ``/proc/PID/status`` that a child shares with its parent."""
+
+
+def _inherited() -> tuple[str, ...]:
+    """Return what a child inherits from this process, beyond the arguments of ``Popen``."""
+    status = Path("/proc/self/status").read_text().splitlines()
+    return str(Path.cwd()), Path("/proc/self/limits").read_text(), *(s for s in status if s.startswith(_INHERITED))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Launch:
+    """How torch starts, or will start, a worker. ``env`` is the worker's environment, with the bootstrap's folder first
+    in PYTHONPATH. ``inherited``: the agent's folder, limits and other settings."""
+
+    args: tuple[str, ...]
+    env: Mapping[str, str]
+    inherited: tuple[str, ...] = field(default_factory=_inherited)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Imports:
+    """What a fork server reports about its imports: the variables that they read (``read``), whether one listed all
+    variables (``listed``), the import that read each variable first (``by``), the variables that they set, with
+    checksums (``set``), the top-level modules (``tops``), and the files with their stamps (``files``)."""
+
+    read: frozenset[str]
+    listed: bool
+    by: Mapping[str, str]
+    set: Mapping[str, str]
+    tops: frozenset[str]
+    files: tuple[tuple[str, list[int]], ...]
+
+    @classmethod
+    def from_message(cls, message: Mapping[str, Any]) -> Imports:
+        return cls(
+            read=frozenset(message["read"]),
+            listed=bool(message["listed"]),
+            by=message["by"],
+            set=variables(message["set"]),
+            tops=frozenset(message["tops"]),
+            files=tuple((path, stamp) for path, *stamp in message["files"]),
+        )
+
+
+def unfit(started: Launch, imports: Imports, launch: Launch) -> str | None:
+    """Return why the worker of ``launch`` must not be forked. None: it may.
+
+    ``started`` and ``imports`` describe the fork server.
+    """
+    reason = difference(started, launch)
+    if reason is not None:
+        return reason
+    for path, stamp in imports.files:
+        if file_stamp(path) != stamp:
+            return f"{path} has changed since it was imported"
+    return _hidden(launch, imports.tops, {path for path, _ in imports.files})
+
+
+def is_from_torchrun(args: Sequence[str]) -> bool:
+    """Return whether this is ``PYTHON -u [-m] PROGRAM ...``, as torchrun starts a Python program."""
+    python = os.environ.get("PYTHON_EXEC", sys.executable)
+    return len(args) > 2 and tuple(args[:2]) == (python, "-u") and (args[2] == "-m" or not args[2].startswith("-"))
+
+
+def difference(started: Launch, wanted: Launch) -> str | None:
+    """Return why a process ``started`` in one way must not be used for the ``wanted`` one. None: it may."""
+    if started.args != wanted.args:
+        return "the command has changed"
+    for name in sorted((started.env.keys() | wanted.env.keys()) - LAUNCH_VARIABLES):
+        if started.env.get(name) != wanted.env.get(name):
+            return f"{name} has another value than when the fork server was started"
+    if started.inherited != wanted.inherited:
+        return "the agent's process settings (working folder, limits or others) have changed"
+    return None
+
+
+def variables(names: Iterable[str]) -> dict[str, str]:
+    """Return the checksums of environment variables by name, from ``$NAME=CHECKSUM``. Other names are left out."""
+    pairs = (name.removeprefix(SET).partition("=")[::2] for name in names if name.startswith(SET))
+    return dict(pairs)
+
+
+def read_too_early(imports: Imports, set_by_program: Mapping[str, str]) -> str | None:
+    """Return a variable that an import has read before its value can be known. None: there is none.
+
+    Its value belongs to one worker, or the program sets it before it imports the module.
+    """
+    own = {name for name, checksum in set_by_program.items() if imports.set.get(name) != checksum}
+    early = sorted(imports.read & (LAUNCH_VARIABLES | own))
+    early += sorted(name for name in own if name.startswith(_READ_BY_LIBRARIES))
+    if imports.listed:
+        early.append(ALL_NAMES)
+    return early[0] if early else None
+
+
+def _hidden(launch: Launch, tops: Collection[str], imported: Collection[str]) -> str | None:
+    """Return why a new worker might import a module from the program's folders instead of the installed one. None: it
+    does not. ``imported`` holds the paths of the imported files."""
+    for folder in sorted(_folders(launch)):
+        try:
+            names = {entry.name.partition(".")[0] for entry in folder.iterdir()}
+        except FileNotFoundError:
+            continue  # nothing can be imported from it
+        except OSError as error:
+            return f"cannot list the files of {folder}: {error.strerror}"
+        for name in sorted(names.intersection(tops)):
+            spec = PathFinder.find_spec(name, [str(folder)])
+            if spec is not None and spec.has_location and spec.origin not in imported:
+                return f"{spec.origin} has the name of an installed module"
+    return None
+
+
+def _folders(launch: Launch) -> set[Path]:
+    """Return the folders in which the program's imports are searched first, with and without following links."""
+    folders = {Path(entry).absolute() for entry in launch.env.get("PYTHONPATH", "").split(os.pathsep)[1:]}
+    program = launch.args[2]
+    if program == "-m":
+        return folders | {Path.cwd()}
+    script = Path(program).absolute()
+    return folders | ({script} if script.is_dir() else {script.parent, script.resolve().parent})

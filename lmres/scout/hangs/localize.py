@@ -1,0 +1,490 @@
+"""Localize a hang: find the ranks that block the others, from the agents' reports on their workers.
+
+All agents report at about the same moment. No report counts more than another, so a verdict is *attributed* only if a
+direct observation or a strict majority names the suspects. Otherwise it is *inconclusive*, and its suspects are only
+the ranks involved. The first rule that applies decides:
+
+(a) **Stopped.** The process is in state T or t, or was in D for the whole time without progress. It is a suspect if it
+    is behind the others, if its progress is unknown, or if no other rank can be blamed.
+(b) **Desync.** Operations of a process group are aligned by number. At the first number where operation or shape
+    differ, a strict majority of the group's members names the deviating ranks. Without a majority (always so with two
+    ranks) all are named. If a deviating rank's later operations match the others' next ones, it skipped an operation;
+    if they match the previous ones, it made an extra one. Shapes are ignored where they may differ (gather,
+    all-to-all). Sends and receives have no number, because they differ between ranks by design.
+(c) **Wait-for.** A rank that entered fewer operations of a group blocks the members that wait in it. If it waits in a
+    collective of another group itself, it only passes the delay on. The remaining ranks are the roots, and what they
+    are doing is the cause. If all ranks that are behind wait for each other, there is a cycle. A root within its own
+    timeout *excuses* the waiting ranks: rank 0 may evaluate or write a long checkpoint. The excuse ends after
+    ``MAX_EXCUSES`` times the timeout of the waiting ranks. If the user set the timeout, a root that still makes
+    progress is then at fault. With ``auto`` the excuse lasts at least half an hour and such a root is named but never
+    at fault, because no limit was set. On an accelerator programs run ahead of the device, so no rank seems to wait.
+    Ranks that are behind are still found.
+(d) **Uneven steps.** All ranks entered the same operations, but one number at different optimizer steps. The deviating
+    ranks are named. The verdict is inconclusive, because uneven inputs and local steps look the same. Steps are
+    compared only between ranks that agreed at the previous number: some ranks may have no optimizer.
+(e) **No rank returns.** All members of a group entered the same operation and wait in it. The network or the backend is
+    the likely cause, and there is no suspect. If a member is not inside the operation, rule (f) applies.
+(f) **No evidence from collectives.** A quiet minority is at fault while the other ranks make progress; so is the only
+    rank of a run. A rank in a phase of ``_MAY_WAIT`` may poll a store or a file, which is a wait that cannot be
+    observed. It is at fault only if other members of its groups wait too, and ranks that make progress excuse it as in
+    (c). If all ranks are quiet in the same phase, the phase is reported without a suspect.
+
+The reports are never from exactly the same moment. A long wait may end between two of them: one rank is then seen still
+waiting, and the rank that it waited for is seen after its arrival. So ranks that wait in collectives are excused while
+another member has only just arrived. If the wait does not end, that member soon waits too and raises its own alarm.
+
+Two things excuse any hang, unless a process is stopped. A rank makes progress on its way back to a restored step,
+however long that takes. Or, with ``auto``, all ranks have waited for their data loaders for less than ten minutes.
+
+Ranks of a node that sent no report are suspects only if there are no others. If a worker's page cannot be read, only
+its process state is used. Sources: PyTorch's Flight Recorder (wait-for over sequence numbers); symmetric agreement
+among peers as in arXiv 2608.11034.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from lmres.scout.hangs.report import OpMark, Sighting
+from lmres.scout.hangs.timeout import SLOW_LEAST_MS
+from lmres.scout.hangs.wait_graph import (
+    DOING_ALL,
+    MAX_NAMED,
+    STATES,
+    CollectiveScene,
+    GroupProgress,
+    Rank,
+    activity_text,
+    missing_operation,
+    operation_text,
+    plain_name,
+    program_line,
+    quiet_text,
+    rank_names,
+    rank_ranges,
+    silent_nodes_text,
+    state_text,
+)
+
+MAX_EXCUSES = 4
+AUTO_EXCUSE_MS = 1_800_000
+"""Without a timeout from the user, a rank that makes progress may keep the others waiting for this long."""
+_MAY_WAIT = frozenset({"start", "user", "collective", "end"})
+_MOVING_MS = 5_000
+"""A rank whose last event is younger than this does not wait."""
+MAX_DETAIL = 1200
+_FREE_SHAPES = frozenset({"gather", "scatter", "alltoall", "alltoall_base", "allgather", "reduce_scatter"})
+"""Operations on lists of tensors, whose sizes may differ; not the single-tensor variants (``_allgather_base``)."""
+_NO_SUSPECT = "the network or the backend is the likely cause"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Suspect:
+    node_id: str
+    rank: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Localized:
+    """The result: ``detail`` describes it in one or two sentences. An inconclusive verdict may name suspects too.
+    ``excused``: the ranks that block the others are still within their own timeout, so this is not a hang yet."""
+
+    failure_class: Literal["hang", "collective_desync"]
+    verdict: Literal["attributed", "inconclusive"]
+    suspects: tuple[Suspect, ...]
+    detail: str
+    excused: bool = False
+
+
+def localize(sightings: Iterable[Sighting], *, unheard: Mapping[str, Sequence[int]] | None = None) -> Localized:
+    """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
+    report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
+    scene = CollectiveScene(sightings, unheard or {})
+    certain = _only_rank(scene) or _stopped(scene, direct=True) or _desync(scene)
+    if certain is not None:
+        return _with_excuses(scene, certain)
+    found = (
+        _blocking_ranks(scene)
+        or _stopped(scene, direct=False)
+        or _waiting_roots(scene)
+        or _uneven_steps(scene)
+        or _silent_nodes(scene)
+        or _none_returns(scene)
+        or _quiet_ranks(scene)
+    )
+    return replace(found, excused=True) if _wait_may_be_over(scene, found) else _with_excuses(scene, found)
+
+
+# -- reports from different moments -----------------------------------------------------------------------------------
+
+
+def _wait_may_be_over(scene: CollectiveScene, found: Localized) -> bool:
+    """Return whether the verdict rests on ranks that wait, and that may have been released since they were observed."""
+    suspects = {s.rank for s in found.suspects}
+    if any(r.is_stopped for r in scene.ranks.values() if r.number in suspects):
+        return False
+    quiet = [r for r in scene.ranks.values() if r.is_quiet]
+    quiet = [r for r in quiet if r.number in suspects] or quiet
+    if not quiet or not all(_waits(scene, r) for r in quiet):
+        return False
+    timeout_ms = min(r.timeout_ms for r in quiet)
+    moved = {n for n, r in scene.ranks.items() if r.makes_progress and 2 * r.sight.quiet_ms < timeout_ms}
+    waiting = {r.number for r in quiet}
+    return any(_has_arrived(g, moved, waiting) for g in scene.groups)
+
+
+def _waits(scene: CollectiveScene, rank: Rank) -> bool:
+    return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in scene.groups_of(rank.number))
+
+
+def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bool:
+    """Return whether a member that has just made progress is in a collective too, or beyond that of a waiting member.
+
+    ``left`` alone does not show this: the gradient reductions of a backward pass count as completed only after it.
+    """
+    ahead = {n: sight for n, sight in group.sights.items() if n in moved}
+    behind = [n for n in group.entered if n in waiting]
+    if not ahead or not behind:
+        return False
+    entered, left = max(s.entered for s in ahead.values()), max(s.left for s in ahead.values())
+    return any(group.is_waiting(n) for n in ahead) or any(
+        entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
+    )
+
+
+# -- excuses that hold whatever the rule -------------------------------------------------------------------------------
+
+
+def _with_excuses(scene: CollectiveScene, found: Localized) -> Localized:
+    if found.failure_class == "hang" and not any(r.is_stopped for r in scene.ranks.values()):
+        return replace(found, excused=found.excused or _awaits_way_back(scene) or _all_await_input(scene))
+    return found
+
+
+def _awaits_way_back(scene: CollectiveScene) -> bool:
+    """Return whether a rank is still getting back to its step, which may take any time."""
+    longest_ms = max((r.sight.quiet_ms for r in scene.ranks.values()), default=0)
+
+    def advances(rank: Rank) -> bool:
+        if rank.sight.blind:  # it still starts, or fetches its state
+            return rank.sight.state != "Z" and longest_ms < SLOW_LEAST_MS
+        may_wait = rank.phase in ("collective", "backward")
+        return rank.makes_progress and (not may_wait or rank.sight.quiet_ms < _MOVING_MS)
+
+    return any(r.sight.on_way_back and advances(r) for r in scene.ranks.values())
+
+
+def _all_await_input(scene: CollectiveScene) -> bool:
+    """Return whether all ranks may be waiting for the first batch of an epoch, in a loader that never ends."""
+    return bool(scene.ranks) and all(
+        r.auto and r.phase == "loader" and r.sight.quiet_ms < SLOW_LEAST_MS for r in scene.ranks.values()
+    )
+
+
+# -- (a) stopped ------------------------------------------------------------------------------------------------------
+
+
+def _stopped(scene: CollectiveScene, *, direct: bool) -> Localized | None:
+    """Name stopped processes. With ``direct``: only those that are behind or whose progress is unknown."""
+    stopped = [r for r in scene.ranks.values() if r.is_stopped]
+    if direct:
+        known = {n for g in scene.groups for n in g.entered}
+        stopped = [r for r in stopped if scene.is_behind(r.number) or r.number not in known]
+    if not stopped:
+        return None
+    words = [f"{state_text(r)}: {missing_operation(scene, r)}" for r in stopped[:MAX_NAMED]]
+    return _hang("attributed", stopped, "; ".join(words))
+
+
+# -- (b) desync -------------------------------------------------------------------------------------------------------
+
+
+def _desync(scene: CollectiveScene) -> Localized | None:
+    for group in scene.groups:
+        for number, marks in _by_number(group):
+            if len({_kind(m) for m in marks.values()}) > 1:
+                return _desync_of(scene, group, number, marks, steps=False)
+    return None
+
+
+def _uneven_steps(scene: CollectiveScene) -> Localized | None:
+    """Name ranks at different optimizer steps. Only after an alarm: otherwise uneven steps mean nothing."""
+    for group in scene.groups if scene.alarm else ():
+        uneven = _first_uneven(group)
+        if uneven is not None:
+            moving = [r for r in scene.ranks.values() if r.makes_progress]
+            desync = _desync_of(scene, group, *uneven, steps=True)
+            return replace(desync, verdict="inconclusive", excused=_excused(scene, moving))
+    return None
+
+
+def _by_number(group: GroupProgress) -> list[tuple[int, dict[int, OpMark]]]:
+    """Return the operations of each number, by rank."""
+    marks: dict[int, dict[int, OpMark]] = {}
+    for rank in sorted(group.sights):
+        for mark in group.sights[rank].recent:
+            if mark.number > 0:
+                marks.setdefault(mark.number, {})[rank] = mark
+    return sorted(marks.items())
+
+
+def _first_uneven(group: GroupProgress) -> tuple[int, dict[int, OpMark]] | None:
+    """Find the lowest number where the steps of members differ although they agreed at the previous number."""
+    before: dict[int, OpMark] = {}
+    for number, marks in _by_number(group):
+        peers: dict[int, dict[int, OpMark]] = {}
+        for rank, mark in marks.items():
+            if rank in before and before[rank].number == number - 1 and group.ranks[rank].sight.step > 0:
+                peers.setdefault(before[rank].step, {})[rank] = mark
+        for members in peers.values():
+            if len({m.step for m in members.values()}) > 1:
+                return number, members
+        before = marks
+    return None
+
+
+def _kind(mark: OpMark) -> tuple[str, str]:
+    op = plain_name(mark.op)
+    return op, "" if op in _FREE_SHAPES else mark.shape
+
+
+def _desync_of(
+    scene: CollectiveScene, group: GroupProgress, number: int, marks: Mapping[int, OpMark], *, steps: bool
+) -> Localized:
+    signatures: dict[int, object] = {rank: m.step if steps else _kind(m) for rank, m in marks.items()}
+    majority, count = Counter(signatures.values()).most_common(1)[0]
+    has_majority = count * 2 > group.size
+    deviating = sorted(rank for rank, s in signatures.items() if s != majority or not has_majority)
+    usual = next(m for rank, m in sorted(marks.items()) if signatures[rank] == majority)
+    where = f"operation number {number} of {group.title} differs:"
+    sides = []
+    for signature in sorted({repr(signatures[r]) for r in deviating}):
+        ranks = [r for r in deviating if repr(signatures[r]) == signature]
+        sides.append(f"{rank_names(scene, ranks)} entered {operation_text(marks[ranks[0]])}")
+    if has_majority:
+        agreeing = [r for r in sorted(signatures) if signatures[r] == majority]
+        sides.append(f"ranks {rank_ranges(agreeing)} entered {operation_text(usual)}")
+        note = next((s for s in (_shift(group, r, agreeing[0], number) for r in deviating) if s), "")
+    else:
+        note = "; there is no majority"
+    return Localized(
+        failure_class="collective_desync",
+        verdict="attributed" if has_majority else "inconclusive",
+        suspects=tuple(Suspect(node_id=scene.ranks[r].node_id, rank=r) for r in deviating),
+        detail=_bounded(f"{where} {', '.join(sides)}{note}{silent_nodes_text(scene)}"),
+    )
+
+
+def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
+    """Describe whether the odd rank skipped an operation or made an extra one; empty if neither fits. If the others
+    wait in this operation, nothing follows it yet. Then the operation that followed it last time is used."""
+    mine = {m.number: _kind(m) for m in group.sights[odd].recent if m.number >= number}
+    theirs = {m.number: m for m in group.sights[usual].recent if m.number > 0}
+    kinds = {n: _kind(m) for n, m in theirs.items()}
+    if number not in theirs or number not in mine:
+        return ""
+    skipped = f"; it seems that rank {odd} skipped {operation_text(theirs[number])}"
+    later = [(kind, kinds[n + 1]) for n, kind in mine.items() if n + 1 in kinds]
+    if later and all(a == b for a, b in later):
+        return skipped
+    if not later:
+        before = [n for n in sorted(kinds) if n + 1 < number and kinds[n] == kinds[number] and n + 1 in kinds]
+        return skipped if before and kinds[before[-1] + 1] == mine[number] else ""
+    earlier = [(kind, kinds[n - 1]) for n, kind in mine.items() if n > number and n - 1 in kinds]
+    if earlier and all(a == b for a, b in earlier):
+        return f"; it seems that rank {odd} made one extra operation before {operation_text(theirs[number])}"
+    return ""
+
+
+# -- (c) wait-for -----------------------------------------------------------------------------------------------------
+
+
+def _blocking_ranks(scene: CollectiveScene) -> Localized | None:
+    waits = {n: scene.waits_for(n) for n in scene.ranks}
+    behind = _behind(scene, waits)
+    roots = [r for r in behind if not waits[r.number] and not _waits_elsewhere(scene, r.number)]
+    roots = [r for r in roots if not r.is_waiting_inside] or roots
+    if not roots:
+        return None
+    named = [r for r in roots if r.is_quiet] or roots
+    words = [f"{activity_text(r)}: {missing_operation(scene, r)}" for r in named[:MAX_NAMED]]
+    if named[0].is_waiting_inside:
+        words.append("it is not known which operation it waits for")
+    unsure = named[0].is_waiting_inside or all(r.makes_progress and r.auto for r in named)
+    return _hang(
+        "inconclusive" if unsure else "attributed",
+        named,
+        "; ".join(words) + silent_nodes_text(scene),
+        excused=_excused(scene, roots) or _others_go_on(scene, roots, waits),
+    )
+
+
+def _others_go_on(scene: CollectiveScene, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
+    """Return whether no rank waits and others have just made progress: the roots may have been observed earlier."""
+    moved = (r not in roots and 2 * r.sight.quiet_ms < r.timeout_ms for r in scene.ranks.values())
+    return not any(waits.values()) and any(moved)
+
+
+def _behind(scene: CollectiveScene, waits: Mapping[int, set[int]]) -> list[Rank]:
+    """Return the ranks that are waited for; if there are none, all ranks that entered fewer operations."""
+    behind = [r for n, r in scene.ranks.items() if scene.is_behind(n)]
+    blocking = {b for others in waits.values() for b in others}
+    return [r for r in behind if r.number in blocking] or behind
+
+
+def _excused(scene: CollectiveScene, roots: Sequence[Rank]) -> bool:
+    """Return whether all roots are within their own timeout and the other ranks may still wait for them."""
+    if not roots or any(r.is_quiet for r in roots):
+        return False
+    longest_ms = max(r.timeout_ms for r in roots)
+    others = [r for r in scene.ranks.values() if r not in roots]
+    return all(r.sight.quiet_ms < max(_patience_ms(r), longest_ms) for r in others)
+
+
+def _patience_ms(rank: Rank) -> int:
+    return max(MAX_EXCUSES * rank.timeout_ms, AUTO_EXCUSE_MS if rank.auto else 0)
+
+
+def _waits_elsewhere(scene: CollectiveScene, rank: int) -> bool:
+    """Return whether the rank waits in a collective of a group in which it is not behind."""
+    return scene.ranks[rank].is_waiting_inside and any(
+        g.is_waiting(rank) and not g.is_behind(rank) for g in scene.groups_of(rank)
+    )
+
+
+def _waiting_roots(scene: CollectiveScene) -> Localized | None:
+    """Handle the case that all ranks that are behind wait themselves: in a cycle, or in a group where none returns."""
+    waits = {n: scene.waits_for(n) for n in scene.ranks}
+    behind = _behind(scene, waits)
+    if not behind:
+        return None
+    cycle = _cycle(waits)
+    if cycle:
+        each = ", which waits for ".join(scene.ranks[n].named for n in (*cycle, cycle[0]))
+        words = f"ranks wait for each other in collectives of different groups: {each}"
+        return _hang("inconclusive", [scene.ranks[n] for n in cycle], words + silent_nodes_text(scene))
+    groups = [g for g in scene.groups if any(g.is_waiting(r.number) and not g.is_behind(r.number) for r in behind)]
+    where = " and ".join(g.title for g in groups)
+    verbs = "blocks the others, but waits itself" if len(behind) == 1 else "block the others, but wait themselves"
+    words = f"{rank_names(scene, [r.number for r in behind])} {verbs} in {where}"
+    outside = [scene.ranks[n] for n in sorted({n for g in groups for n in g.entered if not g.is_waiting(n)})]
+    if outside:
+        words += "".join(f"; {activity_text(r)}" for r in outside[:MAX_NAMED])
+        return _hang("inconclusive", outside, f"{words}{silent_nodes_text(scene)}", excused=_excused(scene, outside))
+    if scene.silent_nodes:
+        return _hang("inconclusive", _unheard_suspects(scene), f"{words}{silent_nodes_text(scene)}")
+    words = f"{words}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
+    return _hang("inconclusive", [], words)
+
+
+def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
+    """Return one cycle of ranks that wait for each other, starting at its lowest rank; empty if there is none."""
+    for start in sorted(waits):
+        path, seen = [start], {start}
+        stack = [iter(sorted(waits[start]))]
+        while stack:
+            following = next(stack[-1], None)
+            if following is None:
+                stack.pop()
+                path.pop()
+            elif following == start:
+                return tuple(path)
+            elif following not in seen and following in waits:
+                seen.add(following)
+                path.append(following)
+                stack.append(iter(sorted(waits[following])))
+    return ()
+
+
+# -- the rest ---------------------------------------------------------------------------------------------------------
+
+
+def _only_rank(scene: CollectiveScene) -> Localized | None:
+    if len(scene.ranks) != 1 or scene.unheard or scene.silent_nodes:
+        return None
+    rank = next(iter(scene.ranks.values()))
+    if rank.sight.state in STATES and rank.sight.state != "D":
+        return _hang("attributed", [rank], state_text(rank))
+    return _hang("attributed", [rank], activity_text(rank))
+
+
+def _silent_nodes(scene: CollectiveScene) -> Localized | None:
+    if not scene.silent_nodes:
+        return None
+    return _hang(
+        "inconclusive", _unheard_suspects(scene), f"the other ranks wait, {quiet_text(scene)}{silent_nodes_text(scene)}"
+    )
+
+
+def _none_returns(scene: CollectiveScene) -> Localized | None:
+    for group in scene.groups:
+        inside = [n for n in group.entered if group.is_waiting(n)]
+        if inside and len(inside) == len(group.entered):
+            mark = group.mark(group.highest)
+            what = operation_text(mark) if mark is not None else "an operation"
+            words = (
+                f"ranks {rank_ranges(group.entered)} have all entered {what}, number {group.highest} of {group.title}"
+            )
+            return _hang("inconclusive", [], f"{words}, and none has completed it: {_NO_SUSPECT}; {quiet_text(scene)}")
+    return None
+
+
+def _quiet_ranks(scene: CollectiveScene) -> Localized:
+    ranks = list(scene.ranks.values())
+    quiet = [r for r in ranks if r.is_quiet]
+    moving = [r for r in ranks if r.makes_progress]
+    sure = [r for r in quiet if r.phase not in _MAY_WAIT or (not r.is_waiting_inside and scene.is_awaited(r.number))]
+    if sure and len(quiet) * 2 < len(ranks):
+        words = [f"{activity_text(r)}, while other ranks make progress" for r in sure[:MAX_NAMED]]
+        return _hang("attributed", sure, "; ".join(words))
+    if quiet and moving and not sure:
+        words = [activity_text(r) for r in quiet[:MAX_NAMED]]
+        text = f"{'; '.join(words)}; possibly waiting for {rank_names(scene, [r.number for r in moving])}"
+        return _hang("inconclusive", moving, f"{text}{silent_nodes_text(scene)}", excused=_excused(scene, moving))
+    inside = {r.number for r in ranks if r.phase == "collective"}
+    outside = [r for r in quiet if r.number not in inside]
+    if inside and outside:
+        words = [activity_text(r) for r in outside[:MAX_NAMED]]
+        return _hang("inconclusive", outside, f"ranks {rank_ranges(inside)} wait in a collective; {'; '.join(words)}")
+    phases = sorted({r.phase for r in quiet})
+    if len(phases) == 1:
+        where = next((f", at {program_line(r.sight.stack)}" for r in quiet if r.sight.stack), "")
+        all_of = (
+            f"ranks {rank_ranges(r.number for r in quiet)} all {DOING_ALL[phases[0]]}{where}{_progress_text(scene)}"
+        )
+        return _hang("inconclusive", [], f"{all_of}; {quiet_text(scene)}")
+    words = [activity_text(r) for r in quiet[:MAX_NAMED]]
+    return _hang("inconclusive", [], "; ".join([quiet_text(scene), *words]))
+
+
+def _progress_text(scene: CollectiveScene) -> str:
+    group = scene.default
+    if group is None or group.highest == 0:
+        return ""
+    return f", after the same {group.highest} operations of {group.title}"
+
+
+# -- words ------------------------------------------------------------------------------------------------------------
+
+
+def _hang(
+    verdict: Literal["attributed", "inconclusive"],
+    ranks: Iterable[Rank | Suspect],
+    detail: str,
+    *,
+    excused: bool = False,
+) -> Localized:
+    named = {r if isinstance(r, Suspect) else Suspect(node_id=r.node_id, rank=r.number) for r in ranks}
+    suspects = tuple(sorted(named, key=lambda s: (s.rank, s.node_id)))
+    return Localized(failure_class="hang", verdict=verdict, suspects=suspects, detail=_bounded(detail), excused=excused)
+
+
+def _unheard_suspects(scene: CollectiveScene) -> list[Suspect]:
+    return [Suspect(node_id=node_id, rank=rank) for rank, node_id in sorted(scene.unheard.items())]
+
+
+def _bounded(text: str) -> str:
+    return text if len(text) <= MAX_DETAIL else text[: MAX_DETAIL - 1] + "…"

@@ -1,0 +1,256 @@
+"""Arrange the agents' reports for localization: ranks, their process groups, and the words that describe them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from lmres.scout.hangs.report import PHASES, GroupSight, OpMark, Sighting, WorkerSight
+
+MAX_NAMED = 8
+_DEFAULT_GROUP = frozenset({"", "0", "default_pg", "default"})
+_LIBRARIES = ("site-packages", "dist-packages", "/lib/python3", "<frozen", "/lmres/adapters/")
+DOING: dict[str, str] = {
+    "start": "has not completed its first step",
+    "user": "is in the program's own code",
+    "forward": "is in the forward pass",
+    "backward": "is in the backward pass",
+    "optimizer": "is in the optimizer's step",
+    "collective": "waits in a collective",
+    "loader": "waits for its data loader",
+    "checkpoint_io": "reads or writes a checkpoint",
+    "end": "is exiting the interpreter",
+}
+DOING_ALL: dict[str, str] = {
+    "start": "have not completed their first step",
+    "user": "are in the program's own code",
+    "forward": "are in the forward pass",
+    "backward": "are in the backward pass",
+    "optimizer": "are in the optimizer's step",
+    "collective": "wait in a collective",
+    "loader": "wait for their data loader",
+    "checkpoint_io": "read or write a checkpoint",
+    "end": "are exiting the interpreter",
+}
+STATES = {
+    "T": "is stopped (SIGSTOP)",
+    "t": "is stopped by a debugger",
+    "D": "hangs in the kernel (state D: a disk, a network file system or a driver)",
+    "Z": "has ended",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rank:
+    node_id: str
+    sight: WorkerSight
+    timeout_ms: int
+    auto: bool = False
+    """The timeout is not set by the user."""
+
+    @property
+    def number(self) -> int:
+        return self.sight.rank
+
+    @property
+    def phase(self) -> str:
+        """The worker's phase. A phase that only a newer version has counts as the program's own code."""
+        return self.sight.phase if self.sight.phase in PHASES else "user"
+
+    @property
+    def is_stopped(self) -> bool:
+        state = self.sight.state
+        return state in ("T", "t") or (state == "D" and self.is_quiet)
+
+    @property
+    def is_quiet(self) -> bool:
+        return self.sight.quiet_ms >= self.timeout_ms
+
+    @property
+    def makes_progress(self) -> bool:
+        """Whether the rank is known to make progress within its timeout."""
+        return not (self.is_quiet or self.is_stopped or self.sight.blind or self.sight.state == "Z")
+
+    @property
+    def is_waiting_inside(self) -> bool:
+        """Whether the rank itself waits for other ranks."""
+        return self.phase == "collective" and self.sight.state != "Z"
+
+    @property
+    def named(self) -> str:
+        return f"rank {self.number} on {self.node_id}"
+
+
+class CollectiveScene:
+    """All reported ranks and the process groups that they share."""
+
+    def __init__(self, sightings: Iterable[Sighting], unheard: Mapping[str, Sequence[int]]) -> None:
+        reports = list(sightings)
+        ranks = [
+            Rank(node_id=s.node_id, sight=w, timeout_ms=w.timeout_ms or s.timeout_ms, auto=s.auto)
+            for s in reports
+            for w in s.workers
+        ]
+        self.alarm = any(s.alarm for s in reports)
+        self.ranks = {r.number: r for r in sorted(ranks, key=lambda r: (r.number, r.node_id))}
+        self.unheard = {rank: node_id for node_id, ranks in unheard.items() for rank in ranks if rank not in self.ranks}
+        self.silent_nodes = tuple(sorted(unheard))
+        sights: dict[str, dict[int, GroupSight]] = {}
+        for number, rank in self.ranks.items():
+            for group in () if rank.sight.blind else rank.sight.groups:
+                sights.setdefault(group.name, {})[number] = group
+        self.groups = tuple(
+            GroupProgress(name, sights[name], self.ranks, unheard=len(self.unheard)) for name in sorted(sights)
+        )
+        # A run of thousands of ranks has as many groups, of which each rank uses a few.
+        self._groups_of: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
+        for used in self.groups:
+            for number in used.entered:
+                self._groups_of[number].append(used)
+        self.default = next((g for g in self.groups if g.name in _DEFAULT_GROUP), None)
+
+    def groups_of(self, rank: int) -> Sequence[GroupProgress]:
+        """Return the groups of which the rank is a member, in the order of ``groups``."""
+        return self._groups_of[rank]
+
+    def is_behind(self, rank: int) -> bool:
+        return any(g.is_behind(rank) for g in self.groups_of(rank))
+
+    def is_awaited(self, rank: int) -> bool:
+        """Return whether another member of one of its groups waits, possibly for this rank."""
+        members = {n for g in self.groups_of(rank) for n in g.entered}
+        return any(self.ranks[n].is_waiting_inside for n in members - {rank})
+
+    def waits_for(self, rank: int) -> set[int]:
+        """Return the ranks that this rank waits for, in any group."""
+        return {b for g in self.groups_of(rank) if g.is_waiting(rank) for b in g.ranks_behind(rank)}
+
+
+class GroupProgress:
+    """One process group and how many operations each known member has entered (0 if it never used the group)."""
+
+    def __init__(self, name: str, sights: Mapping[int, GroupSight], ranks: Mapping[int, Rank], *, unheard: int) -> None:
+        """``sights``: the group as its members have reported it. ``unheard``: the number of ranks without a report.
+        They may be members if no rank lists the members."""
+        self.name = name
+        self.sights = sights
+        self.ranks = ranks
+        members = {rank for group in sights.values() for rank in group.ranks}
+        self.size = max(len(members), len(self.sights) + (0 if members else unheard))
+        known = [n for n in sorted(members | set(self.sights)) if n in ranks and not ranks[n].sight.blind]
+        self.entered = {n: self.sights[n].entered if n in self.sights else 0 for n in known}
+        self.highest = max(self.entered.values(), default=0)
+        self._behind: dict[int, list[int]] = {}
+
+    @property
+    def title(self) -> str:
+        if self.name in _DEFAULT_GROUP:
+            return "the default group"
+        return f"group {self.name} (ranks {rank_ranges(self.entered)})"
+
+    def is_behind(self, rank: int) -> bool:
+        return rank in self.entered and self.entered[rank] < self.highest
+
+    def ranks_behind(self, rank: int) -> list[int]:
+        """Return the members that have entered fewer operations than this rank."""
+        mine = self.entered.get(rank, 0)
+        if mine not in self._behind:  # most members have entered equally many
+            self._behind[mine] = [n for n, entered in self.entered.items() if entered < mine]
+        return self._behind[mine]
+
+    def is_waiting(self, rank: int) -> bool:
+        """Return whether the rank is inside a collective of this group. Backward counts: it reduces gradients."""
+        group = self.sights.get(rank)
+        if group is None or group.entered <= group.left or self.ranks[rank].sight.state == "Z":
+            return False
+        return self.ranks[rank].phase in ("collective", "backward")
+
+    def mark(self, number: int) -> OpMark | None:
+        """Return operation ``number`` as the lowest rank that entered it recorded it."""
+        for n in sorted(self.sights):
+            for mark in self.sights[n].recent:
+                if mark.number == number:
+                    return mark
+        return None
+
+
+# -- words ------------------------------------------------------------------------------------------------------------
+
+
+def missing_operation(scene: CollectiveScene, rank: Rank) -> str:
+    """Describe the operation that the rank has not entered, and the ranks that wait in it."""
+    group = next((g for g in (scene.default, *scene.groups) if g is not None and g.is_behind(rank.number)), None)
+    if group is None:
+        return f"its last step is {rank.sight.step}"
+    number = group.entered[rank.number] + 1
+    mark = group.mark(number)
+    operation = f"{plain_name(mark.op)} number {number}" if mark is not None else f"operation number {number}"
+    shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
+    waiting = [n for n, entered in group.entered.items() if entered >= number]
+    wait = f"rank {waiting[0]} waits" if len(waiting) == 1 else f"ranks {rank_ranges(waiting)} wait"
+    return f"after step {rank.sight.step} it has not entered {operation}{shape} of {group.title}, where {wait}"
+
+
+def activity_text(rank: Rank) -> str:
+    """Describe what the rank is doing, and for how long it has made no progress."""
+    sight = rank.sight
+    if sight.blind:
+        return f"{rank.named} cannot be observed ({sight.blind})"
+    if sight.state == "Z":
+        return f"{rank.named} {STATES['Z']}"
+    where = f", at {program_line(sight.stack)}" if sight.stack else ""
+    busy = ", using the processor" if sight.state == "R" else ""
+    return f"{rank.named} {DOING[rank.phase]}{where}{busy}, without progress for {seconds(sight.quiet_ms)}"
+
+
+def state_text(rank: Rank) -> str:
+    """Describe the state of a process that does not run, and for how long it has made no progress."""
+    return f"{rank.named} {STATES[rank.sight.state]}, without progress for {seconds(rank.sight.quiet_ms)}"
+
+
+def program_line(stack: Sequence[str]) -> str:
+    """Return the innermost stack line of the program itself; without one, the innermost line."""
+    own = [line for line in stack if not any(mark in line for mark in _LIBRARIES)]
+    return (own or list(stack))[-1].strip()[:200]
+
+
+def silent_nodes_text(scene: CollectiveScene) -> str:
+    return f"; no report from {', '.join(scene.silent_nodes)}" if scene.silent_nodes else ""
+
+
+def quiet_text(scene: CollectiveScene) -> str:
+    return f"no progress for {seconds(max((r.sight.quiet_ms for r in scene.ranks.values()), default=0))}"
+
+
+def rank_names(scene: CollectiveScene, ranks: Sequence[int]) -> str:
+    shown = [scene.ranks[r].named for r in ranks[:MAX_NAMED]]
+    more = f" and {len(ranks) - MAX_NAMED} more" if len(ranks) > MAX_NAMED else ""
+    return ", ".join(shown[:-1]) + (" and " if len(shown) > 1 else "") + shown[-1] + more
+
+
+def operation_text(mark: OpMark) -> str:
+    shape = f" ({mark.shape})" if mark.shape else ""
+    return f"{plain_name(mark.op)}{shape} after step {mark.step}"
+
+
+def plain_name(op: str) -> str:
+    return op.removeprefix("c10d::").strip("_")
+
+
+def rank_ranges(ranks: Iterable[int]) -> str:
+    """Format ranks as ranges: ``0-3, 5``."""
+    return ", ".join(
+        f"{a}" if a == b else f"{a}-{b}" if b > a + 1 else f"{a}, {b}" for a, b in _runs(sorted(set(ranks)))
+    )
+
+
+def _runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
+    start = 0
+    for i in range(1, len(numbers) + 1):
+        if i == len(numbers) or numbers[i] != numbers[i - 1] + 1:
+            yield numbers[start], numbers[i - 1]
+            start = i
+
+
+def seconds(ms: int) -> str:
+    return f"{ms / 1000:.1f} s"

@@ -1,0 +1,1 @@
+"""Decide whether a host is fit for training. Only ``probes`` reads the host."""

@@ -1,0 +1,169 @@
+"""Read the measurements for a host's health from ``/proc``, ``/sys``, control groups and the file system.
+
+Each reader takes the paths that it reads as arguments and returns a record of ``lmres.scout.health.verdict``. If it
+cannot read, it raises ``CannotRead`` with the reason, and its check is skipped.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+
+from lmres.scout.health.verdict import Clock, Cpu, Disk, MemoryReading, Network
+from lmres.system import cgroups
+
+CPUS = Path("/sys/devices/system/cpu")
+NETWORKS = Path("/sys/class/net")
+IFF_UP = 1
+
+
+class CannotRead(Exception):
+    """The system does not provide a value. The message says which one, and why."""
+
+
+def read_memory(
+    meminfo: Path = Path("/proc/meminfo"), *, cgroup: Path = cgroups.MEMBERSHIP, root: Path = cgroups.ROOT
+) -> MemoryReading:
+    values = {}
+    for line in _text(meminfo).splitlines():
+        name, _, rest = line.partition(":")
+        words = rest.split()
+        if words and words[0].isdecimal():
+            values[name] = int(words[0]) << 10
+    if "MemTotal" not in values or "MemAvailable" not in values:
+        raise CannotRead(f"{meminfo} does not show how much memory is available")
+    tightest = min(cgroups.memory_groups(cgroup, root), key=lambda g: g.free, default=None)
+    limits = {} if tightest is None else {"group_limit": tightest.limit, "group_free": tightest.free}
+    return MemoryReading(total=values["MemTotal"], available=values["MemAvailable"], **limits)
+
+
+def read_disk(path: Path) -> Disk:
+    try:
+        status = os.statvfs(path)
+    except OSError as error:
+        raise CannotRead(f"the file system of {path} does not answer: {error.strerror}") from error
+    return Disk(
+        path=str(path),
+        total=status.f_blocks * status.f_frsize,
+        free=status.f_bavail * status.f_frsize,
+        read_only=bool(status.f_flag & os.ST_RDONLY),
+    )
+
+
+def read_cpu(now_ms: int, cpus: Path = CPUS, *, cgroup: Path = cgroups.MEMBERSHIP, root: Path = cgroups.ROOT) -> Cpu:
+    return Cpu(
+        at_ms=now_ms,
+        quota_wait_us=cgroups.quota_wait_us(cgroup, root),
+        hot_ms=_worst(cpus, "core_throttle_total_time_ms"),
+        hot_events=_worst(cpus, "core_throttle_count"),
+    )
+
+
+def _worst(cpus: Path, name: str) -> int | None:
+    counts = (cgroups.number(folder / "thermal_throttle" / name) for folder in cpus.glob("cpu[0-9]*"))
+    return max((n for n in counts if n is not None), default=None)
+
+
+def read_network(
+    now_ms: int,
+    address: str,
+    networks: Path = NETWORKS,
+    *,
+    addresses: Callable[[], Iterator[tuple[str, str]]] | None = None,
+) -> Network:
+    """Read the interface that has ``address``. ``addresses`` yields pairs of interface and numeric address."""
+    pairs = (addresses or _addresses)()
+    interface = next((name for name, each in pairs if each == address), "")
+    if not interface:
+        return Network(at_ms=now_ms, address=address, interface="")
+    folder = networks / interface.partition(":")[0]  # eth0:1 is another address of eth0
+    if not folder.is_dir():
+        raise CannotRead(f"{folder} does not exist")
+    counts = folder / "statistics"
+    carrier = cgroups.number(folder / "carrier")  # not readable while the interface is down
+    return Network(
+        at_ms=now_ms,
+        address=address,
+        interface=interface,
+        up=_is_up(folder / "flags"),
+        carrier=None if carrier is None else carrier == 1,
+        packets=_sum(counts, "packets"),
+        errors=_sum(counts, "errors"),
+        drops=_sum(counts, "dropped"),
+    )
+
+
+def _addresses() -> Iterator[tuple[str, str]]:
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            yield name, entry.address.partition("%")[0]
+
+
+def _is_up(flags: Path) -> bool:
+    try:
+        return bool(int(flags.read_text(), 16) & IFF_UP)
+    except (OSError, ValueError):
+        return True
+
+
+def _sum(counts: Path, name: str) -> int:
+    return sum(cgroups.number(counts / f"{way}_{name}") or 0 for way in ("rx", "tx"))
+
+
+def read_clock() -> Clock:
+    """Read the monotonic clock before and after the wall clock, so that a pause in between is not taken for a jump."""
+    before = time.monotonic_ns()
+    wall = time.time_ns()
+    return Clock(wall_ms=wall // 1_000_000, monotonic_ms=(before + time.monotonic_ns()) // 2_000_000)
+
+
+class KernelLog:
+    """New lines of ``/dev/kmsg`` since it was opened. Raises CannotRead if it may not be read."""
+
+    LINE_BYTES = 8192
+    MOST_LINES = 4096
+
+    def __init__(self, path: Path = Path("/dev/kmsg")) -> None:
+        try:
+            self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        except OSError as error:
+            raise CannotRead(f"{path} cannot be opened: {error.strerror}") from error
+        try:
+            os.lseek(self._fd, 0, os.SEEK_END)
+        except OSError as error:
+            self.close()
+            raise CannotRead(f"{path} cannot be read: {error.strerror}") from error
+
+    def lines(self) -> list[str]:
+        """Return new messages without their prefix, at most ``MOST_LINES``; the next call returns the rest."""
+        messages: list[str] = []
+        while len(messages) < self.MOST_LINES:
+            try:
+                record = os.read(self._fd, self.LINE_BYTES)
+            except BlockingIOError:
+                break
+            except BrokenPipeError:  # the kernel has overwritten lines that were not read yet
+                continue
+            except OSError as error:
+                raise CannotRead(f"the kernel log can no longer be read: {error.strerror}") from error
+            if not record:
+                break
+            text = record.decode("utf-8", "replace")
+            messages.append(text.partition(";")[2].partition("\n")[0] if ";" in text else text.strip())
+        return messages
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text()
+    except OSError as error:
+        raise CannotRead(f"{path} cannot be read: {error.strerror}") from error

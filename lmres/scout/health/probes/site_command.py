@@ -1,0 +1,147 @@
+"""Run the site's own health command: a shell line whose exit code says whether the host is healthy.
+
+The command has its own session, no input, and one pipe for both outputs, of which the first line counts. It is killed
+with all its descendants when it takes too long or when the agent ends. Descendants that have left its process tree are
+found by a mark in their environment. If the command cannot run, this says nothing about the host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import threading
+import time
+import uuid
+from collections.abc import Callable, Mapping
+
+import psutil
+
+from lmres.scout.health.probes.readers import CannotRead
+
+KEPT_BYTES = 4096
+CLOSE_S = 3.0
+MARK = "LMRES_HEALTH_COMMAND"
+_POLL_S = 0.05
+_MAX_READS = 64
+_NOT_FOUND = (126, 127)
+_AGENT_ENDS = "the agent is shutting down"
+
+
+class SiteCommand:
+    """``run`` is for one thread, ``close`` for any. ``on_spawn`` and ``on_gone`` get the command's process id."""
+
+    def __init__(
+        self,
+        command: str,
+        *,
+        timeout_s: float,
+        env: Mapping[str, str] | None = None,
+        on_spawn: Callable[[int], None] = lambda pid: None,
+        on_gone: Callable[[int], None] = lambda pid: None,
+    ) -> None:
+        self._command = command
+        self._timeout_s = timeout_s
+        self._env = env
+        self._mark = uuid.uuid4().hex
+        self._on_spawn = on_spawn
+        self._on_gone = on_gone
+        self._stopped = threading.Event()
+        self._idle = threading.Event()
+        self._idle.set()
+        self._lock = threading.Lock()
+        self._has_run = False
+
+    def run(self) -> tuple[int, str]:
+        """Run the command once, and return its exit code and the beginning of its output. Blocks for little more than
+        ``timeout_s``. Raises CannotRead if the command could not judge the host."""
+        with self._lock:
+            if self._stopped.is_set():
+                raise CannotRead(_AGENT_ENDS)
+            try:
+                process = subprocess.Popen(
+                    ["/bin/sh", "-c", self._command],
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                    env={**os.environ, **(self._env or {}), MARK: self._mark},
+                    start_new_session=True,
+                )
+            except OSError as error:
+                raise CannotRead(f"the health command cannot be started: {error.strerror or error}") from error
+            self._has_run = True
+            self._idle.clear()
+        try:
+            self._on_spawn(process.pid)
+            return self._watch(process)
+        finally:
+            _end(process)
+            self._idle.set()
+            self._on_gone(process.pid)
+
+    def close(self, bound_s: float = CLOSE_S) -> None:
+        """Kill the command and all that it started, for good. ``bound_s``: how long to wait for ``run`` to end."""
+        with self._lock:
+            self._stopped.set()
+        self._idle.wait(bound_s)
+        if self._has_run:
+            _end_marked(self._mark)
+
+    def _watch(self, process: subprocess.Popen[bytes]) -> tuple[int, str]:
+        assert process.stdout is not None
+        output = process.stdout.fileno()
+        os.set_blocking(output, False)
+        head, end_s = b"", time.monotonic() + self._timeout_s
+        while not _has_ended(process.pid):
+            if self._stopped.wait(_POLL_S):
+                raise CannotRead(_AGENT_ENDS)
+            if time.monotonic() >= end_s:
+                raise CannotRead(f"the health command did not end within {self._timeout_s:g} s")
+            head = _read(output, head)
+        head = _read(output, head)
+        _end(process)
+        code, text = process.returncode, head.decode("utf-8", "replace")
+        if code in _NOT_FOUND:
+            raise CannotRead(f"the health command cannot be run (exit code {code}): {text}")
+        if code < 0:
+            raise CannotRead(f"the health command was killed by signal {-code}")
+        return code, text
+
+
+def _has_ended(pid: int) -> bool:
+    """Return whether the process has ended, without reaping it: its pid and group must stay reserved until ``_end``."""
+    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
+
+def _read(output: int, head: bytes) -> bytes:
+    """Read the output that is there. Return its first ``KEPT_BYTES``; the rest is dropped."""
+    with contextlib.suppress(BlockingIOError):
+        for _ in range(_MAX_READS):  # a command may write without end
+            head = (head + os.read(output, 1 << 16))[:KEPT_BYTES]
+    return head
+
+
+def _end_marked(mark: str) -> None:
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):
+            if process.environ().get(MARK) == mark:
+                process.kill()
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """Kill the whole process tree. Does nothing the second time."""
+    if process.returncode is not None:
+        return
+    left: list[psutil.Process] = []
+    with contextlib.suppress(psutil.Error):
+        left = psutil.Process(process.pid).children(recursive=True)
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGKILL)
+    for child in left:
+        with contextlib.suppress(psutil.Error):
+            child.kill()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(5.0)
+    if process.stdout is not None:
+        process.stdout.close()

@@ -1,0 +1,1 @@
+"""``store_type=etcd``: the client of an etcd cluster, through its JSON gateway."""

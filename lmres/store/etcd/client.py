@@ -1,0 +1,344 @@
+"""The client of an etcd cluster, with the same rules as that of the store process (``tcp.py``).
+
+1. A call ends by its deadline and is not repeated after the request was sent, because only the caller knows what a
+   repetition may cost. A failed call drops the connection, and the next call uses the next member. So one member that
+   hangs costs one call.
+2. Connecting has no effect on the records. So one call tries all members, if there is time.
+3. The keys of a run belong to one lease of etcd. The agents keep it alive beside their requests. If all agents are
+   killed, etcd deletes the keys when the lease expires.
+4. A watch stays open between waits. It is opened again after each wait without a change, at the next member, since its
+   member may be cut off without a sign.
+5. When a host is lost and comes back, another program may use the port of its member, or another run's etcd. Once the
+   cluster has answered, such a member counts as one that is away.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import zlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+import msgspec
+
+from lmres.errors import StoreDenied, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
+from lmres.rendezvous.protocol.records import ROOT
+from lmres.store.address import StoreAddress
+from lmres.store.api import Get, Txn, TxnResult
+from lmres.store.etcd import messages
+from lmres.store.etcd.embedded.members import KnownMember, is_started_by_agents
+from lmres.store.etcd.http import MemberConnection
+from lmres.store.etcd.login import Login
+from lmres.store.limits import TxnRejected, check_txn, check_wait
+from lmres.store.tcp.wire import Role
+from lmres.system.auth import Secret
+from lmres.system.sockets import Deadline, reached
+
+_RENEWALS = 4
+"""How often the agents renew the lease before it would expire."""
+_LOOK_S = 10.0
+"""How often other clients look who the members are."""
+_T = TypeVar("_T")
+
+
+class EtcdStore:
+    """A connection to an etcd cluster. ``client_id`` chooses the first member, so agents spread over all members. Only
+    clients with the ``role`` "agent" keep the run's keys alive. ``secret``: the login at members that agents start."""
+
+    def __init__(
+        self, address: StoreAddress, *, client_id: str, role: Role = "agent", secret: Secret | None = None
+    ) -> None:
+        self._address = address
+        self._client_id = client_id
+        self._role = role
+        self._prefix = address.etcd.prefix.removesuffix(ROOT)  # the keys of lmres begin with ROOT
+        self._endpoints = _Endpoints(address.endpoints, len(address.endpoints))
+        self._member = zlib.crc32(client_id.encode())  # modulo the number of endpoints
+        self._name = "etcd at " + ";".join(f"{host}:{port}" for host, port in address.endpoints)
+        self._cluster = ""
+        self._login = Login(address.etcd, secret)
+        self._strangers: set[tuple[str, int]] = set()
+        """Members that belong to another cluster, since the last answer of ours."""
+        self._renew_at_s = 0.0
+        self._connection: MemberConnection | None = None
+        self._watch: _Watch | None = None
+        self._opening: MemberConnection | None = None
+        self._closed = threading.Event()
+        self._calls = threading.Lock()
+
+    def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
+        """See ``Store``. Also raises TxnRejected, StoreDenied (access is refused) and StoreLost (another
+        cluster answers than before)."""
+        check_txn(txn)
+        body = messages.txn_request(txn, prefix=self._prefix, lease=self._address.lease_id)
+        deadline = Deadline(timeout_ms)
+        with self._calls, self._guarded():
+            self._look(deadline)
+            try:
+                reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
+            except messages.LeaseMissing:  # nothing was written
+                self._grant(deadline)
+                reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
+            self._check_cluster(reply.header)
+            result = messages.txn_result(reply, prefix=self._prefix)
+            if self._role == "agent" and time.monotonic() >= self._renew_at_s:
+                self._renew(deadline)
+            return result
+
+    def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
+        """See ``lmres.store.api.Store``."""
+        check_wait(prefixes)
+        deadline = Deadline(timeout_ms)
+        after = max(0, after_revision)
+        with self._calls, self._guarded():
+            self._look(deadline)
+            watch = self._watch
+            if watch is None or not watch.covers(prefixes, after):
+                self._drop_watch()
+                watch = self._open_watch(prefixes, after, deadline)
+            try:
+                changed = watch.wait(after, deadline)
+            except messages.TokenExpired as error:
+                self._login.forget()
+                raise StoreUnavailable(f"{self._name}: {error}") from error
+            if not changed or watch.is_over:
+                self._drop_watch()
+                if self._connection is None:  # else ``endpoint`` names its member
+                    self._member += 1
+            if not changed and self._closed.is_set():
+                raise StoreUnavailable(f"{self._name}: this connection was closed")
+            return changed
+
+    def connect_probe(self, *, timeout_ms: int) -> None:
+        """Return if the cluster answers now and this client may use it, else raise the errors of ``transact``."""
+        # A read needs the majority of the members, an empty transaction does not.
+        self.transact(Txn(success=(Get(key=f"{ROOT}/{self._address.run}/"),)), timeout_ms=timeout_ms)
+
+    def is_cut_off(self, *, timeout_ms: int) -> bool:
+        """See ``StoreClient``. Only a majority of the members can work without those that can be reached."""
+        members, endpoints = self._endpoints.members, self._endpoints.now
+        return members - sum(reached(endpoints, timeout_ms)) > members // 2
+
+    def bye(self, *, timeout_ms: int) -> None:
+        """Close. The cluster does not depend on its clients."""
+        self.close()
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster, empty before its first answer."""
+        return self._cluster
+
+    @property
+    def endpoints(self) -> tuple[tuple[str, int], ...]:
+        """The members that are used now."""
+        return self._endpoints.now
+
+    @property
+    def endpoint(self) -> tuple[str, int]:
+        """The member that gets the next request if there is no connection."""
+        return self._endpoints.now[self._member % len(self._endpoints.now)]
+
+    def local_address(self) -> str | None:
+        """Return this host's address on the current connection, or None if there is none."""
+        connection = self._connection
+        return None if connection is None else connection.local_address()
+
+    def clone(self) -> EtcdStore:
+        """See ``lmres.store.api.Store``."""
+        other = EtcdStore(self._address, client_id=self._client_id, role=self._role)
+        other._endpoints, other._login = self._endpoints, self._login
+        other._member, other._cluster = self._member, self._cluster
+        return other
+
+    def follow(self, members: Sequence[KnownMember]) -> None:
+        """Connect to these members from now on, if agents have started them and they are others than before.
+
+        A member that was added counts before it has an endpoint: with it, others may have a majority without this host.
+        """
+        found = tuple(endpoint for member in members for endpoint in member.endpoints)
+        is_same = set(found) == set(self.endpoints) and len(members) == self._endpoints.members
+        if found and not is_same and is_started_by_agents(members):
+            self.use_endpoints(found, members=len(members))
+
+    def use_endpoints(self, endpoints: tuple[tuple[str, int], ...], *, members: int) -> None:
+        """Connect to these members from now on, also in all clones. ``members``: their number, with those that have not
+        started yet."""
+        self._endpoints.now, self._endpoints.members = endpoints, members
+
+    def close(self) -> None:
+        """See ``lmres.store.api.Store``."""
+        self._closed.set()
+        watch = self._watch.connection if self._watch is not None else None
+        for connection in (self._opening, self._connection, watch):
+            if connection is not None:
+                connection.abort()  # a call in another thread ends now and releases the lock
+        with self._calls:
+            self._drop()
+            self._drop_watch()
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _guarded(self) -> Iterator[None]:
+        """Drop the connections after an error, and use the next member from now on."""
+        if self._closed.is_set():
+            raise StoreUnavailable(f"{self._name}: this connection is closed")
+        try:
+            yield
+        except TxnRejected:
+            raise
+        except BaseException as error:
+            self._drop()
+            self._drop_watch()
+            self._member += 1
+            if self._closed.is_set() and isinstance(error, StoreError):
+                raise StoreUnavailable(f"{self._name}: this connection was closed") from error
+            if self._cluster and isinstance(error, StoreProtocolError):
+                raise StoreUnavailable(str(error)) from error
+            raise
+
+    def _ask(self, path: str, body: bytes, kind: type[_T], deadline: Deadline) -> _T:
+        """Send a request to one member and return its reply."""
+        return messages.decode(self._login.post(lambda: self._connected(deadline), path, body, deadline), kind)
+
+    def _connected(self, deadline: Deadline) -> MemberConnection:
+        if self._connection is None or not self._connection.is_usable():
+            self._drop()
+            self._connection = self._connect(deadline)
+        return self._connection
+
+    def _connect(self, deadline: Deadline) -> MemberConnection:
+        """Connect to the first member that can be reached. Each gets an equal share of the time left."""
+        endpoints = self._endpoints.now
+        errors: list[StoreError] = []
+        for tried in range(len(endpoints)):
+            host, port = self.endpoint
+            share_s = deadline.must_left_s(f"{self._name}: no connection") / (len(endpoints) - tried)
+            connection = self._opening = MemberConnection(host, port, self._address.etcd)
+            try:
+                if self._closed.is_set():  # close() may have run just before the line above
+                    raise StoreUnavailable(f"{self._name}: this connection is closed")
+                connection.open(Deadline(max(1, int(share_s * 1000))), self._closed)
+                return connection
+            except StoreUnavailable as error:
+                connection.close()
+                errors.append(error)
+                self._member += 1
+            finally:
+                self._opening = None
+        text = "; ".join(dict.fromkeys(map(str, errors)))
+        # Records in etcd outlive its members. So a refused connection does not mean here that they are lost.
+        denied = any(isinstance(error, StoreDenied) for error in errors)
+        raise (StoreDenied if denied else StoreUnavailable)(text)
+
+    def _drop(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def _check_cluster(self, header: messages.Header) -> None:
+        """Raise StoreUnavailable if another cluster has answered, StoreLost if all members belong to others."""
+        if not self._cluster or header.cluster_id == self._cluster:
+            self._cluster = header.cluster_id
+            self._strangers.clear()
+            return
+        self._strangers.add(self.endpoint)
+        found = f"belongs to another cluster than before (id {header.cluster_id}, was {self._cluster})"
+        if self._strangers.issuperset(self._endpoints.now):
+            raise StoreLost(
+                f"{self._name}: each member {found}, so the run's records are not there: check the rendezvous endpoint"
+            )
+        raise StoreUnavailable(f"{self._name}: the member at {self.endpoint[0]} port {self.endpoint[1]} {found}")
+
+    # -- the lease of the run -----------------------------------------------------------------------------------------
+
+    def _grant(self, deadline: Deadline) -> None:
+        keep_s = self._address.etcd.keep_s
+        body = msgspec.json.encode({"ID": self._address.lease_id, "TTL": keep_s})
+        with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
+            self._ask("lease/grant", body, messages.LeaseReply, deadline)
+        self._renew_at_s = time.monotonic() + keep_s / _RENEWALS
+
+    def _renew(self, deadline: Deadline) -> None:
+        """Renew the lease. A failure is ignored, because the next request tries again."""
+        try:
+            body = msgspec.json.encode({"ID": self._address.lease_id})
+            left_s = self._ask("lease/keepalive", body, messages.KeepAliveReply, deadline).result.ttl
+            if not left_s:
+                self._grant(deadline)
+                return
+        except StoreError:
+            self._drop()
+            return
+        self._renew_at_s = time.monotonic() + left_s / _RENEWALS
+
+    def _look(self, deadline: Deadline) -> None:
+        """Learn which members there are, since agents replace lost ones. (Those of an agent are set by its upkeep.) A
+        failure is ignored, because the next request tries again."""
+        if self._role == "agent" or time.monotonic() < self._endpoints.look_at_s:
+            return
+        try:
+            reply = self._ask("cluster/member/list", b"{}", messages.MembersReply, deadline)
+            self._check_cluster(reply.header)
+        except StoreError:
+            self._drop()
+            return
+        self._endpoints.look_at_s = time.monotonic() + _LOOK_S
+        self.follow(reply.members)
+
+    # -- watches ------------------------------------------------------------------------------------------------------
+
+    def _open_watch(self, prefixes: tuple[str, ...], after: int, deadline: Deadline) -> _Watch:
+        """Open ``self._watch`` and return it."""
+        token = self._login.token(lambda: self._connected(deadline), deadline)
+        watch = self._watch = _Watch(self._connect(deadline), prefixes, after)
+        if self._closed.is_set():  # close() may have run just before the line above
+            raise StoreUnavailable(f"{self._name}: this connection is closed")
+        full = tuple(self._prefix + prefix for prefix in prefixes)
+        body = messages.watch_request(full, first_revision=after + 1)
+        watch.connection.watch("/v3/watch", body, deadline, token=token)
+        return watch
+
+    def _drop_watch(self) -> None:
+        if self._watch is not None:
+            self._watch.connection.close()
+            self._watch = None
+
+
+@dataclass(slots=True)
+class _Endpoints:
+    """The members that a store and its clones use. They change when a member is replaced. ``look_at_s``: when to look
+    again."""
+
+    now: tuple[tuple[str, int], ...]
+    members: int
+    look_at_s: float = 0.0
+
+
+class _Watch:
+    """An open watch for changes after the revision ``after``."""
+
+    def __init__(self, connection: MemberConnection, prefixes: tuple[str, ...], after: int) -> None:
+        self.connection = connection
+        self._prefixes = prefixes
+        self._after = after
+        self._newest = 0  # revision that it has reported
+        self.is_over = False
+
+    def covers(self, prefixes: tuple[str, ...], after: int) -> bool:
+        return prefixes == self._prefixes and after >= self._after
+
+    def wait(self, after: int, deadline: Deadline) -> bool:
+        while self._newest <= after:
+            line = self.connection.next_line(deadline)
+            if line is None:
+                return False
+            newest = messages.watch_news(line)
+            if newest is None:  # old changes are forgotten, so there may be one
+                self.is_over = True
+                return True
+            self._newest = max(self._newest, newest)
+        return True

@@ -1,0 +1,1 @@
+"""The etcd members that agents start themselves if nothing listens at the endpoints."""

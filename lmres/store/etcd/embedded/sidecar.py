@@ -1,0 +1,149 @@
+"""The process beside an etcd member that agents have started: it starts the member, and ends it with the run.
+
+It outlives its agent, so the death of an agent costs no member. If this process is killed, the kernel ends the member
+too. The member's data is deleted at the end, because a member that comes back begins without data.
+
+Some schedulers send SIGTERM to every process of a job. The agents still need the store then, but etcd can not ignore
+this signal. So a member that was ended by a signal starts again with its data, which a killed process does not lose.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from functools import partial
+
+import msgspec
+
+from lmres.errors import StoreError
+from lmres.store.address import EtcdAccess
+from lmres.store.etcd.embedded.lifetime import MemberLifetime
+from lmres.store.etcd.http import MemberConnection
+from lmres.store.etcd.login import Login
+from lmres.store.etcd.messages import newest_request, newest_revision
+from lmres.system.auth import read_secret
+from lmres.system.daemon import begin, log, trim_log
+from lmres.system.sockets import Deadline
+
+_POLL_S = 0.3
+_REQUEST_MS = 2_000
+_STOP_S = 2.0
+_MOST_STARTS = 20
+_MAX_FILES = 65_536
+_PR_SET_PDEATHSIG = 1
+
+
+class KeeperSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """``agent``: the pid of the agent. ``command``: that of the member. ``host`` and ``port``: where it answers.
+    ``prefix``: of the run's records. ``secret_file``: the run's secret. The rest: see ``MemberLifetime``."""
+
+    agent: int
+    command: tuple[str, ...]
+    data: str
+    host: str
+    port: int
+    prefix: str
+    secret_file: str | None
+    founds: bool
+    silent_ms: int
+    cut_off_ms: int
+    has_heartbeats: bool
+
+
+def main(argv: list[str]) -> None:
+    """Run one member. ``argv``: the socket that claims the endpoint, and the settings as JSON."""
+    claim = begin(int(argv[0]), files=_MAX_FILES)
+    settings = msgspec.json.decode(argv[1], type=KeeperSettings)
+    signals: list[int] = []
+    for number in (signal.SIGTERM, signal.SIGINT):  # etcd most likely gets them too
+        signal.signal(number, lambda number, _: signals.append(number))
+    lifetime = MemberLifetime(
+        founds=settings.founds,
+        silent_ms=settings.silent_ms,
+        cut_off_ms=settings.cut_off_ms,
+        has_heartbeats=settings.has_heartbeats,
+    )
+    shutil.rmtree(settings.data, ignore_errors=True)
+    try:
+        for _ in range(_MOST_STARTS):
+            reason, was_killed = _run(settings, lifetime, signals)
+            log(f"the member ends: {reason}")
+            if lifetime.end or not was_killed:
+                break
+    finally:
+        shutil.rmtree(settings.data, ignore_errors=True)
+        claim.close()
+
+
+def _run(settings: KeeperSettings, lifetime: MemberLifetime, signals: list[int]) -> tuple[str, bool]:
+    """Run the member until it must end or has ended. Return why, and whether a signal has ended it."""
+    prctl = ctypes.CDLL(None).prctl
+    member = subprocess.Popen(
+        settings.command,
+        stdin=subprocess.DEVNULL,
+        env=member_environment(os.environ),
+        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0),  # noqa: PLW1509 (no threads here)
+    )
+    try:
+        reason = _watch(member, settings, lifetime, signals)
+        return reason, bool(signals) or (member.returncode or 0) < 0
+    finally:
+        if signals:  # it would take seconds to end by itself, and is needed at once
+            signals.clear()
+            member.kill()
+        if member.poll() is None:
+            member.terminate()
+            try:
+                member.wait(_STOP_S)
+            except subprocess.TimeoutExpired:
+                member.kill()
+                member.wait()
+
+
+def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a member. etcd reads options from it, and would send what members tell each other
+    through a proxy. On some processors etcd 3.4 runs only if the user has set ETCD_UNSUPPORTED_ARCH."""
+    return {
+        name: value
+        for name, value in environ.items()
+        if name == "ETCD_UNSUPPORTED_ARCH" or not (name.startswith("ETCD_") or name.lower().endswith("_proxy"))
+    }
+
+
+def _watch(
+    member: subprocess.Popen[bytes], settings: KeeperSettings, lifetime: MemberLifetime, signals: list[int]
+) -> str:
+    """Wait until the member must end or has ended, and return why."""
+    login = Login(EtcdAccess(), read_secret(settings.secret_file))
+    connection, never = MemberConnection(settings.host, settings.port, EtcdAccess()), threading.Event()
+    before = time.monotonic()
+    while not lifetime.end:
+        time.sleep(_POLL_S)
+        trim_log()  # the member writes there too
+        if member.poll() is not None:
+            return f"it exited with code {member.returncode}"
+        if signals:
+            return f"this host's processes got signal {signals[0]}"
+        newest, deadline = None, Deadline(_REQUEST_MS)
+        connected = partial(connection.opened, deadline, never)
+        try:
+            newest = newest_revision(login.post(connected, "kv/range", newest_request(settings.prefix), deadline))
+        except StoreError:
+            connection.close()
+        now = time.monotonic()
+        # A longer time was spent stopped, together with the agents of this host.
+        passed_s = min(now - before, _POLL_S + _REQUEST_MS / 1000 + 1)
+        lifetime.observe(newest, round(passed_s * 1000), has_agent=os.getppid() == settings.agent)
+        before = now
+    return lifetime.end
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

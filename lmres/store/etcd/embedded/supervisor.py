@@ -1,0 +1,406 @@
+"""Start an etcd member on this host if the run needs one, and replace lost members.
+
+This happens only if no etcd listens at the endpoints when the agent starts, or if the cluster there was started in the
+same way. The agent looks until it has connected, and then a thread does. ``etcd_seats`` decides, this module acts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+import re
+import shutil
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from lmres.errors import ConfigError, LmresError, StoreError, StoreProtocolError, StoreRefused, StoreUnavailable
+from lmres.rendezvous.options import AgentOptions
+from lmres.store.address import EtcdAccess
+from lmres.store.etcd.client import EtcdStore
+from lmres.store.etcd.embedded.members import (
+    KnownMember,
+    Seat,
+    Step,
+    founders,
+    initial_cluster,
+    is_complete,
+    is_started_by_agents,
+    next_step,
+    seats_of,
+)
+from lmres.store.etcd.embedded.sidecar import KeeperSettings
+from lmres.store.etcd.http import MemberConnection
+from lmres.store.etcd.login import Login, ask_for_logins
+from lmres.store.etcd.messages import AlreadyExists, MembersReply, decode
+from lmres.store.limits import MAX_TXN_BYTES
+from lmres.system import oom_score
+from lmres.system.addresses import is_local_endpoint, parse_address, system_lookup
+from lmres.system.auth import Secret
+from lmres.system.backoff import Retry
+from lmres.system.daemon import start_detached
+from lmres.system.sockets import Deadline
+
+log = logging.getLogger("lmres")
+
+ASK_MS = 1_000
+CHANGE_MS = 5_000
+LOOK_S = 1.0
+AGENTS_PER_LOOK_S = 50
+"""With more agents each looks less often, so that the members get no more requests."""
+SILENT_S = 10.0
+"""How long a member may be out of reach before another host replaces it. One whose process has ended is replaced at
+once, since it has no data to come back with."""
+SPARE_PORTS = 16
+"""How many pairs of ports are tried for a member that takes over."""
+SAY_AFTER_FAILURES = 10
+"""etcd refuses to add a member until the others have been connected for some seconds."""
+MIN_VERSION = (3, 4)
+LIST = "cluster/member/list"
+LOG = "etcd.log"
+"""In the state folder."""
+
+
+class MemberUpkeep:
+    """``silent_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
+    ``secret``: the members answer only clients that know it."""
+
+    def __init__(
+        self,
+        options: AgentOptions,
+        store: EtcdStore,
+        *,
+        state_dir: Path,
+        silent_s: float,
+        has_heartbeats: bool = True,
+        secret: Secret | None = None,
+    ) -> None:
+        self._options = options
+        self._store = store
+        self._login = Login(EtcdAccess(), secret)
+        self._new_secret = secret  # until the members know it
+        self._state_dir = state_dir
+        self._silent_s = silent_s
+        self._has_heartbeats = has_heartbeats
+        self._seats = seats_of(options.store.endpoints)
+        self._keeper: subprocess.Popen[bytes] | None = None
+        self._retry = Retry()
+        self._removed = ""
+        """The lost member that this host replaces. A new one can often be added only some seconds later."""
+        self._address: str | None = None
+        self._silent_since: dict[int, float] = {}
+        self._over = threading.Event()
+
+    def start(self, address: str) -> None:
+        """Keep looking, if agents have started the cluster. ``address``: this host's, where it may take over the member
+        of another host."""
+        members = self._members()
+        if members is not None and not is_started_by_agents(members):
+            return
+        self._address = address
+        threading.Thread(target=self._run, name="lmres-etcd", daemon=True).start()
+
+    def stop(self) -> None:
+        """Start no further member. One that runs here ends by itself with the run."""
+        self._over.set()
+
+    def _run(self) -> None:
+        pause_s = max(LOOK_S, self._options.max_nodes / AGENTS_PER_LOOK_S)
+        failures = 0
+        while not self._over.wait(pause_s):
+            try:
+                self.look()
+                failures = 0
+            except (LmresError, OSError) as error:  # the run goes on with the members that there are
+                failures += 1
+                if failures == SAY_AFTER_FAILURES:
+                    log.warning("this host can not replace a lost member of the store, and keeps trying: %s", error)
+
+    def look(self) -> None:
+        """Look at the members once, and start one here if that is needed. Raises ConfigError if this host can not."""
+        is_running = self._is_running()
+        if is_running and self._address is None:
+            return
+        members = self._members()
+        if members is not None:
+            self._store.follow(members)
+            if is_running and self._new_secret is not None:
+                ask_for_logins(self._send, self._new_secret)
+                self._new_secret = None
+        elif self._address is not None:
+            return  # the cluster is away. A new one would not have the run's records
+        if is_running or self._options.is_host is False or _now_ms() < self._retry.due_ms:
+            return
+        lost = [member.id for member in members or () if self._is_lost(member)]
+        if members is not None and is_complete(members, self._seats) and not lost:
+            return
+        with contextlib.ExitStack() as claims:
+            own = self._free_seat(self._local_seats(), claims)
+            may_help = own is None and members and not have_one_here(members, lost)
+            spare = self._free_seat(self._spare_seats(), claims) if may_help else None
+            step = next_step(
+                self._seats,
+                own=own and own[0],
+                spare=spare and spare[0],
+                members=members,
+                lost=lost,
+                is_first=not self._retry.starts,
+            )
+            claimed = own or spare
+            if step is not None and claimed is not None:
+                self._carry_out(step, members or (), claimed[1])
+
+    def _is_running(self) -> bool:
+        """Return whether this agent's member runs. Log once that it has ended."""
+        if self._keeper is None or self._keeper.poll() is None:
+            return self._keeper is not None
+        self._keeper = None
+        log.warning("the member of the store on this host has ended, and %s says why", self._state_dir / LOG)
+        return False
+
+    # -- what there is ------------------------------------------------------------------------------------------------
+
+    def _members(self) -> tuple[KnownMember, ...] | None:
+        """Return the members as one of them lists them, None if none answers."""
+        try:
+            return self._ask("list", {}, ASK_MS)
+        except StoreError:
+            return None
+
+    def _ask(self, what: str, message: dict[str, object], timeout_ms: int) -> tuple[KnownMember, ...]:
+        """Send a request about the members, and return them."""
+        reply = self._send(f"cluster/member/{what}", msgspec.json.encode(message), timeout_ms)
+        return decode(reply, MembersReply).members
+
+    def _send(self, path: str, body: bytes, timeout_ms: int = CHANGE_MS) -> bytes:
+        """Send a request to the first member that answers and belongs to this run."""
+        deadline, endpoints, problem = Deadline(timeout_ms), self._store.endpoints, ""
+        for index, (host, port) in enumerate(endpoints):
+            share = Deadline(max(1, int(deadline.left_s() * 1000 / (len(endpoints) - index))))
+            try:
+                with self._asking(host, port, share) as post:
+                    found = post(LIST, b"{}", share)
+                    if self._store.cluster not in ("", decode(found, MembersReply).header.cluster_id):
+                        # Of another run, on a host that was lost.
+                        raise StoreUnavailable(f"etcd at {host} port {port} belongs to another cluster than before")
+                    return found if path == LIST else post(path, body, share)
+            except AlreadyExists:
+                raise
+            except StoreError as error:
+                problem = str(error)
+        raise StoreUnavailable(problem)
+
+    @contextlib.contextmanager
+    def _asking(self, host: str, port: int, deadline: Deadline) -> Iterator[Callable[[str, bytes, Deadline], bytes]]:
+        """Yield a function that sends a request to one member."""
+        member = MemberConnection(host, port, EtcdAccess())
+        try:
+            yield partial(self._login.post, partial(member.opened, deadline, self._over))
+        finally:
+            member.close()
+
+    def _is_lost(self, member: KnownMember) -> bool:
+        """Return whether the process of a member has ended, or the member does not answer for SILENT_S."""
+        now = time.monotonic()
+        for host, port in member.endpoints:
+            deadline = Deadline(ASK_MS // 2)
+            try:
+                with self._asking(host, port, deadline) as post:
+                    if decode(post(LIST, b"{}", deadline), MembersReply).header.member_id != member.id:
+                        return True
+                self._silent_since.pop(member.id, None)
+                return False
+            except (StoreRefused, StoreProtocolError):  # no process has its port, or another one
+                return True
+            except StoreUnavailable:
+                pass
+        return now - self._silent_since.setdefault(member.id, now) >= SILENT_S
+
+    def _local_seats(self) -> list[Seat]:
+        return [seat for seat in self._seats if is_local_endpoint(_addresses(seat.host), override=None)]
+
+    def _spare_seats(self) -> list[Seat]:
+        """Return places for a member that takes over from another host."""
+        address, port = self._address, self._seats[0].port
+        if address is None:
+            return []
+        ports = range(port, min(port + 2 * SPARE_PORTS, 65_535), 2)
+        return [Seat(host=address, port=port, peer_port=port + 1) for port in ports]
+
+    def _free_seat(self, seats: Sequence[Seat], claims: contextlib.ExitStack) -> tuple[Seat, socket.socket] | None:
+        """Return the first seat that is free, claimed for this agent."""
+        for seat in seats:
+            claim = _claim(seat.port)
+            if claim is None:
+                continue
+            if all(map(_is_free, (seat.port, seat.peer_port))):
+                return seat, claims.enter_context(claim)
+            claim.close()
+        return None
+
+    # -- starting a member --------------------------------------------------------------------------------------------
+
+    def _carry_out(self, step: Step, members: Sequence[KnownMember], claim: socket.socket) -> None:
+        binary = _binary(self._options.etcd_binary)
+        founds = not members  # a first member may also start late, when the run has begun
+        if step.founds:
+            members = founders(self._seats)
+        else:
+            if step.removed is not None:
+                self._ask("remove", {"ID": step.removed.id}, CHANGE_MS)
+                self._removed = step.removed.name
+            members = self._ask("add", {"peerURLs": [step.seat.peer_url]}, CHANGE_MS)
+            if len(members) > len(self._seats):  # another host was faster
+                mine = next(member.id for member in members if step.seat.peer_url in member.peer_urls)
+                self._ask("remove", {"ID": mine}, CHANGE_MS)
+                return
+        self._keeper = self._start(step, members, binary, claim, founds=founds)
+        self._retry.started(_now_ms())  # where no member can live, the pauses grow, and another host takes over
+        instead = f" instead of {self._removed}" if self._removed not in ("", step.seat.name) else ""
+        log.info("this agent runs a member of the store at %s%s", step.seat.client_url, instead)
+
+    def _start(
+        self, step: Step, members: Sequence[KnownMember], binary: tuple[str, ...], claim: socket.socket, *, founds: bool
+    ) -> subprocess.Popen[bytes]:
+        seat, options = step.seat, self._options
+        data = self._state_dir / f"etcd-{seat.port}"  # an earlier agent's member may still use this folder
+        listen = _listen_host(seat.host)
+        flags = {
+            "name": seat.name,
+            "data-dir": data,
+            "listen-client-urls": f"http://{listen}:{seat.port}",
+            "advertise-client-urls": seat.client_url,
+            "listen-peer-urls": f"http://{listen}:{seat.peer_port}",
+            "initial-advertise-peer-urls": seat.peer_url,
+            "initial-cluster": initial_cluster(seat, members),
+            "initial-cluster-state": "new" if step.founds else "existing",
+            "initial-cluster-token": f"lmres-{options.run_key}",
+            # A lost leader is replaced within a second. A member that was only slow must not cause an election.
+            "heartbeat-interval": 50,
+            "election-timeout": 500,
+            "pre-vote": "true",
+            # Heartbeats are many small changes, of which only the last matters.
+            "auto-compaction-mode": "periodic",
+            "auto-compaction-retention": "1m",
+            "snapshot-count": 10_000,
+            "quota-backend-bytes": 8 << 30,
+            "bcrypt-cost": 4,  # the password is random and long, so it needs no slow digest
+            "max-request-bytes": MAX_TXN_BYTES + (1 << 20),
+            "logger": "zap",
+            "log-level": "warn",
+            "log-outputs": "stderr",
+        }
+        silent_ms = round(self._silent_s * 1000)
+        settings = KeeperSettings(
+            agent=os.getpid(),
+            command=(*binary, *(f"--{name}={value}" for name, value in flags.items())),
+            data=str(data),
+            host="127.0.0.1" if listen in ("0.0.0.0", "[::]") else listen.strip("[]"),
+            port=seat.port,
+            prefix=f"{options.store.etcd.prefix}/",
+            secret_file=options.store.secret_file,
+            founds=founds,
+            silent_ms=silent_ms,
+            cut_off_ms=round(options.read_timeout_s * 1000) + silent_ms,
+            has_heartbeats=self._has_heartbeats,
+        )
+        return start_detached(
+            "lmres.store.etcd.embedded.sidecar",
+            [str(claim.fileno()), msgspec.json.encode(settings).decode()],
+            libraries=[msgspec],
+            listener=claim,
+            log_path=self._state_dir / LOG,
+            oom_score=oom_score.VITAL,
+        )
+
+
+def _now_ms() -> int:
+    return round(time.monotonic() * 1000)
+
+
+def _binary(path: str | None) -> tuple[str, ...]:
+    """Return the command of etcd. Raises ConfigError if there is none, or an old one."""
+    found = shutil.which(path or "etcd")
+    if found is None:
+        raise ConfigError(
+            f"no etcd answers at --rdzv-endpoint, and this host has no program {path or 'etcd'!r} to start one: "
+            "install it (Debian and Ubuntu: apt-get install etcd-server), or give its path with "
+            "--rdzv-conf=etcd_binary=PATH"
+        )
+    # Data need not survive a loss of power, because a lost member begins again without data. So no write waits for the
+    # disk, if this version of etcd allows that.
+    for command in ((found, "--unsafe-no-fsync"), (found,)):
+        try:
+            done = subprocess.run([*command, "--version"], capture_output=True, text=True, timeout=20, check=False)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise ConfigError(f"etcd_binary: {found} can not be run: {error}") from error
+        version = re.search(r"etcd Version: (\d+)\.(\d+)", done.stdout)
+        if done.returncode == 0 and version is not None:
+            if (int(version[1]), int(version[2])) < MIN_VERSION:
+                raise ConfigError(
+                    f"etcd_binary: found etcd {version[1]}.{version[2]} at {found}; 3.4 or newer is needed"
+                )
+            return command
+    raise ConfigError(f"etcd_binary: {found} is not etcd: {(done.stderr or done.stdout)[:200]!r}")
+
+
+def have_one_here(members: Sequence[KnownMember], lost: Sequence[int]) -> bool:
+    """Return whether a living member is on this host. Another agent may have started it, or an earlier one. With a
+    second member, the loss of this host could cost the majority."""
+    return any(
+        is_local_endpoint(_addresses(host), override=None)
+        for member in members
+        if member.id not in lost
+        for host in member.hosts
+    )
+
+
+def _addresses(host: str) -> tuple[str, ...]:
+    """Return the addresses of a host, none if its name does not resolve (yet)."""
+    if parse_address(host) is not None:
+        return (host,)
+    try:
+        return system_lookup(host)
+    except (OSError, UnicodeError):
+        return ()
+
+
+def _listen_host(host: str) -> str:
+    """Return where a member listens. The name of a host may lead to loopback on that host, but not on others. So only
+    an endpoint that is loopback everywhere limits the member to it."""
+    address = parse_address("127.0.0.1" if host == "localhost" else host)
+    if address is not None and address.is_loopback:
+        return f"[{address}]" if address.version == 6 else str(address)
+    return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
+
+
+def _claim(port: int) -> socket.socket | None:
+    """Return a socket that no other agent of this host can have for this port, None if another one has it. The kernel
+    frees the name when its last holder has ended."""
+    claim = socket.socket(socket.AF_UNIX)
+    try:
+        claim.bind(f"\0lmres-etcd-{port}")
+        return claim
+    except OSError as error:
+        claim.close()
+        if error.errno == errno.EADDRINUSE:
+            return None
+        raise
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as etcd does
+        try:
+            probe.bind(("", port))
+        except OSError:
+            return False
+    return True

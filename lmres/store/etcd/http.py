@@ -1,0 +1,267 @@
+"""A connection to one etcd member: requests to its JSON gateway, and watches.
+
+It uses ``http.client`` alone: ``etcd3gw`` knows one endpoint only, has no time limit for a whole call, and needs a
+thread for each watch.
+
+- Each step ends by its deadline, also if the member sends its answer byte by byte.
+- A watch is requested with HTTP 1.0. Then the answer has no chunks, each line is one message, and a wait that ends
+  between two bytes loses nothing.
+- Drop a connection after its first error, because a late answer may still arrive on it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import io
+import select
+import socket
+import ssl
+import threading
+from typing import Any, cast
+
+from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
+from lmres.store.address import EtcdAccess
+from lmres.store.etcd.messages import check_status
+from lmres.system.sockets import Connection, Deadline, connect_any, lookup
+
+_MAX_ANSWER_BYTES = 256 << 20
+_MAX_LINE_BYTES = 64 << 20
+_CHUNK_BYTES = 1 << 16
+_PROBE_MS = 1_000
+
+
+class MemberConnection(Connection):
+    """``name`` identifies the member in error messages."""
+
+    def __init__(self, host: str, port: int, access: EtcdAccess) -> None:
+        super().__init__()
+        self._host, self._port, self._access = host, port, access
+        self._name = f"etcd at {host} port {port}"
+        self._deadline = Deadline(0)
+        self._received = bytearray()
+        self._is_proven = False
+        """Whether the member has answered."""
+
+    def open(self, deadline: Deadline, closed: threading.Event) -> None:
+        """Connect. ``closed`` ends the lookup of the name."""
+        context = tls_context(self._access) if self._access.has_tls else None
+        targets = lookup(self._host, self._port, deadline, closed)
+        try:
+            sock = connect_any(targets, deadline, self._register)
+        except StoreUnavailable as error:
+            raise type(error)(f"{self._name}: {error}") from error
+        if context is None:
+            return
+        self._deadline = deadline
+        try:
+            secure = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
+            self._register(secure)
+            secure.settimeout(deadline.must_left_s(f"{self._name}: no secure connection"))
+            secure.do_handshake()
+        except OSError as error:
+            raise self._failed(error, "no secure connection", deadline) from error
+
+    def opened(self, deadline: Deadline, closed: threading.Event) -> MemberConnection:
+        """Return this connection, opened again if it can not be used."""
+        if not self.is_usable():
+            self.close()
+            self._received.clear()
+            self._is_proven = False
+            self.open(deadline, closed)
+        return self
+
+    def post(self, path: str, body: bytes, deadline: Deadline, *, token: str | None = None) -> bytes:
+        """Send a request and return the reply. Raises the errors of ``check_status`` too."""
+        self._send("1.1", path, body, deadline, token)
+        response = http.client.HTTPResponse(cast(socket.socket, _Answer(self)), method="POST")
+        try:
+            response.begin()
+            answer = response.read(_MAX_ANSWER_BYTES)
+        except (http.client.RemoteDisconnected, http.client.IncompleteRead) as error:
+            raise self._closed() from error
+        except http.client.HTTPException as error:
+            raise self._foreign(repr(error)) from error
+        self._is_proven = True
+        if not response.isclosed() or response.will_close:
+            self.close()  # the rest, or the end of the connection, would be taken for the next answer
+        self._check(response.status, answer)
+        return answer
+
+    def watch(self, path: str, body: bytes, deadline: Deadline, *, token: str | None = None) -> None:
+        """Start a watch, whose messages ``next_line`` returns. Raises the errors of ``check_status`` too."""
+        self._send("1.0", path, body, deadline, token)
+        while (end := self._received.find(b"\r\n\r\n")) < 0:
+            self._receive(deadline)
+        head = bytes(self._received[:end])
+        del self._received[: end + 4]
+        words = head.split(maxsplit=2)
+        if not head.startswith(b"HTTP/") or len(words) < 2 or not words[1].isdigit():
+            raise self._foreign(repr(head[:60]))
+        status = int(words[1])
+        if status != 200:
+            with contextlib.suppress(StoreUnavailable):  # the member closes the connection after the body
+                while len(self._received) < _CHUNK_BYTES:
+                    self._receive(deadline)
+            self._check(status, bytes(self._received))
+
+    def next_line(self, deadline: Deadline) -> bytes | None:
+        """Return the next line of a watch that is not empty, None if there is none in time."""
+        while True:
+            line, newline, rest = self._received.partition(b"\n")
+            if newline:
+                self._received = rest
+                if line.strip():
+                    return bytes(line)
+                continue
+            if len(self._received) > _MAX_LINE_BYTES:
+                raise self._foreign(f"a line of more than {_MAX_LINE_BYTES} bytes")
+            if deadline.left_s() <= 0:
+                return None
+            try:
+                self._receive(deadline)
+            except StoreUnavailable:
+                if deadline.left_s() > 0:
+                    raise
+                return None
+
+    def is_usable(self) -> bool:
+        """Return whether a further request may be sent. An idle connection with something to read was closed by the
+        member, for example because it was restarted."""
+        if self._sock is None or self._sock.fileno() < 0:
+            return False
+        if not self._is_proven:  # what there is to read then belongs to TLS
+            return True
+        poll = select.poll()
+        poll.register(self._sock, select.POLLIN)
+        return not poll.poll(0)
+
+    def receive_into(self, buffer: Any) -> int:
+        """Receive a part of the answer to the current request."""
+        assert self._sock is not None
+        try:
+            self._sock.settimeout(self._deadline.must_left_s(f"{self._name}: no answer"))
+            return self._sock.recv_into(buffer)
+        except OSError as error:
+            raise self._failed(error, "no answer", self._deadline) from error
+
+    def _check(self, status: int, answer: bytes) -> None:
+        try:
+            check_status(status, answer)
+        except StoreError as error:
+            raise type(error)(f"{self._name}: {error}") from error
+
+    def _send(self, version: str, path: str, body: bytes, deadline: Deadline, token: str | None) -> None:
+        assert self._sock is not None
+        self._deadline = deadline
+        host = f"[{self._host}]" if ":" in self._host else self._host
+        head = [f"POST {path} HTTP/{version}", f"Host: {host}:{self._port}", f"Content-Length: {len(body)}"]
+        head += [f"Authorization: {token}"] if token is not None else []
+        # A member that has lost the others must end a watch, not stay silent.
+        head += ["Grpc-Metadata-hasleader: true", "", ""]
+        try:
+            self._sock.settimeout(deadline.must_left_s(f"{self._name}: request not sent"))
+            self._sock.sendall("\r\n".join(head).encode() + body)
+        except OSError as error:
+            raise self._failed(self._refusal() or error, "request not sent", deadline) from error
+
+    def _refusal(self) -> OSError | None:
+        """Return why the member refuses this client. With TLS 1.3 it says so only after the handshake, and the request
+        may fail before the reason is read."""
+        if self._access.has_tls and not self._is_proven and self._sock is not None:
+            try:
+                self._sock.recv(1)
+            except ssl.SSLError as error:
+                return error
+            except OSError:
+                pass
+        return None
+
+    def _receive(self, deadline: Deadline) -> None:
+        self._deadline = deadline
+        buffer = bytearray(_CHUNK_BYTES)
+        count = self.receive_into(buffer)
+        if not count:
+            raise self._closed()
+        self._received += memoryview(buffer)[:count]
+
+    def _failed(self, error: OSError, what: str, deadline: Deadline) -> StoreUnavailable:
+        if isinstance(error, TimeoutError):
+            return StoreUnavailable(f"{self._name}: {what} within {deadline.timeout_ms} ms")
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return StoreDenied(
+                f"{self._name}: its certificate is not trusted ({error.verify_message}): check etcd_ca_cert, and that "
+                f"the certificate is for {self._host}"
+            )
+        if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
+            return StoreDenied(
+                f"{self._name}: it does not accept the certificate of this client ({error.reason}): "
+                "check etcd_cert and etcd_key"
+            )
+        if self._access.has_tls and not self._is_proven:  # a plain member answers a greeting of TLS in many ways
+            return self._closed()
+        return StoreUnavailable(f"{self._name}: {what} ({error.strerror or error})")
+
+    def _closed(self) -> StoreUnavailable:
+        if not self._is_proven and self._uses_other_protocol():
+            fault = "does not use TLS: remove" if self._access.has_tls else "needs TLS: give"
+            return StoreDenied(f"{self._name} {fault} etcd_ca_cert, etcd_cert and etcd_key")
+        return StoreUnavailable(
+            f"{self._name}: the connection was closed before an answer: the member has ended, or another service uses "
+            "this port"
+        )
+
+    def _uses_other_protocol(self) -> bool:
+        """Return whether the member answers with TLS if this client uses none, and the other way round. Members close
+        such connections without a word."""
+        deadline = Deadline(min(_PROBE_MS, max(1, int(self._deadline.left_s() * 1000))))
+        with contextlib.suppress(StoreUnavailable, OSError):
+            targets = lookup(self._host, self._port, deadline, threading.Event())
+            with connect_any(targets, deadline, lambda _: None) as sock:
+                if self._access.has_tls:
+                    sock.sendall(b"GET /version HTTP/1.0\r\n\r\n")
+                    return sock.recv(5) == b"HTTP/"
+                context = ssl.create_default_context()
+                context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+                context.wrap_socket(sock).close()
+                return True
+        return False
+
+    def _foreign(self, observed: str) -> StoreProtocolError:
+        return StoreProtocolError(f"{self._name} is not an etcd member: {observed}. Check the rendezvous endpoint")
+
+
+class _Answer:
+    """The part of a socket that ``http.client`` reads."""
+
+    def __init__(self, connection: MemberConnection) -> None:
+        self._connection = connection
+
+    def makefile(self, _mode: str) -> io.BufferedReader:
+        return io.BufferedReader(_AnswerReader(self._connection))
+
+
+class _AnswerReader(io.RawIOBase):
+    def __init__(self, connection: MemberConnection) -> None:
+        self._connection = connection
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._connection.receive_into(buffer)
+
+
+def tls_context(access: EtcdAccess) -> ssl.SSLContext:
+    """Return the settings of secure connections. Raises StoreDenied if a file can not be used."""
+    try:
+        context = ssl.create_default_context(cafile=access.ca_cert)
+    except OSError as error:
+        raise StoreDenied(f"etcd_ca_cert={access.ca_cert}: {error.strerror or error}") from error
+    if access.cert is not None:
+        try:
+            context.load_cert_chain(access.cert, access.key, password="")
+        except OSError as error:
+            files = f"etcd_cert={access.cert}, etcd_key={access.key}"
+            raise StoreDenied(f"{files}: {error.strerror or error}") from error
+    return context

@@ -1,0 +1,269 @@
+"""The messages of etcd's JSON gateway: requests from transactions, results from replies, errors from their codes.
+
+Bytes are base64, whole numbers may be text, and fields with their default value are absent (protobuf's JSON mapping).
+Replies are not trusted: msgspec checks each field.
+
+Source: etcd documentation, "Why gRPC gateway"; ``rpc.proto`` and ``rpctypes/error.go`` of etcd 3.4 to 3.6.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import msgspec
+
+from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
+from lmres.store.api import DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.etcd.embedded.members import KnownMember
+from lmres.store.limits import TxnRejected, unreachable
+
+T = TypeVar("T")
+
+
+# The client handles these errors. If one comes back at once, it is for its callers an outage as any other.
+
+
+class LeaseMissing(StoreUnavailable):
+    """The lease of the run has expired or was never granted. The request had no effect."""
+
+
+class AlreadyExists(StoreUnavailable):
+    """Another agent has made this lease, user or role already."""
+
+
+class TokenExpired(StoreUnavailable):
+    """The member does not know the login of this client (any more). The request had no effect."""
+
+
+class AuthDisabled(StoreUnavailable):
+    """The cluster asks for no login."""
+
+
+class LoginNeeded(StoreDenied):
+    """The cluster asks for a login. The request had no effect."""
+
+
+class Header(msgspec.Struct):
+    """``member_id``: the member that has answered."""
+
+    revision: int = 0
+    cluster_id: str = ""
+    member_id: int = 0
+
+
+class _KeyValue(msgspec.Struct):
+    key: bytes = b""
+    value: bytes = b""
+    create_revision: int = 0
+    mod_revision: int = 0
+
+
+class _RangeReply(msgspec.Struct):
+    kvs: list[_KeyValue] = []
+
+
+class _OpReply(msgspec.Struct):
+    response_range: _RangeReply | None = None
+
+
+class TxnReply(msgspec.Struct):
+    header: Header
+    succeeded: bool = False
+    responses: list[_OpReply] = []
+
+
+class LoginReply(msgspec.Struct):
+    token: str
+
+
+class LeaseReply(msgspec.Struct):
+    """``ttl``: the seconds left, 0 if there is no such lease."""
+
+    ttl: int = msgspec.field(name="TTL", default=0)
+
+
+class KeepAliveReply(msgspec.Struct):
+    result: LeaseReply
+
+
+class _Event(msgspec.Struct):
+    kv: _KeyValue
+
+
+class _WatchNews(msgspec.Struct):
+    canceled: bool = False
+    compact_revision: int = 0
+    cancel_reason: str = ""
+    events: list[_Event] = []
+
+
+class _WatchReply(msgspec.Struct):
+    result: _WatchNews | None = None
+
+
+class MembersReply(msgspec.Struct):
+    header: Header
+    members: tuple[KnownMember, ...] = ()
+
+
+class _Failure(msgspec.Struct):
+    """A failed request. Old versions name the text ``error``, new ones ``message``."""
+
+    code: int
+    message: str = ""
+    error: str = ""
+
+
+# -- requests ---------------------------------------------------------------------------------------------------------
+
+
+def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
+    """Return the body of a transaction. ``prefix`` comes before each key; what is written belongs to the lease."""
+    compares = [
+        {"key": _bytes(prefix + compare.key), "target": "MOD", "result": "EQUAL", "mod_revision": compare.mod_revision}
+        for compare in txn.compares
+    ]
+    branches = [[_op(op, prefix, lease) for op in branch] for branch in (txn.success, txn.failure)]
+    return msgspec.json.encode({"compare": compares, "success": branches[0], "failure": branches[1]})
+
+
+def watch_request(prefixes: tuple[str, ...], *, first_revision: int) -> bytes:
+    """Return the body that watches these prefixes in one stream."""
+    return b"\n".join(
+        msgspec.json.encode({"create_request": {**_keys_with(prefix), "start_revision": first_revision}})
+        for prefix in prefixes
+    )
+
+
+def newest_request(prefix: str) -> bytes:
+    """Return the body of a range that finds the key with this prefix that was changed last."""
+    only = {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND", "keys_only": True}
+    return msgspec.json.encode({**_keys_with(prefix), **only})
+
+
+def _op(op: Op, prefix: str, lease: int) -> dict[str, Any]:
+    kind, message = "request_range", dict[str, Any]()
+    match op:
+        case Put():
+            kind, message = "request_put", {"key": _bytes(prefix + op.key), "value": _bytes(op.value), "lease": lease}
+        case DeletePrefix():
+            kind, message = "request_delete_range", _keys_with(prefix + op.prefix)
+        case Range():
+            message = {**_keys_with(prefix + op.prefix), "min_mod_revision": op.min_mod_revision}
+        case Get():
+            message = {"key": _bytes(prefix + op.key)}
+        case _:
+            unreachable(op)
+    return {kind: message}
+
+
+def _keys_with(prefix: str) -> dict[str, bytes]:
+    """Return the range of all keys with this prefix. UTF-8 never has a byte 255, so the last byte can be raised."""
+    first = _bytes(prefix)
+    if not first:
+        return {"key": b"\0", "range_end": b"\0"}  # all keys
+    return {"key": first, "range_end": first[:-1] + bytes([first[-1] + 1])}
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode()
+
+
+# -- replies ----------------------------------------------------------------------------------------------------------
+
+
+def decode(body: bytes, kind: type[T]) -> T:
+    """Return the message in a reply. Raises StoreProtocolError."""
+    try:
+        return msgspec.json.decode(body, type=kind, strict=False)  # whole numbers come as text
+    except (ValueError, RecursionError) as error:
+        raise StoreProtocolError(f"the reply {body[:60]!r} is not one of etcd: {error!s:.200}") from error
+
+
+def txn_result(reply: TxnReply, *, prefix: str) -> TxnResult:
+    """What is not text was written by others. It becomes text that is no record, and readers ignore it as such."""
+    skipped = len(prefix.encode())
+    reads = tuple(
+        tuple(
+            StoreEntry(
+                key=kv.key[skipped:].decode(errors="replace"),
+                value=kv.value.decode(errors="replace"),
+                create_revision=kv.create_revision,
+                mod_revision=kv.mod_revision,
+            )
+            for kv in response.response_range.kvs
+        )
+        for response in reply.responses
+        if response.response_range is not None
+    )
+    return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
+
+
+def watch_news(line: bytes) -> int | None:
+    """Return the newest revision in a message of a watch, 0 if it has no change, None if changes that were asked for
+    are no longer known. Raises StoreUnavailable if the watch has ended."""
+    news = decode(line, _WatchReply).result
+    if news is None:
+        raise StoreUnavailable(f"the watch has ended: {line[:200].decode(errors='replace')}")
+    if news.canceled and news.compact_revision:
+        return None
+    if "permission" in news.cancel_reason or "token" in news.cancel_reason:
+        raise TokenExpired(news.cancel_reason)
+    if news.canceled:
+        raise StoreUnavailable(f"the watch has ended: {news.cancel_reason or 'no reason given'}")
+    return max((event.kv.mod_revision for event in news.events), default=0)
+
+
+def newest_revision(body: bytes) -> int:
+    """Return the revision that a ``newest_request`` has found, 0 if there is no such key."""
+    return max((kv.mod_revision for kv in decode(body, _RangeReply).kvs), default=0)
+
+
+def check_status(status: int, body: bytes) -> None:
+    """Raise the error that a failed reply stands for. If it is StoreUnavailable, the outcome is unknown."""
+    if status == 200:
+        return
+    try:
+        failure = msgspec.json.decode(body, type=_Failure)
+    except ValueError:
+        raise _foreign(status, body) from None
+    text = (failure.message or failure.error).removeprefix("etcdserver: ")
+    match failure.code:
+        case _ if "invalid auth token" in text or "revision of auth store is old" in text:
+            raise TokenExpired(text)
+        case _ if "user name is empty" in text:
+            raise LoginNeeded(
+                "it needs a login: give etcd_user and etcd_password_file, or secret_file if agents have started it"
+            )
+        case _ if "authentication failed" in text:
+            raise StoreDenied("it does not accept the login: check etcd_user and etcd_password_file")
+        case _ if "authentication is not enabled" in text:
+            raise AuthDisabled(text)
+        case _ if "lease not found" in text:
+            raise LeaseMissing(text)
+        case _ if "already exists" in text:
+            raise AlreadyExists(text)
+        case 7:
+            raise StoreDenied(f"{text} for the keys below etcd_prefix: check etcd_user and etcd_password_file")
+        case _ if "space exceeded" in text:
+            raise StoreUnavailable(
+                f"etcd has no space left ({text}): compact and defragment it, or raise its --quota-backend-bytes; then"
+                " run: etcdctl alarm disarm"
+            )
+        case code if code == 3 or "larger than max" in text:
+            raise TxnRejected(f"etcd rejects the request: {text}")
+        case _:
+            raise StoreUnavailable(f"etcd can not answer now: {text}")
+
+
+def _foreign(status: int, body: bytes) -> StoreError:
+    if b"CommonName" in body:  # the gateway can not pass on such an identity, and etcd refuses to guess
+        return StoreDenied(
+            "it has logins enabled, and then accepts requests of its JSON gateway only with a certificate without a "
+            "common name (CN): give such a one in etcd_cert"
+        )
+    if status in (404, 501):
+        return StoreProtocolError(
+            "it has no etcd v3 API at /v3: etcd 3.4 or newer is needed, with its gRPC gateway enabled"
+        )
+    return StoreProtocolError(f"it answers like another service (HTTP status {status}: {body[:60]!r})")

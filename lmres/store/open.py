@@ -1,0 +1,25 @@
+"""Open a connection to the store of a run, whatever its type."""
+
+from __future__ import annotations
+
+from lmres.store.address import StoreAddress
+from lmres.store.client import StoreClient
+from lmres.store.etcd.client import EtcdStore
+from lmres.store.signed import SignedStore
+from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.wire import Role
+from lmres.system.auth import Secret, read_secret
+
+
+def open_store(address: StoreAddress, *, client_id: str, role: Role = "agent") -> StoreClient:
+    """Return a connection that opens with its first call. See ``TcpStore`` for the arguments. Raises ConfigError if the
+    run's secret can not be read."""
+    secret = read_secret(address.secret_file)
+    if address.type == "etcd":
+        return signed(EtcdStore(address, client_id=client_id, role=role, secret=secret), secret)
+    return TcpStore(address.endpoints[0], client_id=client_id, role=role, secret=secret)
+
+
+def signed(store: StoreClient, secret: Secret | None) -> StoreClient:
+    """Return a store whose records are signed, if the run has a secret."""
+    return store if secret is None else SignedStore(store, secret)

@@ -1,0 +1,353 @@
+"""The store process behind ``store_type=tcp``: one engine and one event loop, without torch.
+
+It is a separate process, so that it outlives the agent that started it. It is the last process of a run to end.
+
+Rules:
+
+1. It inherits a listening socket. So its parent notices a port conflict, and clients that connect early wait in the
+   listen queue.
+2. It ends by itself when no agent needs it (``lifetime``). It ignores the signals that ask all processes of a terminal
+   or a job to end: the agents get them too and must still be able to commit their last plan. SIGKILL always works.
+3. A faulty client affects only its own connection. Frames and output are bounded. A client that sends invalid data is
+   disconnected with one line in the log; a client that does not read its replies is disconnected after a while.
+4. Time is counted in ticks during which the process ran (``_TICK_S``). After a stop of the whole process (SIGSTOP, a
+   suspended machine) it first reads all waiting data, and only then checks for late clients.
+5. If the run has a secret, only clients that know it are served.
+
+    python -m lmres.store.tcp.server FD OPTIONS    (started by ``spawn.start_server``)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import sys
+from dataclasses import dataclass
+
+from lmres.errors import NotTrusted, RecordError
+from lmres.store.api import TxnResult
+from lmres.store.limits import TxnRejected, check_wait, unreachable
+from lmres.store.tcp import wire
+from lmres.store.tcp.engine import StoreEngine
+from lmres.store.tcp.lifetime import Lifetime
+from lmres.system.auth import STORE, Challenge, read_secret
+from lmres.system.daemon import begin, log
+from lmres.system.sockets import LISTEN_BACKLOG, keep_alive
+
+MAX_CONNECTIONS = 8192
+_TICK_S = 0.05
+_CALM_TICK_S = 0.5
+"""The tick while all agents are connected. It is longer because each tick takes processor time from the training."""
+_STOPPED_S = 1.0
+_HELLO_MS = 5_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerOptions:
+    """``linger_ms`` and ``first_agent_ms``: see ``lifetime``. ``stall_ms``: how long a client may leave a reply
+    unread. ``secret_file``: clients must know what it contains. None: every process may connect."""
+
+    linger_ms: int = 5_000
+    first_agent_ms: int = 60_000
+    stall_ms: int = 10_000
+    secret_file: str | None = None
+
+
+class StoreServer:
+    """The engine and its connections. All run in one event loop, so each request is atomic."""
+
+    def __init__(self, options: ServerOptions) -> None:
+        self.options = options
+        self.secret = read_secret(options.secret_file)
+        self.engine = StoreEngine()
+        self.lifetime = Lifetime(linger_ms=options.linger_ms, first_agent_ms=options.first_agent_ms)
+        self.store_id = os.urandom(8).hex()
+        self.connections: set[ClientConnection] = set()
+        self.parked: set[ClientConnection] = set()
+        self._agent_left = asyncio.Event()
+        self._counted_s = 0.0
+
+    async def serve(self, listener: socket.socket) -> None:
+        """Serve until no agent needs the store any more."""
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, context: log(f"event loop: {context.get('message')}"))
+        server = await loop.create_server(lambda: ClientConnection(self), sock=listener, backlog=LISTEN_BACKLOG)
+        log(f"store {self.store_id} listens on {listener.getsockname()[:2]}, process {os.getpid()}")
+        await self._until_over(loop)
+        server.close()
+        for connection in list(self.connections):
+            connection.abort()
+        log(f"store {self.store_id} ends at revision {self.engine.revision}, because no agent is left")
+
+    async def _until_over(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._counted_s = loop.time()
+        while not self.lifetime.over:
+            with contextlib.suppress(asyncio.TimeoutError):
+                tick_s = _CALM_TICK_S if self.lifetime.is_calm else _TICK_S
+                await asyncio.wait_for(self._agent_left.wait(), tick_s)
+            self._agent_left.clear()
+            self.count_time()
+
+    def count_time(self) -> None:
+        """Report the running time since the last call to the lifetime table and to all connections."""
+        now_s = asyncio.get_running_loop().time()
+        # A very long time means that the process was stopped (rule 4).
+        ran_ms = round((now_s - self._counted_s) * 1000) if now_s - self._counted_s < _STOPPED_S else 0
+        self._counted_s = now_s
+        self.lifetime.passed(ran_ms)
+        for connection in list(self.connections):
+            connection.passed(ran_ms)
+
+    def agent_left(self, client_id: str) -> None:
+        """Record that a connection of this agent was closed."""
+        self.count_time()  # so that earlier time does not count against this agent
+        self.lifetime.left(client_id)
+        self._agent_left.set()
+
+    def wake(self, before: int) -> None:
+        """Answer the waits that are affected by a change after revision ``before``."""
+        for connection in list(self.parked):
+            connection.wake(before)
+
+
+class ClientConnection(asyncio.Protocol):
+    """The connection of one client: a preamble, a hello, then one request at a time."""
+
+    def __init__(self, server: StoreServer) -> None:
+        self._server = server
+        self._transport: asyncio.Transport | None = None
+        self._peer = "?"
+        self._received = bytearray()
+        self._preamble_seen = False
+        self._hello: wire.StoreHello | None = None
+        self._challenge: Challenge | None = None
+        self._is_trusted = False
+        self._wait: wire.WaitRequest | None = None
+        self._wait_timer: asyncio.TimerHandle | None = None
+        self._blocked = False  # the client does not read its replies, so no more requests are read from it
+        self._age_ms = 0
+        self._unread_bytes = 0
+        self._stalled_ms = 0
+
+    # -- asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+        self._server.connections.add(self)
+        peer = transport.get_extra_info("peername")
+        self._peer = f"{peer[0]}:{peer[1]}" if peer else "?"
+        sock = transport.get_extra_info("socket")
+        if sock is not None:
+            with contextlib.suppress(OSError):  # the client may be gone already
+                keep_alive(sock)
+        if len(self._server.connections) > MAX_CONNECTIONS:
+            self._drop(f"more than {MAX_CONNECTIONS} connections")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        del exc
+        self._unpark()
+        self._server.connections.discard(self)
+        self._transport = None
+        if self._is_trusted and self._hello is not None and self._hello.role == "agent":
+            self._server.agent_left(self._hello.client_id)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        self._read_frames()
+
+    def pause_writing(self) -> None:
+        self._blocked = True
+        if self._transport is not None:
+            self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        self._blocked = False
+        self._stalled_ms = 0
+        if self._transport is not None:
+            self._transport.resume_reading()
+            self._read_frames()
+
+    # -- time
+
+    def passed(self, ran_ms: int) -> None:
+        """Count ``ran_ms`` of running time. Disconnect a client that sends no hello or leaves its replies unread for
+        too long."""
+        if self._transport is None:
+            return
+        self._age_ms += ran_ms
+        if not self._is_trusted and self._age_ms > _HELLO_MS:
+            self._drop(f"no hello in {_HELLO_MS} ms")
+        elif self._blocked:
+            unread = self._transport.get_write_buffer_size()
+            self._stalled_ms = 0 if unread < self._unread_bytes else self._stalled_ms + ran_ms
+            self._unread_bytes = unread
+            if self._stalled_ms > self._server.options.stall_ms:
+                self._drop(f"{unread} bytes left unread for {self._stalled_ms} ms")
+
+    # -- reading
+
+    def _read_frames(self) -> None:
+        try:
+            while self._transport is not None and not self._blocked and self._read_one():
+                pass
+        except RecordError as error:
+            self._drop(str(error))
+
+    def _read_one(self) -> bool:
+        """Handle one complete preamble or frame. Return False if none has arrived yet."""
+        if not self._preamble_seen:
+            return self._read_preamble()
+        if len(self._received) < wire.LENGTH.size:
+            return False
+        (length,) = wire.LENGTH.unpack_from(self._received)
+        most = wire.MAX_FRAME_BYTES if self._is_trusted else wire.MAX_HELLO_BYTES
+        if length > most:
+            raise RecordError(f"it sent a frame of {length} bytes, at most {most} are allowed")
+        end = wire.LENGTH.size + length
+        if len(self._received) < end:
+            return False
+        body = self._received[wire.LENGTH.size : end]
+        del self._received[:end]
+        if self._hello is None:
+            self._welcome(wire.decode_body(body, wire.StoreHello))
+        elif not self._is_trusted:
+            self._check_secret(wire.decode_body(body, wire.StoreSecret))
+        else:
+            self._handle(wire.decode_body(body, wire.Request))
+        return True
+
+    def _read_preamble(self) -> bool:
+        head = bytes(self._received[: wire.PREAMBLE_BYTES])
+        if head[: len(wire.MAGIC)] != wire.MAGIC[: len(head)]:
+            raise RecordError(f"it is not a client of this store, its first bytes are {head!r}")
+        if len(head) < wire.PREAMBLE_BYTES:
+            return False
+        # Sent before the check, so that a client of another version can name both versions in its error.
+        self._send(wire.PREAMBLE)
+        if head != wire.PREAMBLE:
+            self._drop(f"it uses protocol {head!r}, expected {wire.PREAMBLE!r}", flush=True)
+            return False
+        del self._received[: wire.PREAMBLE_BYTES]
+        self._preamble_seen = True
+        return True
+
+    # -- requests
+
+    def _welcome(self, hello: wire.StoreHello) -> None:
+        self._hello = hello
+        secret, challenge = self._server.secret, b""
+        if secret is None:
+            self._trust(hello)
+        else:
+            self._challenge = Challenge(secret, STORE)
+            challenge = self._challenge.sent
+        self._send(wire.encode_frame(wire.StoreWelcome(store_id=self._server.store_id, challenge=challenge)))
+
+    def _check_secret(self, message: wire.StoreSecret) -> None:
+        assert self._challenge is not None and self._hello is not None
+        try:
+            answer = self._challenge.check(message.answer)
+        except NotTrusted as error:
+            raise RecordError(str(error)) from None
+        self._trust(self._hello)
+        self._send(wire.encode_frame(wire.StoreSecret(answer=answer)))
+
+    def _trust(self, hello: wire.StoreHello) -> None:
+        self._is_trusted = True
+        if hello.role == "agent":
+            self._server.lifetime.joined(hello.client_id)
+
+    def _handle(self, request: wire.Request) -> None:
+        if self._wait is not None:
+            raise RecordError("it sent a request before its last one was answered")
+        try:
+            match request:
+                case wire.TxnRequest():
+                    before = self._server.engine.revision
+                    result = self._server.engine.apply(request.txn)
+                    self._reply(request.id, result)
+                    if result.revision != before:
+                        self._server.wake(before)
+                case wire.WaitRequest():
+                    check_wait(request.prefixes)
+                    self._park(request)
+                case wire.ByeRequest():
+                    self._bye()
+                    self._reply(request.id, True)
+                case wire.PingRequest():
+                    self._reply(request.id, True)
+                case _:
+                    unreachable(request)
+        except TxnRejected as error:
+            self._send(wire.encode_frame(wire.Reply(id=request.id, rejected=str(error))))
+
+    def _bye(self) -> None:
+        if self._hello is not None and self._hello.role == "agent":
+            self._server.lifetime.said_bye(self._hello.client_id)
+
+    def _park(self, request: wire.WaitRequest) -> None:
+        if self._server.engine.changed_since(request.prefixes, request.after_revision):
+            self._reply(request.id, True)
+            return
+        self._wait = request
+        self._server.parked.add(self)
+        delay_s = min(request.timeout_ms, 86_400_000) / 1000
+        self._wait_timer = asyncio.get_running_loop().call_later(delay_s, self._end_wait, False)
+
+    def wake(self, before: int) -> None:
+        """End the waiting request if a change after revision ``before`` affects it."""
+        if self._wait is not None:
+            after = max(self._wait.after_revision, before)
+            if self._server.engine.changed_since(self._wait.prefixes, after):
+                self._end_wait(True)
+
+    def _end_wait(self, changed: bool) -> None:
+        if self._wait is not None:
+            request_id = self._wait.id
+            self._unpark()
+            self._reply(request_id, changed)
+
+    def _unpark(self) -> None:
+        self._wait = None
+        self._server.parked.discard(self)
+        if self._wait_timer is not None:
+            self._wait_timer.cancel()
+            self._wait_timer = None
+
+    # -- writing
+
+    def _reply(self, request_id: int, result: TxnResult | bool) -> None:
+        frame = wire.encode_frame(wire.Reply(id=request_id, ok=result))
+        if len(frame) > wire.MAX_FRAME_BYTES:
+            text = f"the reply has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: read less at once"
+            frame = wire.encode_frame(wire.Reply(id=request_id, rejected=text))
+        self._send(frame)
+
+    def _send(self, data: bytes) -> None:
+        if self._transport is not None:
+            self._transport.write(data)
+
+    def _drop(self, reason: str, *, flush: bool = False) -> None:
+        log(f"dropped the connection from {self._peer}: {reason}")
+        if flush and self._transport is not None:
+            self._transport.close()
+        else:
+            self.abort()
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+
+def main(argv: list[str]) -> None:
+    """Run the server. ``argv``: the listening socket, and the options as JSON (see ``spawn.start_server``)."""
+    listener = begin(int(argv[0]), files=MAX_CONNECTIONS + 64)
+    asyncio.run(StoreServer(ServerOptions(**json.loads(argv[1]))).serve(listener))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,122 @@
+"""The messages on a store connection: a preamble, then frames. A frame is a length and one JSON object.
+
+::
+
+    client                                server
+    preamble, hello {client_id, role} ──▶
+                                      ◀── preamble, welcome {store_id, challenge}
+    secret {answer}                   ──▶                                          only if there is a challenge
+                                      ◀── secret {answer}
+    {id, op, …}                       ──▶
+                                      ◀── {id, ok} or {id, rejected}
+
+Rules:
+
+1. The preamble has the same length in every version, and the client sends it first. It ends with an empty line. So if
+   a text service such as HTTP uses this port, it answers at once and the error message can show its answer.
+2. A connection handles one request at a time. The reply has the request's id.
+3. Received data is not trusted: msgspec checks each field. Invalid data raises RecordError.
+4. If the run has a secret, both ends prove that they know it (``lmres.system.auth``). Before that, requests are
+   refused.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Annotated, Any, Literal, TypeAlias, TypeVar
+
+import msgspec
+
+from lmres.errors import RecordError
+from lmres.store.api import Txn, TxnResult
+
+VERSION = 1
+MAGIC = b"LMRES-STORE "
+PREAMBLE = MAGIC + b"%03d\r\n\r\n" % VERSION
+PREAMBLE_BYTES = len(PREAMBLE)
+
+LENGTH = struct.Struct(">I")
+MAX_FRAME_BYTES = 32 << 20
+MAX_HELLO_BYTES = 4096
+
+Role: TypeAlias = Literal["agent", "observer"]
+Whole: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_T = TypeVar("_T")
+
+
+class _StoreMessage(msgspec.Struct, tag_field="op"):
+    pass
+
+
+class StoreHello(_StoreMessage, kw_only=True, tag="hello"):
+    client_id: Annotated[str, msgspec.Meta(min_length=1, max_length=512)]
+    role: Role
+
+
+class StoreWelcome(_StoreMessage, kw_only=True, tag="welcome"):
+    """``challenge``: of ``lmres.system.auth.Challenge``, empty if the store has no secret."""
+
+    store_id: str
+    challenge: bytes = b""
+
+
+class StoreSecret(_StoreMessage, kw_only=True, tag="secret"):
+    answer: bytes
+
+
+class _StoreRequest(_StoreMessage):
+    """``id``: set by the client when it sends the request."""
+
+    id: Whole = 0
+
+
+class TxnRequest(_StoreRequest, kw_only=True, tag="txn"):
+    txn: Txn
+
+
+class WaitRequest(_StoreRequest, kw_only=True, tag="wait"):
+    prefixes: tuple[str, ...]
+    after_revision: Whole = msgspec.field(name="after")
+    timeout_ms: Whole = 0
+
+
+class ByeRequest(_StoreRequest, tag="bye"):
+    pass
+
+
+class PingRequest(_StoreRequest, tag="ping"):
+    pass
+
+
+Request: TypeAlias = TxnRequest | WaitRequest | ByeRequest | PingRequest
+
+
+class Reply(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """``ok``: the result. ``rejected``: which limit the request breaks."""
+
+    id: Whole
+    ok: TxnResult | bool | None = None
+    rejected: str | None = None
+
+
+def encode_frame(message: object) -> bytes:
+    """Return the frame of a message. Callers with large messages must compare its length with MAX_FRAME_BYTES."""
+    body = msgspec.json.encode(message)
+    return LENGTH.pack(len(body)) + body
+
+
+def decode_body(body: bytes | bytearray, kind: type[_T] | Any) -> _T:
+    """Return the message in a frame. ``kind``: the class or union that is expected. Raises RecordError."""
+    try:
+        message: _T = msgspec.json.decode(body, type=kind)
+    except (ValueError, RecursionError) as error:
+        raise RecordError(f"frame {bytes(body[:40])!r} is not valid: {error!s:.200}") from error
+    return message
+
+
+def preamble_version(preamble: bytes) -> int | None:
+    """Return the version in a preamble of full length, or None if it does not belong to this protocol."""
+    digits = preamble[len(MAGIC) : len(MAGIC) + 3]
+    if preamble != MAGIC + digits + b"\r\n\r\n" or not digits.isdigit():
+        return None
+    return int(digits)

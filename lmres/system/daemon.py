@@ -1,0 +1,116 @@
+"""Start the processes of an agent that outlive it, its store and its vault, and what both do when they begin.
+
+Such a process leads its own session. It inherits only its log and a listening socket, which the parent has already
+bound, so that early clients wait in the listen queue. ``-S`` (no ``site``) makes the start a third faster, and keeps
+code of the training environment out of the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+
+from lmres.system.oom_score import set_score
+
+MAX_LOG_LINE = 500
+_MAX_LOG_BYTES = 1 << 20
+_ROOT = str(Path(__file__).resolve().parents[2])
+_END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
+"""Signals that schedulers send to every process of a job."""
+
+
+@contextlib.contextmanager
+def signals_blocked() -> Iterator[None]:
+    """Block the signals above, so that a process that is started meanwhile does not get one before it ignores them."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _END_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def start_detached(
+    module: str,
+    arguments: Sequence[str],
+    *,
+    libraries: Sequence[ModuleType],
+    listener: socket.socket,
+    log_path: Path,
+    oom_score: int,
+) -> subprocess.Popen[bytes]:
+    """Start a Python process that calls ``main(arguments)`` of this module of lmres.
+
+    The arguments must contain the number of the listening socket. The socket is always closed in this process.
+    ``libraries``: the installed packages that the module needs. ``oom_score``: a constant of
+    ``lmres.system.oom_score``. Raises OSError.
+    """
+    roots = {str(Path(file).resolve().parent.parent): None for file in map(_file_of, libraries)}
+    # These folders come last, so that no module in them hides a module of the standard library.
+    code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {module} import main; main(sys.argv[1:])"
+    try:
+        log_fd = os.open(log_path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            with signals_blocked():
+                process = subprocess.Popen(
+                    [sys.executable, "-S", "-c", code, *arguments],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log_fd,
+                    stderr=log_fd,
+                    cwd="/",
+                    pass_fds=(listener.fileno(),),
+                    start_new_session=True,
+                )
+        finally:
+            os.close(log_fd)
+        set_score(process.pid, oom_score)
+        return process
+    finally:
+        listener.close()
+
+
+def _file_of(library: ModuleType) -> str:
+    assert library.__file__ is not None
+    return library.__file__
+
+
+def begin(listener_fd: int, *, files: int) -> socket.socket:
+    """Prepare this process, which ``start_detached`` has started, and return its listening socket.
+
+    The process ignores the signals above, because the agent gets them too and still needs it. SIGKILL always works.
+    ``files``: how many files it may have to open.
+    """
+    for signum in _END_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _END_SIGNALS)  # inherited: a handler set later would never be called
+    with contextlib.suppress(OSError, ValueError):
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if soft != resource.RLIM_INFINITY and soft < files:
+            most = files if hard == resource.RLIM_INFINITY else min(files, hard)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    listener = socket.socket(fileno=listener_fd)
+    listener.set_inheritable(False)
+    listener.setblocking(False)
+    return listener
+
+
+def trim_log() -> None:
+    """Empty the log (standard error) if it is full, since the newest lines matter."""
+    with contextlib.suppress(OSError, ValueError):
+        if os.fstat(2).st_size > _MAX_LOG_BYTES:
+            os.ftruncate(2, 0)
+
+
+def log(line: str) -> None:
+    """Append one line to the log."""
+    trim_log()
+    with contextlib.suppress(OSError, ValueError):  # a full disk must not end the process
+        os.write(2, f"{time.strftime('%H:%M:%S')} {line[:MAX_LOG_LINE]}\n".encode(errors="replace"))
