@@ -17,7 +17,7 @@ from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action
 from lmres.rendezvous.protocol.records import Keeping, Recovered, Unprotected
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome, Standing
+from lmres.rendezvous.protocol.rounds import Inputs, MemberProgress, Outcome
 from lmres.scout.evidence import FailureClass
 
 Values = dict[str, dict[tuple[str, ...], float]]
@@ -25,7 +25,7 @@ Values = dict[str, dict[tuple[str, ...], float]]
 
 CLASSES: tuple[str, ...] = get_args(FailureClass)
 ACTIONS = tuple(action for action in get_args(Action) if action not in ("start", "stop"))
-ROLES: tuple[str, ...] = get_args(Standing)
+ROLES: tuple[str, ...] = get_args(MemberProgress)
 PHASES = tuple(name.removesuffix("_s") for name in phases.PHASES if name != "total_s")
 STEPS = ("new", "repeated")
 KEPT = ("restorable", "verified", "durable")

@@ -14,7 +14,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from lmres.errors import ConfigError
 from lmres.quorum.manager import Manager
-from lmres.quorum.sampling.sample_assigner import Dealer
+from lmres.quorum.sampling.sample_assigner import SampleAssigner
 
 
 class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[misc]
@@ -50,7 +50,7 @@ class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[m
         self.global_rank = rank + ranks * replica_rank
         self.global_world_size = ranks * num_replica_groups
         super().__init__(dataset, rank=self.global_rank, num_replicas=self.global_world_size, **settings)
-        self._dealer = Dealer(manager, len(dataset)) if manager is not None else None
+        self._dealer = SampleAssigner(manager, len(dataset)) if manager is not None else None
         self._passes = 0
 
     def set_epoch(self, epoch: int) -> None:
@@ -71,7 +71,7 @@ class _Pass:
     """The samples of one pass. Unlike other iterators it continues after ``StopIteration``, which also ends a batch
     that is smaller than the others."""
 
-    def __init__(self, dealer: Dealer, order: list[int], number: tuple[int, int]) -> None:
+    def __init__(self, dealer: SampleAssigner, order: list[int], number: tuple[int, int]) -> None:
         self._dealer, self._order, self._number = dealer, order, number
         self._batch_size = _batch_size()
         dealer.reset()

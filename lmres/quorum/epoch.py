@@ -266,7 +266,7 @@ class PreCopy(IntEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class MemberProgress:
     """What a member brings to the meeting of a new epoch.
 
     ``finished``: the number of finished units, for each process group of the program. ``can_give``: its state is that
@@ -315,7 +315,7 @@ class Agreement:
     with_digests: tuple[int, ...] = ()
 
 
-def is_divided(standings: Sequence[Standing]) -> bool:
+def is_divided(standings: Sequence[MemberProgress]) -> bool:
     """Return whether some members are in the program's loop already, and the others wait to begin the program together.
 
     That happens if all training state is lost while a new replica runs its set-up. Those in the loop must begin again,
@@ -324,7 +324,7 @@ def is_divided(standings: Sequence[Standing]) -> bool:
     return len(are_in_loop) > 1 and all(standing.holds is not Holds.TRAINED for standing in standings)
 
 
-def agree(standings: Sequence[Standing]) -> Agreement:
+def agree(standings: Sequence[MemberProgress]) -> Agreement:
     """Return what the members do. All compute the same from the same standings.
 
     Raises StateLost, and ValueError if the programs of the members have not called the same collectives.
@@ -356,7 +356,9 @@ def agree(standings: Sequence[Standing]) -> Agreement:
     return _with_newcomers(agreed, standings[giver], giver, {i: standings[i] for i in receivers})
 
 
-def _with_newcomers(agreed: Agreement, offer: Standing, giver: int, new: Mapping[int, Standing]) -> Agreement:
+def _with_newcomers(
+    agreed: Agreement, offer: MemberProgress, giver: int, new: Mapping[int, MemberProgress]
+) -> Agreement:
     """Add what the giver, whose standing is ``offer``, sends to the ``new`` members."""
     far = [i for i in new if offer.holds is Holds.TRAINED and _is_far(new[i], offer)]
     asking = [i for i in new if i not in far and new[i].precopy is PreCopy.READY and offer.precopy is not PreCopy.NONE]
@@ -378,7 +380,7 @@ def _with_newcomers(agreed: Agreement, offer: Standing, giver: int, new: Mapping
     )
 
 
-def _is_far(newcomer: Standing, giver: Standing) -> bool:
+def _is_far(newcomer: MemberProgress, giver: MemberProgress) -> bool:
     """Return whether the others would wait too long for this program to repeat its loop up to their step."""
     return newcomer.needs_step or (newcomer.log_bytes >= 0 and giver.step - newcomer.step > NEAR_STEPS)
 

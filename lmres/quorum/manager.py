@@ -32,7 +32,7 @@ from lmres.quorum.epoch import Holds
 from lmres.quorum.process_group import ProcessGroupGloo, ProcessGroupNCCL
 
 if TYPE_CHECKING:
-    from lmres.quorum.sampling.sample_assigner import Dealer
+    from lmres.quorum.sampling.sample_assigner import SampleAssigner
 
 log = logging.getLogger("lmres")
 
@@ -117,7 +117,7 @@ class Manager:
         self.reductions = Reductions(self.replicas, self._units)
         self._has_joined = False
         self._error: Exception | None = None
-        self.dealer: Dealer | None = None
+        self.dealer: SampleAssigner | None = None
         """Deals the samples, if the program's sampler knows this manager."""
         atexit.register(self.shutdown)
 

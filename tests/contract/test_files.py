@@ -25,7 +25,7 @@ from lmres.rendezvous.agent.reporting.event_log import EventLog
 from lmres.rendezvous.protocol.vault_orders import VaultScene, setting_aside
 from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
-from tests.contract.test_safekeeping import FIRST, SECOND, Agent
+from tests.contract.test_vault_controller import FIRST, SECOND, Agent
 from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
 
 SIZE = 1 << 20

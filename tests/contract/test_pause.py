@@ -15,7 +15,7 @@ import pytest
 from lmres.adapters.runtime import page
 from lmres.rendezvous.protocol.records import Paused
 from lmres.rendezvous.workers import progress
-from tests.contract.test_crew import Harness, eventually
+from tests.contract.test_worker_group import Harness, eventually
 
 ROOT = str(Path(__file__).parents[2])
 PROGRAM = """

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from lmres.quorum.epoch import Epoch, Holds, Replica, Standing, agree, joined, without
+from lmres.quorum.epoch import Epoch, Holds, MemberProgress, Replica, agree, joined, without
 
 SEEDS = 300
 UNITS = 40
@@ -65,7 +65,7 @@ class World:
             members = self.members()
             agreed = agree(
                 [
-                    Standing(
+                    MemberProgress(
                         holds=p.holds, can_give=self.is_boundary(), step=len(p.results), finished=(len(p.results),)
                     )
                     for p in members

@@ -23,7 +23,7 @@ from lmres.rendezvous.protocol.planner import decide as deciding
 from lmres.rendezvous.protocol.planner import resume as resuming
 from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready
 from lmres.rendezvous.protocol.rounds import StopWorkers
-from lmres.rendezvous.protocol.store_cache import Ledger
+from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.localize import Suspect, localize
 from lmres.scout.hangs.report import Sighting
@@ -34,7 +34,7 @@ _observe, _seen, _choose = LeaseTable.observe, LeaseTable.seen, resuming.choose
 _localize, _witnesses = localize, blame.witnesses
 _run_on = deciding._run_on
 _farewell, _with_files = preemption.farewell, preemption.with_files
-_create, _decide, _observed, _outcome = Ledger.create, deciding.decide, Agent._observed, Agent._outcome
+_create, _decide, _observed, _outcome = StoreCache.create, deciding.decide, Agent._observed, Agent._outcome
 
 
 def _replaced(owner: object, name: str, new: object) -> Patch:
@@ -44,11 +44,11 @@ def _replaced(owner: object, name: str, new: object) -> Patch:
 # -- the store's guards -----------------------------------------------------------------------------------------------
 
 
-def _create_blindly(self: Ledger, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
+def _create_blindly(self: StoreCache, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
     return (yield from self.write(Put(key=key, value=value)))
 
 
-def _create_after_look(self: Ledger, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
+def _create_after_look(self: StoreCache, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
     """Looks whether the key is free, then writes it: two requests instead of one."""
     known = self.view.mod_revision(key)
     result = yield Txn(success=(Get(key=key),))
@@ -57,7 +57,7 @@ def _create_after_look(self: Ledger, key: str, value: str, *, unless_changed: tu
     return (yield from self.write(Put(key=key, value=value)))
 
 
-def _create_alone(self: Ledger, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
+def _create_alone(self: StoreCache, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
     return (yield from _create(self, key, value))
 
 
@@ -76,7 +76,7 @@ def _without_compares(method: Callable[..., Any]) -> Callable[..., Any]:
     return blindly
 
 
-def _unfenced(self: Ledger) -> Compare:
+def _unfenced(self: StoreCache) -> Compare:
     return Compare(key="/never", mod_revision=0)
 
 
@@ -218,7 +218,9 @@ def _own_buffer_only(self: GroupVerdict, held: Any) -> bool:
 # -- witnesses --------------------------------------------------------------------------------------------------------
 
 
-def _left_without_lease(self: peer_loss.Partings, view: View, leases: LeaseTable, member: Any, now_ms: int) -> Any:
+def _left_without_lease(
+    self: peer_loss.PeerLossTracker, view: View, leases: LeaseTable, member: Any, now_ms: int
+) -> Any:
     """Two notes, and the lease is not looked at."""
     notes = peer_loss._standing(view, leases, member.node_id)
     return 0 if len(notes) >= peer_loss.needed_witnesses(view) else None
@@ -319,8 +321,8 @@ MUTANTS: dict[str, Patch] = {
     "doubts_are_forgotten": _replaced(resuming, "doubts_of", lambda head, trusted: ()),
     "nobody_stands_still": _replaced(pausing, "moving", lambda view, head: ()),
     "one_witness_is_enough": _replaced(peer_loss, "needed_witnesses", lambda view: 1),
-    "lease_is_not_asked": _replaced(peer_loss.Partings, "_left_ms", _left_without_lease),
-    "witnesses_are_not_heard": _replaced(peer_loss.Partings, "find", lambda *_: None),
+    "lease_is_not_asked": _replaced(peer_loss.PeerLossTracker, "_left_ms", _left_without_lease),
+    "witnesses_are_not_heard": _replaced(peer_loss.PeerLossTracker, "find", lambda *_: None),
     "notes_outlive_heartbeats": _replaced(peer_loss, "_standing", _notes_outlive_heartbeats),
     "holdings_not_waited_for": _replaced(deciding, "untold", lambda view, head, but: ()),
     "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda member, revision, held, **_: True),
@@ -335,11 +337,11 @@ MUTANTS: dict[str, Patch] = {
     "silence_means_no_state": _replaced(deciding, "unknown", lambda view, known: {}),
     "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
     "rehearsal_without_pause": _replaced(deciding, "_run_on", _rehearse_anywhere),
-    "plan_without_compare": _replaced(Ledger, "create", _create_blindly),
-    "plan_after_separate_look": _replaced(Ledger, "create", _create_after_look),
-    "end_and_plan_not_exclusive": _replaced(Ledger, "create", _create_alone),
-    "give_up_without_compare": _replaced(Ledger, "give_up", _without_compares(Ledger.give_up)),
-    "wipe_without_door": _replaced(Ledger, "clear", _without_compares(Ledger.clear)),
+    "plan_without_compare": _replaced(StoreCache, "create", _create_blindly),
+    "plan_after_separate_look": _replaced(StoreCache, "create", _create_after_look),
+    "end_and_plan_not_exclusive": _replaced(StoreCache, "create", _create_alone),
+    "give_up_without_compare": _replaced(StoreCache, "give_up", _without_compares(StoreCache.give_up)),
+    "wipe_without_door": _replaced(StoreCache, "clear", _without_compares(StoreCache.clear)),
     "no_gap_forgiveness": _replaced(LeaseTable, "_forgive_gap", _forgive_nothing),
     "lease_over_at_half_time": _replaced(LeaseTable, "is_over", _half_timeout),
     "late_on_plain_clock": _replaced(LeaseTable, "attended_ms", lambda self, now_ms: now_ms),
@@ -349,7 +351,7 @@ MUTANTS: dict[str, Patch] = {
     "everybody_charged": _replaced(Agent, "_outcome", _all_charged),
     "lost_agent_keeps_workers": _replaced(Agent, "_outcome", _lost_keep_working),
     "acts_on_own_proposal": _replaced(Agent, "_settled", _act_on_proposal),
-    "displaced_agent_writes": _replaced(Ledger, "_registration", _unfenced),
+    "displaced_agent_writes": _replaced(StoreCache, "_registration", _unfenced),
     "same_incarnation_again": lambda: mock.patch(
         "lmres.rendezvous.protocol.joining.replace", lambda me, incarnation: me
     ),

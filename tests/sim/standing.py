@@ -28,7 +28,7 @@ KINDS: tuple[Kind, ...] = ("good", "late", "can not", "does not")
 
 
 @dataclass(slots=True)
-class Standing:
+class MemberProgress:
     """``asked_ms``: when an agent was first asked, since it was last let go, in a generation."""
 
     world: World
@@ -37,8 +37,8 @@ class Standing:
     kinds: dict[tuple[Group, int], Kind] = field(default_factory=dict)
 
     @staticmethod
-    def of(world: World) -> Standing:
-        return Standing(world=world, chance=random.Random(f"standing of {world.seed}"))
+    def of(world: World) -> MemberProgress:
+        return MemberProgress(world=world, chance=random.Random(f"standing of {world.seed}"))
 
     def kind(self, workers: Workers) -> Kind:
         key = (workers.group, workers.slot)

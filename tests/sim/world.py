@@ -27,7 +27,7 @@ from tests.sim.oracle import Oracle
 from tests.sim.process import Process
 from tests.sim.program import Program
 from tests.sim.scenario import Scenario, scenario_of
-from tests.sim.standing import Standing
+from tests.sim.standing import MemberProgress
 from tests.sim.states import States
 
 
@@ -60,7 +60,7 @@ class World:
         self.links = Links.of(self)
         self.looks = Looks.of(self)
         self.doubts = Doubts.of(self)
-        self.standing = Standing.of(self)
+        self.standing = MemberProgress.of(self)
         self.oracle = Oracle(self)
         self.program = Program(self)
         self.now_ms = 0

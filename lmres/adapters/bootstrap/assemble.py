@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from lmres.adapters import frameworks
 from lmres.adapters.frameworks import own
 from lmres.adapters.resume import reads_env
-from lmres.adapters.resume.checkpointer import StateKeeper
+from lmres.adapters.resume.checkpointer import Checkpointer
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.limits import Limits
 from lmres.adapters.resume.patches import (
@@ -41,7 +41,7 @@ LIMIT_S = 30.0
 class Attachment:
     """Holds what was installed in this process."""
 
-    def __init__(self, engine: ResumeEngine, keeper: StateKeeper, muted: suppress.Effects) -> None:
+    def __init__(self, engine: ResumeEngine, keeper: Checkpointer, muted: suppress.Effects) -> None:
         self.engine = engine
         self.keeper = keeper
         self.effects = muted
@@ -92,7 +92,7 @@ def build(
     muted = suppress.Effects(engine)
     if engine.resume_step or settings.steps_made:
         loads.watch(engine)
-    keeper = StateKeeper(engine, settings, vault, restored, noted, report)
+    keeper = Checkpointer(engine, settings, vault, restored, noted, report)
     keeper.prepare()
     outputs.Outputs(engine, muted)
     engine.keeper = keeper
@@ -100,7 +100,7 @@ def build(
         own.add(settings.adapter, engine, forwards)
     atexit.register(engine.ended)
     os.register_at_fork(after_in_child=lambda: _pass_through(engine))
-    ResumeNarrator(engine, muted)
+    ResumeReporter(engine, muted)
     return Attachment(engine, keeper, muted)
 
 
@@ -110,7 +110,7 @@ def _pass_through(engine: ResumeEngine) -> None:
     atexit.unregister(engine.ended)
 
 
-class ResumeNarrator:
+class ResumeReporter:
     """Logs the progress of fast-forward on standard error: its start, a line every few seconds, and its end."""
 
     def __init__(self, engine: ResumeEngine, muted: suppress.Effects) -> None:

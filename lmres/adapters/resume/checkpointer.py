@@ -31,7 +31,7 @@ from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
 from lmres.adapters.resume.pause import CanNotSave, WorkerPause
 from lmres.adapters.resume.position import Counted, is_at_beginning, start_of
-from lmres.adapters.resume.restore import Arrival
+from lmres.adapters.resume.restore import Restorer
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
@@ -65,7 +65,7 @@ class _Capture:
     blocked_s: float
 
 
-class StateKeeper:
+class Checkpointer:
     """Captures the state at boundaries, and restores it."""
 
     def __init__(
@@ -115,7 +115,7 @@ class StateKeeper:
         self._armed = False
         self._contents = ProgramContents(engine, loaders, rng.pack(rng.get_rng()))
         self._verdict = Verdict(engine, self._contents, settings, report)
-        self._arrival = Arrival(engine, self._contents, loaders, settings, self._verdict)
+        self._arrival = Restorer(engine, self._contents, loaders, settings, self._verdict)
         engine.roots.on_drop = engine.optimizers.on_drop = self._release
 
     # -- the start of a process ----------------------------------------------------------------------------------------
@@ -533,16 +533,16 @@ class StateKeeper:
     # -- restore -------------------------------------------------------------------------------------------------------
 
     def keep_variables(self) -> None:
-        """See ``Arrival.keep_variables``."""
+        """See ``Restorer.keep_variables``."""
         self._arrival.keep_variables()
 
     def take(self, restored: Any, equal: Mapping[str, torch.Tensor]) -> None:
-        """Restore the state of another replica at the end of fast-forward. See ``Arrival.take``."""
+        """Restore the state of another replica at the end of fast-forward. See ``Restorer.take``."""
         self._restored, self._lacks_tensors = restored, bool(equal)
         self._arrival.take(restored, equal)
 
     def put_loaders_back(self) -> None:
-        """See ``Arrival.put_loaders_back``."""
+        """See ``Restorer.put_loaders_back``."""
         self._arrival.put_loaders_back()
 
     def arrive(self, step: int, arguments: tuple[Any, Any]) -> None:

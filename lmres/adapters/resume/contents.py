@@ -29,7 +29,7 @@ from lmres.adapters.frameworks import framework_of
 from lmres.adapters.resume import generators, tuning
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.loaders import Loaders
-from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.resume.variables import frames
 from lmres.adapters.resume.variables.bundles import Bundles, bundle
 from lmres.adapters.resume.variables.constants import Constants
@@ -130,7 +130,7 @@ class ProgramContents:
         return sample[1]
 
     @property
-    def living(self) -> dict[str, Living]:
+    def living(self) -> dict[str, WeakRegistry]:
         return {kind: getattr(self._engine, kind) for kind in KINDS}
 
     def forget(self) -> None:

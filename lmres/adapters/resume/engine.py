@@ -36,7 +36,7 @@ from lmres.adapters.frameworks import managed
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, Boundaries
 from lmres.adapters.resume.journal import JournalError, Mark, Replay, ResumeJournal, Unread, has_room
 from lmres.adapters.resume.ours import Ours
-from lmres.adapters.resume.registry import Living, Roots
+from lmres.adapters.resume.registry import Roots, WeakRegistry
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
@@ -44,7 +44,7 @@ from lmres.adapters.runtime.steps import Rounds
 from lmres.errors import ResumeError, StateMismatch
 
 if TYPE_CHECKING:
-    from lmres.adapters.resume.checkpointer import StateKeeper
+    from lmres.adapters.resume.checkpointer import Checkpointer
 
 BLIND_STEPS = 3
 MAX_REAL_STEPS = 16
@@ -87,15 +87,15 @@ class ResumeEngine:
         self.has_loaded = False
         self.iterators = 0
         self.roots = Roots()
-        self.optimizers = Living()
-        self.schedulers = Living()
-        self.scalers = Living()
-        self.built: dict[tuple[Living, int], dict[str, Any]] = {}
+        self.optimizers = WeakRegistry()
+        self.schedulers = WeakRegistry()
+        self.scalers = WeakRegistry()
+        self.built: dict[tuple[WeakRegistry, int], dict[str, Any]] = {}
         """The settings with which the set-up has built each optimizer and scheduler, by its number."""
         self.differences: list[str] = []
         """Why the run will differ from the one before the restart."""
         self.after_step: list[Callable[[], None]] = []  # called once, after the next step
-        self.keeper: StateKeeper | None = None
+        self.keeper: Checkpointer | None = None
         self.journal: ResumeJournal | None = None
         self.replay: Replay | None = None
         self.boundaries = Boundaries()
@@ -311,7 +311,7 @@ class ResumeEngine:
             pass_on(error)
             raise self._fail(f"the way back could not begin: {error!r}") from error
 
-    def _return(self, keeper: StateKeeper, arguments: tuple[Any, Any]) -> None:
+    def _return(self, keeper: Checkpointer, arguments: tuple[Any, Any]) -> None:
         """Choose the way back, at the first training forward. Raises ResumeError."""
         if self.is_jump_guessed and self.guarded(keeper.is_at_beginning):
             self.jump = False

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 
-class Living:
+class WeakRegistry:
     """Numbers objects in the order in which they appeared, which is the same after a restart."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Living:
         return [(number, self._used[number], thing) for number, thing in objects if thing is not None]
 
 
-class Roots(Living):
+class Roots(WeakRegistry):
     """The modules that the program calls for training, outermost only."""
 
     def __init__(self) -> None:

@@ -41,7 +41,7 @@ from lmres.policy.messages import listed
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
 
 
-class Arrival:
+class Restorer:
     """Restores what the vault has for this process, or the state of another replica."""
 
     captured: Captured

@@ -48,7 +48,7 @@ _CLEARED = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Print:
+class StateDigest:
     """The digest of the shared part of one rank's snapshot.
 
     ``layout``: names tensors, shards and the kind of machine. Only ranks with the same text can be replicas.
@@ -150,7 +150,7 @@ class Certifier:
     unlike: set[str] = field(default_factory=set)
     _ranks: dict[str, frozenset[int]] = field(default_factory=dict)
     _rooms: dict[str, bool] = field(default_factory=dict)
-    _prints: dict[Key, dict[int, Print]] = field(default_factory=dict)
+    _prints: dict[Key, dict[int, StateDigest]] = field(default_factory=dict)
     _replica_sets: tuple[frozenset[int], ...] | None = None
     _replays: dict[int, dict[int, Replayed]] = field(default_factory=dict)
     _replayed_to: int = -1
@@ -185,7 +185,7 @@ class Certifier:
         *,
         ranks: Iterable[int],
         room: bool,
-        prints: Mapping[Key, Mapping[int, Print]],
+        prints: Mapping[Key, Mapping[int, StateDigest]],
         replays: Iterable[tuple[int, Replayed]],
     ) -> None:
         """Add what a vault reports. ``ranks``: those of this vault. ``room``: it has memory for the two kept keys."""
@@ -274,7 +274,7 @@ class Certifier:
         if covered == self._all_ranks and all(entry.finite for entry in prints.values()):
             self.verified.add(base)
 
-    def _learn(self, prints: Mapping[int, Print], *, by_layout: bool) -> None:
+    def _learn(self, prints: Mapping[int, StateDigest], *, by_layout: bool) -> None:
         found: dict[tuple[str, str], set[int]] = {}
         for rank, entry in prints.items():
             found.setdefault((entry.layout if by_layout else "", entry.digest), set()).add(rank)
@@ -283,7 +283,7 @@ class Certifier:
         alone = tuple(sorted(self._all_ranks - covered))
         self.coverage.append(Covered(check="state", ranks=tuple(sorted(covered)), alone=alone))
 
-    def _replicas(self, prints: Mapping[int, Print]) -> Iterator[list[int]]:
+    def _replicas(self, prints: Mapping[int, StateDigest]) -> Iterator[list[int]]:
         """Yield each group of ranks that must hold the same state now."""
         for known in self._replica_sets or ():
             by_layout: dict[str, list[int]] = {}
@@ -291,7 +291,7 @@ class Certifier:
                 by_layout.setdefault(prints[rank].layout, []).append(rank)
             yield from (ranks for ranks in by_layout.values() if len(ranks) > 1)
 
-    def _split_by_layout(self, prints: Mapping[int, Print]) -> None:
+    def _split_by_layout(self, prints: Mapping[int, StateDigest]) -> None:
         """Separate ranks that no longer hold the same tensors. They are not compared in a replay either."""
         split: list[frozenset[int]] = []
         for known in self._replica_sets or ():

@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from lmres.gemini.protocol.certify import Certifier, Print, Replayed
+from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import Key
 
 MAX_MARGIN = 4096
@@ -59,7 +59,7 @@ class VaultReport:
     floor: int = -1
     durable: frozenset[Key] = frozenset()
     ranks: tuple[int, ...] = ()
-    prints: Mapping[Key, Mapping[int, Print]] = field(default_factory=dict)
+    prints: Mapping[Key, Mapping[int, StateDigest]] = field(default_factory=dict)
     replays: tuple[tuple[int, Replayed], ...] = ()
     room: bool = False
     interval: int = 0

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from lmres.gemini.files import layout
 from lmres.gemini.files.listing import Listing
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.certify import Print
+from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.inventory import Copy, Key, in_past, to_report
 from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.slot import SlotState
@@ -24,9 +24,9 @@ from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.vault.fetch import Fetched
 from lmres.gemini.vault.persisting import Persister
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.replication.coordinator_link import HubSeat, whole_keys
-from lmres.gemini.vault.replication.receiver import PeerCopies
-from lmres.gemini.vault.replication.sender import Replicator
+from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, whole_keys
+from lmres.gemini.vault.replication.receiver import CopyReceiver
+from lmres.gemini.vault.replication.sender import CopySender
 from lmres.gemini.vault.restoring import Restoration
 from lmres.gemini.vault.saving import Saver
 from lmres.gemini.vault.services import Services
@@ -58,11 +58,11 @@ class VaultCore:
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
         self._reported_safe = False
-        self.replicas = PeerCopies(services, local_passed=self._local_passed, on_change=self.changed)
-        self.replicator = Replicator(
+        self.replicas = CopyReceiver(services, local_passed=self._local_passed, on_change=self.changed)
+        self.replicator = CopySender(
             services, parts_port=parts_port, sealed_copies=self._own_copies, on_change=self.changed
         )
-        self.seat = HubSeat(services, on_verdict=self._on_verdict)
+        self.seat = CoordinatorLink(services, on_verdict=self._on_verdict)
         self.persister = Persister(services, on_change=self.changed)
         self.saver = Saver(
             services,
@@ -331,8 +331,8 @@ class VaultCore:
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 
-    def _prints(self) -> dict[Key, dict[int, Print]]:
-        found: dict[Key, dict[int, Print]] = {}
+    def _prints(self) -> dict[Key, dict[int, StateDigest]]:
+        found: dict[Key, dict[int, StateDigest]] = {}
         for rank in self.ranks.values():
             for key, said in rank.prints(self.seat.safe).items():
                 found.setdefault(key, {})[rank.rank] = said

@@ -21,7 +21,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes, digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.vault.ranks import MEMORY_PARTS, LocalRank
-from lmres.gemini.vault.replication.locator import PartHolder, Whereabouts
+from lmres.gemini.vault.replication.locator import PartHolder, PartLocator
 from lmres.gemini.vault.replication.transfer import Puller
 from lmres.gemini.vault.services import Services
 
@@ -55,7 +55,7 @@ class Fetch:
         *,
         key: Key,
         manifests: Sequence[Copy],
-        where: Whereabouts,
+        where: PartLocator,
         files: Callable[[], Sequence[Copy]],
         locks: Mapping[str, threading.Lock],
     ) -> None:

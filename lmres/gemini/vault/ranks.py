@@ -15,7 +15,7 @@ from typing import Protocol
 
 from lmres.gemini.memory import MemoryRefused, PartPlace, Segment, digest_of
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.certify import NOT_FINITE, Print, Replayed
+from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS, SlotState, SlotTable
 from lmres.gemini.vault.journal import VaultJournal
@@ -44,7 +44,7 @@ class SlotSegments:
     segments: dict[str, Segment] = field(default_factory=dict)
     coming: dict[str, Segment] = field(default_factory=dict)
     copy: Copy | None = None
-    print: Print | None = None
+    print: StateDigest | None = None
     places: list[PartPlace] = field(default_factory=list)
     sent: tuple[int, ...] = ()
 
@@ -72,7 +72,7 @@ class LocalRank:
         """The last few replays."""
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
-        self._not_finite: tuple[Key, Print] | None = None
+        self._not_finite: tuple[Key, StateDigest] | None = None
         self._usable: frozenset[int] = frozenset(range(len(self.table)))
         self._reserved = self._refused = self._reported_no_room = False
         self._reservation = 0
@@ -259,7 +259,7 @@ class LocalRank:
     def report_not_finite(self, message: messages.Spoilt) -> None:
         """Note that a step has no snapshot because its parameters are not finite. Only the first such step matters."""
         if self._not_finite is None:
-            entry = Print(layout=message.layout, digest=NOT_FINITE, finite=False)
+            entry = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
             self._not_finite = Key(message.step, self.generation), entry
 
     @property
@@ -291,7 +291,7 @@ class LocalRank:
     def copies(self) -> list[Copy]:
         return [copy for index, _ in self.table.sealed() if (copy := self.slots[index].copy) is not None]
 
-    def prints(self, since: Key | None) -> dict[Key, Print]:
+    def prints(self, since: Key | None) -> dict[Key, StateDigest]:
         """Return the digests of shared parts from this key on. Ranks without a shared part have none."""
         prints = {}
         if self._not_finite is not None and self._not_finite[0].origin == self.generation:
@@ -353,7 +353,7 @@ class LocalRank:
             self.table_clear(index)
             self.table.put(index, copy.key)
         self._publish(index, copy)
-        self.slots[index].print = Print(layout="", digest=copy.shared.digest, finite=copy.finite)
+        self.slots[index].print = StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite)
 
     def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
         """Start a generation. Its steps count from the restored key."""
@@ -473,7 +473,7 @@ class LocalRank:
                 copy = self._copy(key, parts, message)
                 self._publish(index, copy)
                 finite = message.finite and message.all_finite
-                self.slots[index].print = Print(layout=message.layout, digest=copy.shared.digest, finite=finite)
+                self.slots[index].print = StateDigest(layout=message.layout, digest=copy.shared.digest, finite=finite)
                 self._on_sealed(copy, message.blocking_ms)
             self._hash_next()
             self.on_change()

@@ -20,7 +20,7 @@ from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.vault.fetch import Fetch, Fetched
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.replication.locator import Whereabouts
+from lmres.gemini.vault.replication.locator import PartLocator
 from lmres.gemini.vault.services import Services
 
 _POLL_S = 0.005
@@ -90,7 +90,7 @@ class Restoration:
         manifests = [copy for copy in prepare.manifests if copy.key == prepare.key and copy.rank in prepare.ranks]
         manifests += [copy for rank in ranks for copy in rank.copies() if copy.key == prepare.key]
         self._manifests = manifests
-        self._where = Whereabouts(
+        self._where = PartLocator(
             prepare.sources,
             [part.digest for copy in manifests for _, part in copy.parts()],
             run_id=options.run_id,

@@ -31,7 +31,7 @@ from lmres.quorum.agent.earlier_job import EarlierJob, replica_run_id
 from lmres.quorum.collectives.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.epoch import Epoch, Replica, loss_key, may_leave, standbys
 from lmres.quorum.healing.receiver import BEGUN
-from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.quorum.transparent.worker import FIRST_INTERVAL, ReplicaSettings
 from lmres.rendezvous import torch_agent
@@ -153,7 +153,7 @@ class QuorumHandler(LmresHandler):
         config = make_config(options, policy, node_id=node.node_id, local_world_size=size, role=role)
         # Before the pulse starts: it may get the port of a dead agent, which would then seem to live.
         EarlierJob(found.store, options.run_id, config, self._replicas).wait(options.read_timeout_s)
-        pulse = Pulse(found.address, options.ports).address
+        pulse = Heartbeat(found.address, options.ports).address
         me = Replica(slot=-1, life=self._life, pulses=(pulse,), node_id=node.node_id)
         keys = Keys(run=options.run_key)
         self._root = keys.quorum

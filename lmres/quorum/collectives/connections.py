@@ -20,7 +20,7 @@ from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
-from lmres.quorum.collectives.reconfigure import Meeting
+from lmres.quorum.collectives.reconfigure import Reconfiguration
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import Epoch, Holds, Replica, has_lost, leavers, newcomers
@@ -81,7 +81,9 @@ class Connections(ABC):
         self._changed = threading.Condition()
         alone = Epoch(number=0, members=(me,))
         place = dist.HashStore()
-        self._now = self._met = self._newest = Meeting(alone, place, GlooGroup(place, 0, 1), (0,), takes_part=False)
+        self._now = self._met = self._newest = Reconfiguration(
+            alone, place, GlooGroup(place, 0, 1), (0,), takes_part=False
+        )
         """The epochs whose groups the program uses, which this process has entered last, and which is connected."""
         self._seen = 0
         self._holds = Holds.TRAINED
@@ -127,7 +129,7 @@ class Connections(ABC):
         if link is not None and (unless_in is None or unless_in.index(link[1]) is None):
             link[0].cut()
 
-    def _open_link(self, now: Meeting, pair: tuple[int, int]) -> GlooGroup:
+    def _open_link(self, now: Reconfiguration, pair: tuple[int, int]) -> GlooGroup:
         """Connect two members of a meeting, given by their index. Raises GroupBroken."""
         rank = pair.index(now.control.rank)
         link = self._connect(now, "link", GlooGroup, rank, 2)
@@ -150,11 +152,11 @@ class Connections(ABC):
         for thread in threads:
             thread.join(max(0.0, end_s - time.monotonic()))
 
-    def _is_over(self, meeting: Meeting) -> bool:
+    def _is_over(self, meeting: Reconfiguration) -> bool:
         """Return whether a member has left this epoch."""
         return meeting.control.is_broken or has_lost(meeting.epoch, self._newest.epoch)
 
-    def _leave(self, meeting: Meeting) -> None:
+    def _leave(self, meeting: Reconfiguration) -> None:
         meeting.leave()
         self.start_thread(meeting.free, "lmres-free")
 
@@ -209,7 +211,7 @@ class Connections(ABC):
         store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
         ranks = sum(len(member.pulses) for member in epoch.members)
         entry = Entry(entries, ranks, self._changed, self._training_step, self.enters_every)
-        meeting = Meeting(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
+        meeting = Reconfiguration(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
         with self._changed:
             if self._newest.epoch.number > epoch.number:
                 self._leave(meeting)
@@ -243,7 +245,9 @@ class Connections(ABC):
                 now.groups[units.group] = group
         return now.groups[units.group]
 
-    def _connect(self, now: Meeting, name: str, create: Callable[..., GlooGroup], rank: int, size: int) -> GlooGroup:
+    def _connect(
+        self, now: Reconfiguration, name: str, create: Callable[..., GlooGroup], rank: int, size: int
+    ) -> GlooGroup:
         """Connect in a thread, because it blocks if a member dies meanwhile."""
         made: list[GlooGroup | Exception] = []
 
@@ -324,5 +328,5 @@ class Connections(ABC):
         """Return how many steps this process has made, None if it does not train now."""
 
     @abstractmethod
-    def _stand_in(self, met: Meeting) -> None:
+    def _stand_in(self, met: Reconfiguration) -> None:
         """Leave ``met`` for the program if it is over and the program does not come."""

@@ -19,7 +19,7 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import Replica
-from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
@@ -74,7 +74,7 @@ def join_replicas(
     ``lost_after_s``: see ``Membership``.
     """
     gloo.local_address = address
-    life, pulse, local = uuid.uuid4().hex, Pulse(address, ports).address, None
+    life, pulse, local = uuid.uuid4().hex, Heartbeat(address, ports).address, None
     pulses: tuple[str, ...] = (pulse,)
     if place.meeting is not None:
         life, pulses = _introduce(place, place.meeting, life, pulse)

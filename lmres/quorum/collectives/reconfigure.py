@@ -11,14 +11,14 @@ import torch.distributed as dist
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Epoch, Holds, PreCopy, Standing
+from lmres.quorum.epoch import Epoch, Holds, MemberProgress, PreCopy
 
 MAX_GROUPS = 64
 """Process groups of the program."""
 
 
 @dataclass(slots=True)
-class Meeting:
+class Reconfiguration:
     """``control`` joins all members. ``present``: the members that take part in collectives, by index. The program's
     groups are connected when they are first used."""
 
@@ -55,16 +55,16 @@ class Meeting:
 
 
 @dataclass(frozen=True, slots=True)
-class MeetingResult:
+class ReconfigurationResult:
     """How a meeting has ended for this process. ``has_joined``: it takes part, or has got what brings it nearer.
     ``place``: the standing of the member whose state it continues from."""
 
     has_joined: bool
     received: Any = None
-    place: Standing | None = None
+    place: MemberProgress | None = None
 
 
-def exchange(control: GlooGroup, mine: Standing) -> tuple[Standing, ...]:
+def exchange(control: GlooGroup, mine: MemberProgress) -> tuple[MemberProgress, ...]:
     """Return the standings of all members. Raises GroupBroken."""
     counts = [*mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
     row = torch.tensor(
@@ -74,7 +74,7 @@ def exchange(control: GlooGroup, mine: Standing) -> tuple[Standing, ...]:
     everyone = [torch.zeros_like(row) for _ in range(control.size)]
     control.wait([control.start("allgather", [everyone], [row])])
     return tuple(
-        Standing(
+        MemberProgress(
             holds=Holds(holds),
             can_give=bool(can_give),
             step=step,

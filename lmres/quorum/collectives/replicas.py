@@ -26,10 +26,10 @@ from lmres.quorum.collectives.connections import LAST_S, NOT_FIT, POLL_S, Connec
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.presence import Presence
-from lmres.quorum.collectives.reconfigure import MAX_GROUPS, Meeting, MeetingResult, exchange
+from lmres.quorum.collectives.reconfigure import MAX_GROUPS, Reconfiguration, ReconfigurationResult, exchange
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, Units, overwrite
-from lmres.quorum.epoch import Agreement, Holds, PreCopy, Replica, Standing, StateLost, agree, is_divided
+from lmres.quorum.epoch import Agreement, Holds, MemberProgress, PreCopy, Replica, StateLost, agree, is_divided
 from lmres.system.auth import Secret
 
 log = logging.getLogger("lmres")
@@ -59,7 +59,7 @@ class Replicas(Connections):
         *,
         rank: int = 0,
         local: GlooGroup | None = None,
-        state: Callable[[Standing, bool], object] = lambda newcomer, far: None,
+        state: Callable[[MemberProgress, bool], object] = lambda newcomer, far: None,
         secret: Secret | None = None,
     ) -> None:
         super().__init__(me, epochs, open_store, rank=rank, local=local)
@@ -70,13 +70,13 @@ class Replicas(Connections):
         self.state = state
         self.step = 0
         self.log_bytes = -1
-        """See ``Standing``. If it is not negative, this process takes part only after ``take_part``."""
+        """See ``MemberProgress``. If it is not negative, this process takes part only after ``take_part``."""
         self.needs_step = False
-        """See ``Standing``."""
+        """See ``MemberProgress``."""
         self.precopy = PreCopy.NONE
-        """What this process asks for as a newcomer (see ``Standing``)."""
+        """What this process asks for as a newcomer (see ``MemberProgress``)."""
         self.digests: dict[str, str] = {}
-        """See ``Standing``."""
+        """See ``MemberProgress``."""
         self.expected_after: int | None = None
         """Set while the members of any newer epoch than this one wait for this newcomer (see ``announce``)."""
         self.on_link: Callable[[GlooGroup], None] | None = None
@@ -94,9 +94,9 @@ class Replicas(Connections):
         self.first_results: FirstResults | None = None
         """Set during the program's set-up."""
         self.presence = Presence()
-        self._watched: list[Meeting] = []
+        self._watched: list[Reconfiguration] = []
         """Epochs in which this process was not present."""
-        self._place: Standing | None = None
+        self._place: MemberProgress | None = None
         self._is_meeting = False
         self._owes_step = False
         """See ``Agreement``."""
@@ -260,7 +260,7 @@ class Replicas(Connections):
             self.run_within("allreduce", ([is_waiting], _MAXIMUM))
         return bool(is_waiting)
 
-    def _stand_in(self, met: Meeting) -> None:
+    def _stand_in(self, met: Reconfiguration) -> None:
         """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
         own for another rank of this replica, which needs a result from its partner in another replica, whose own ranks
         wait for a result from here.
@@ -341,7 +341,7 @@ class Replicas(Connections):
         self.can_give = self.can_give and self.local is None
         self.meet()
 
-    def _compare(self, local: GlooGroup, result: MeetingResult | None) -> tuple[bool, int]:
+    def _compare(self, local: GlooGroup, result: ReconfigurationResult | None) -> tuple[bool, int]:
         """Return whether all ranks of this new replica have the same result, and the newest epoch that one of them has
         seen. If not, they try again together."""
         has_joined = result is not None and result.has_joined
@@ -373,7 +373,7 @@ class Replicas(Connections):
                 said_s = time.monotonic() + SAY_EVERY_S
                 log.warning("waiting for other replicas; training needs %d", self.least)
 
-    def _exchange(self, now: Meeting) -> MeetingResult:
+    def _exchange(self, now: Reconfiguration) -> ReconfigurationResult:
         """Do what the members agree on."""
         control = now.control
         self.on_meeting(now.epoch.number)
@@ -414,11 +414,11 @@ class Replicas(Connections):
             what = "" if control.rank in agreed.far else what
             received = transport.receive(control, agreed.giver, self.secret, self.memory, what=what)
             place = standings[agreed.giver] if control.rank in agreed.receivers else None
-            return MeetingResult(has_joined=True, received=received, place=place)
+            return ReconfigurationResult(has_joined=True, received=received, place=place)
         place = standings[control.rank] if self._holds is Holds.STORED and now.takes_part else None
-        return MeetingResult(has_joined=now.takes_part, place=place)
+        return ReconfigurationResult(has_joined=now.takes_part, place=place)
 
-    def _give(self, now: Meeting, agreed: Agreement, standings: Sequence[Standing]) -> None:
+    def _give(self, now: Reconfiguration, agreed: Agreement, standings: Sequence[MemberProgress]) -> None:
         """Send the newcomers what they need. The states come last: they take long, and all else has a time limit."""
         control, found = now.control, list(standings)
         if agreed.linked is not None:
@@ -434,7 +434,7 @@ class Replicas(Connections):
                 transport.send(control, i, self.state(found[i], i in agreed.far), self.secret)
 
     @contextlib.contextmanager
-    def _serving(self, now: Meeting, receiver: int) -> Iterator[None]:
+    def _serving(self, now: Reconfiguration, receiver: int) -> Iterator[None]:
         """Continue without this member if the block, which sends it something, fails."""
         try:
             yield
@@ -459,8 +459,8 @@ class Replicas(Connections):
             return PreCopy.NONE
         return PreCopy.READY if self.link is None else PreCopy.SENDING
 
-    def _standings(self, control: GlooGroup, holds: Holds) -> tuple[Standing, ...]:
-        mine = Standing(
+    def _standings(self, control: GlooGroup, holds: Holds) -> tuple[MemberProgress, ...]:
+        mine = MemberProgress(
             holds=holds,
             can_give=self.can_give,
             step=self.step,

@@ -193,7 +193,7 @@ def send(group: GlooGroup, receiver: int, parcel: object, secret: Secret | None 
         transfer("recv", torch.zeros(1))  # sent data may still be on its way
 
 
-class IncomingParcel:
+class IncomingObject:
     """What the member with index ``giver`` sends, while its tensors arrive. They are on the CPU, in ``memory`` if they
     fit there. All calls raise GroupBroken, and TooSlow after ``within_s`` or if a part does not come.
 
@@ -261,8 +261,8 @@ def receive(
     within_s: float = math.inf,
     what: str = "",
 ) -> Any:
-    """Return what another member sends, once it is complete. ``what`` names it in the log. See ``IncomingParcel``."""
-    incoming = IncomingParcel(group, giver, secret, memory, within_s)
+    """Return what another member sends, once it is complete. ``what`` names it in the log. See ``IncomingObject``."""
+    incoming = IncomingObject(group, giver, secret, memory, within_s)
     began_s = time.monotonic()
     incoming.wait()
     if what:

@@ -252,7 +252,7 @@ class PreCopyReceiver:
         assert link is not None
         try:
             while True:
-                incoming = transport.IncomingParcel(link, 1 - link.rank, self._replicas.secret, self._memory)
+                incoming = transport.IncomingObject(link, 1 - link.rank, self._replicas.secret, self._memory)
                 message, after = incoming.content(), self._replicas.expected_after
                 if isinstance(message, Update):
                     target.apply(message, incoming.wait)

@@ -140,7 +140,7 @@ class OwnLog:
         return entry[1] if entry is not None else None
 
 
-class Follower(Replay):
+class HealReceiver(Replay):
     """Answers the reads of a program that repeats its loop, from the log of another replica (see ``journal.Replay``).
 
     ``stored``: the state that the vault has for this process, None if it has none. It is used if no replica has the

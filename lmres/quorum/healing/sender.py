@@ -17,7 +17,7 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.gradients import ddp_modules
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.transport import Joined
-from lmres.quorum.epoch import Standing
+from lmres.quorum.epoch import MemberProgress
 from lmres.quorum.healing.digests import digests, large_tensors, without_items
 from lmres.quorum.healing.precopy import PreCopySender
 
@@ -37,12 +37,12 @@ class ForNewcomer(NamedTuple):
 
 def give(engine: ResumeEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
-    giver = Giver(engine, replicas, before)
+    giver = HealSender(engine, replicas, before)
     replicas.state, replicas.on_link, replicas.on_meeting = giver.state, giver.begin_precopy, giver.at_meeting
     engine.on_boundary, engine.on_change, engine.is_followed = giver.at_boundary, giver.before_change, True
 
 
-class Giver:
+class HealSender:
     """What a program that trains does for newcomers."""
 
     def __init__(self, engine: ResumeEngine, replicas: Replicas, before: Sequence[Callable[[int], None]]) -> None:
@@ -92,7 +92,7 @@ class Giver:
         assert self._engine.keeper is not None
         return self._digested[0] if self._digested is not None else self._engine.keeper.snapshot(self._arguments)
 
-    def state(self, newcomer: Standing, far: bool) -> object:
+    def state(self, newcomer: MemberProgress, far: bool) -> object:
         """Return the log that a newcomer lacks, and unless it is ``far`` behind the state too."""
         keeper, journal = self._engine.keeper, self._engine.journal
         assert keeper is not None and journal is not None
@@ -115,7 +115,7 @@ class Giver:
         )
 
 
-def stored_state(stored: Restored, log: memoryview, newcomer: Standing, far: bool) -> object:
+def stored_state(stored: Restored, log: memoryview, newcomer: MemberProgress, far: bool) -> object:
     """Return what another replica needs to continue from a stored state."""
     start = Replay(log, stored.log_length).start
     text, own, shared = map(_as_tensor, (log[start : stored.log_length], stored.own, stored.shared))

@@ -17,7 +17,7 @@ import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.registry import WeakRegistry
 from lmres.quorum.collectives.reductions import local_part
 
 EXTRA_SHARE = 0.25
@@ -133,7 +133,7 @@ class UpdateTarget:
 
     A copy of the optimizer makes them, so that the program's hooks and schedulers do not notice."""
 
-    def __init__(self, optimizers: Living) -> None:
+    def __init__(self, optimizers: WeakRegistry) -> None:
         self._optimizers = optimizers
         self._states: dict[tuple[int, _Place], dict[str, Any]] = {}
         self._last: list[tuple[torch.Tensor, torch.Tensor]] = []

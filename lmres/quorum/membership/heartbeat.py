@@ -27,7 +27,7 @@ _OWN_ERRORS = errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM
 _PROGRAM = Path(__file__).with_name("heartbeat_main.py")
 
 
-class Pulse:
+class Heartbeat:
     """Shows to others that this process is alive. ``address`` is where they connect: ``host port``."""
 
     def __init__(self, host: str, ports: Ports = ANY) -> None:
@@ -58,7 +58,7 @@ def is_alive(address: str) -> bool:
         return False
 
 
-class PulseWatch:
+class HeartbeatWatch:
     """Watches one process and calls ``on_death`` with the reason if it ends or is silent for ``timeout_s``, or longer
     if ``patience_s`` returns more. Errors of this host, such as too many open files, are no sign of its death."""
 

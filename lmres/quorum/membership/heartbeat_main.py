@@ -1,4 +1,4 @@
-"""Show to others that a process is alive: the process of a ``Pulse``.
+"""Show to others that a process is alive: the process of a ``Heartbeat``.
 
 It sends a byte to each watcher, several times a second, except while the watched process is stopped. It ends with that
 process, which closes the connections. A thread of the watched process could not do this: a call that holds Python's

@@ -31,7 +31,7 @@ from lmres.quorum.epoch import (
     watched_by,
     without,
 )
-from lmres.quorum.membership.heartbeat import PulseWatch, is_alive
+from lmres.quorum.membership.heartbeat import HeartbeatWatch, is_alive
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
 
@@ -80,7 +80,7 @@ class Membership:
         """Whether this is a process that trains without an agent."""
         self.is_new = False
         """Whether this replica does not take part in the training yet."""
-        self._watch: PulseWatch | None = None
+        self._watch: HeartbeatWatch | None = None
         self._watched: Replica | None = None
         self._changed = threading.Condition()
         self._newest: Epoch | None = None
@@ -259,7 +259,7 @@ class Membership:
         self._watch, self._watched = None, neighbour
         if neighbour is not None:
             on_death = partial(self.remove, neighbour)
-            self._watch = PulseWatch(neighbour.pulse(self._rank), self._timeout_s, on_death, self._patience_s)
+            self._watch = HeartbeatWatch(neighbour.pulse(self._rank), self._timeout_s, on_death, self._patience_s)
             if self._over.is_set():  # ``leave`` has not seen this watch
                 self._watch.close()
 

@@ -19,7 +19,7 @@ _IDLE_SAMPLES = 2
 """Batch normalization needs two."""
 
 
-class Dealer:
+class SampleAssigner:
     """``size``: the number of samples in the dataset.
 
     A replica for which there is no sample is *idle*: it computes a step with any samples, and its gradients do not

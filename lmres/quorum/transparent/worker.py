@@ -27,7 +27,7 @@ from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.healing.loop_start import LoopStart
-from lmres.quorum.healing.receiver import Begun, Follower, LogMemory
+from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import Equality
@@ -134,7 +134,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     elif not is_new:
         before.append(Equality(engine, replicas, program).at_boundary)
     give(engine, replicas, *before)
-    follower = Follower(engine, replicas, membership, vault, begun, loop_start, stored)
+    follower = HealReceiver(engine, replicas, membership, vault, begun, loop_start, stored)
     if is_new:
         follower.follow()
     else:

@@ -22,7 +22,7 @@ from lmres.rendezvous.protocol.records import Keys, RunConfig
 from lmres.store.api import Get, Txn
 from lmres.store.client import StoreClient
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.embedded.supervisor import MemberUpkeep
+from lmres.store.etcd.embedded.supervisor import MemberSupervisor
 from lmres.store.open import signed
 from lmres.store.signed import is_signed
 from lmres.store.tcp.client import TcpStore
@@ -62,7 +62,7 @@ class StoreConnection:
     address: str
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
-    upkeep: MemberUpkeep | None = None
+    upkeep: MemberSupervisor | None = None
 
 
 def connect(
@@ -82,7 +82,7 @@ def _connect_etcd(
     store = EtcdStore(options.store, client_id=client_id, secret=secret)
     upkeep = None
     if options.store.etcd.user is None and not options.store.etcd.has_tls:  # these belong to a cluster that exists
-        upkeep = MemberUpkeep(
+        upkeep = MemberSupervisor(
             options,
             store,
             secret=secret,

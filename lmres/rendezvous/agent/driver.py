@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
-from lmres.rendezvous.agent.fencing import OwnLease
+from lmres.rendezvous.agent.fencing import LeaseFence
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.store.api import Store
@@ -48,7 +48,7 @@ class Driver:
         heartbeat_interval_s: float,
         heartbeat_timeout_s: float,
         first_request_ms: int | None = None,
-        lease: OwnLease | None = None,
+        lease: LeaseFence | None = None,
     ) -> None:
         self._agent = agent
         self._store = store

@@ -23,7 +23,7 @@ ASK_SHARE, PROBE_SHARE = 0.7, 0.1
 LEAST_REQUEST_MS = 100
 
 
-class OwnLease:
+class LeaseFence:
     """``is_cut_off``: whether a working store may run where this host can not reach it, found out in so many
     milliseconds. ``on_end`` gets the seconds since the last heartbeat, and stops the workers."""
 

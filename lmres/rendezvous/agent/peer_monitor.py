@@ -95,7 +95,7 @@ class _Neighbour:
             self.how = how
 
 
-class Neighbours:
+class PeerMonitor:
     """Other threads may call ``follow`` and ``close`` and read ``port``, ``parted`` and ``connected``.
 
     ``parted``: records for the other agents. ``connected``: the incarnations to which a connection is open.

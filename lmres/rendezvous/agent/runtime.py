@@ -35,16 +35,16 @@ from lmres.rendezvous.agent.connect import connect
 from lmres.rendezvous.agent.context import AgentContext, ReplicaPart
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.agent.driver import Driver
-from lmres.rendezvous.agent.fencing import OwnLease
+from lmres.rendezvous.agent.fencing import LeaseFence
 from lmres.rendezvous.agent.master_port import MasterPort
-from lmres.rendezvous.agent.peer_monitor import Neighbours
+from lmres.rendezvous.agent.peer_monitor import PeerMonitor
 from lmres.rendezvous.agent.registration import make_member, make_settings, process_is_dead
 from lmres.rendezvous.agent.reporting.event_log import EventLog
-from lmres.rendezvous.agent.reporting.reporter import Narrator
+from lmres.rendezvous.agent.reporting.reporter import AgentReporter
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir
 from lmres.rendezvous.agent.store_watch import StoreWatch
-from lmres.rendezvous.agent.vault_controller import Safekeeping
-from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.agent.vault_controller import VaultController
+from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, plain_text
@@ -88,7 +88,7 @@ class Runtime(ABC):
         )
         self._token = uuid.uuid4().hex
         self._forks: ForkServer | None = None
-        self._safe: Safekeeping | None = None
+        self._safe: VaultController | None = None
         self._parked = False
         self._imports_read = 0  # the newest revision
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -153,7 +153,7 @@ class Runtime(ABC):
         self._upkeep = connection.upkeep
         log.info("this agent is %s; its events are in %s", self.node_id, self.state_dir / "events.jsonl")
         self.start_metrics(connection.address)
-        self._neighbours = Neighbours(
+        self._neighbours = PeerMonitor(
             run=self.options.run_key,
             address=connection.address,
             poke=self._poke,
@@ -196,7 +196,7 @@ class Runtime(ABC):
             ports=self.options.ports,
             replica=self.replica,
         )
-        self._narrator = Narrator(context)
+        self._narrator = AgentReporter(context)
         self._driver = Driver(
             agent=self._agent,
             store=self._store,
@@ -217,7 +217,7 @@ class Runtime(ABC):
                 on_gone=self._guardian.unregister,
             )
             self._forks.expect(launch)
-        self._crew: Crew = Crew(
+        self._crew: WorkerGroup = WorkerGroup(
             context,
             token=self._token,
             forks=self._forks,
@@ -226,7 +226,7 @@ class Runtime(ABC):
             on_out_of_memory=lambda: self._safe.squeeze() if self._safe is not None else None,
         )
         if Checkpointing.of(self.policy if self._attach else None).enabled:
-            self._safe = Safekeeping(context, on_event=self._on_vault_event, why_killed=self._crew.why_killed)
+            self._safe = VaultController(context, on_event=self._on_vault_event, why_killed=self._crew.why_killed)
             self._safe.start()
         self._detectors = Detectors(context, self._crew)
         self._guardian.start()
@@ -420,8 +420,8 @@ class Runtime(ABC):
             case _ if self._safe is not None:
                 self._safe.carry_out(order)
 
-    def _own_lease(self, store: StoreClient) -> OwnLease:
-        return OwnLease(
+    def _own_lease(self, store: StoreClient) -> LeaseFence:
+        return LeaseFence(
             timeout_s=self.policy.heartbeat.timeout_s,
             is_cut_off=lambda timeout_ms: store.is_cut_off(timeout_ms=timeout_ms),
             on_end=self._stand_down,

@@ -26,7 +26,7 @@ from lmres.gemini.protocol.inventory import Copy, Holdings, Key, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Prepare
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.vault_supervisor import Upkeep, aside_directories, durable_directory, replays
+from lmres.rendezvous.agent.vault_supervisor import VaultSupervisor, aside_directories, durable_directory, replays
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Keeping, Saved
 from lmres.rendezvous.protocol.rounds import Freeze, Order, Save, Thaw
@@ -43,8 +43,8 @@ HURRY_S = 0.5
 RESCUE_POLL_S = 0.05
 
 
-class Safekeeping:
-    """All public methods return at once, except ``close``. ``why_killed``: see ``Upkeep``."""
+class VaultController:
+    """All public methods return at once, except ``close``. ``why_killed``: see ``VaultSupervisor``."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Safekeeping:
     ) -> None:
         self._context = context
         self._on_event = on_event
-        self._upkeep = Upkeep(
+        self._upkeep = VaultSupervisor(
             context, on_event=self._on_vault_event, on_gone=self._on_vault_death, why_killed=why_killed
         )
         self._reported: Holdings | None = None

@@ -29,7 +29,7 @@ ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
 STAYS_OFF = "Training continues without protection; a new vault is tried from time to time, and with the next plan"
 
 
-class Upkeep:
+class VaultSupervisor:
     """Its methods may wait for the vault, so only one thread may call them. ``squeeze`` may be called by any."""
 
     def __init__(

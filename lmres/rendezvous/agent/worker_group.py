@@ -1,6 +1,6 @@
 """The workers of this node: turn their exits into evidence, hide exit codes from torch, stop the workers.
 
-torch polls the workers' exit codes and acts on them at once. So ``Crew`` hides each exit code until the plan has
+torch polls the workers' exit codes and acts on them at once. So ``WorkerGroup`` hides each exit code until the plan has
 decided:
 
 - A failure is shown to torch only on the node that the plan charges with it, where it uses up one of
@@ -22,7 +22,7 @@ from typing import Any
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.adapters.runtime.modules import unpack
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.detectors.pause import Standstill
+from lmres.rendezvous.agent.detectors.pause import PauseCoordinator
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
 from lmres.rendezvous.workers import patch
@@ -46,7 +46,7 @@ SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
 
 
-class Crew:
+class WorkerGroup:
     """Owned by the node; its methods may be called from any thread."""
 
     def __init__(
@@ -79,7 +79,7 @@ class Crew:
             prepare_env=bootstrap_env if context.attach else None,
             forks=forks,
         )
-        self._standstill = Standstill(context, lock=self._lock, monitor=self.monitor)
+        self._standstill = PauseCoordinator(context, lock=self._lock, monitor=self.monitor)
         self._on_error = on_error
         self._oom = OomWatch()
         self.generation = 0
@@ -299,7 +299,7 @@ class Crew:
             stopper.join(timeout_s)
 
     def pause(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
-        """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``Standstill.request``."""
+        """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``PauseCoordinator.request``."""
         self._standstill.request(step, generation=generation, ahead=ahead)
 
     # -- reports and exits of workers ----------------------------------------------------------------------------------

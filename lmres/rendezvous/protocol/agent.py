@@ -16,14 +16,14 @@ from dataclasses import dataclass, field, replace
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.events import Teller
+from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.joining import Joining, run_is_over
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.pausing import target
-from lmres.rendezvous.protocol.peer_loss import Partings
+from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
-from lmres.rendezvous.protocol.preemption_state import Departure
+from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (
     PLACES,
     Declined,
@@ -43,17 +43,17 @@ from lmres.rendezvous.protocol.rounds import (
     Inputs,
     Leave,
     Look,
+    MemberProgress,
     Note,
     Order,
     Outcome,
     Pause,
     Requests,
     ShowSuccess,
-    Standing,
     StopWorkers,
     Thaw,
 )
-from lmres.rendezvous.protocol.store_cache import Displaced, Ledger, StoreReset
+from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache, StoreReset
 from lmres.rendezvous.protocol.timing import Timing, wants_freeze
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Txn, TxnResult
@@ -76,12 +76,12 @@ class Agent:
     settings: AgentSettings
     new_incarnation: Callable[[], str]
     process_is_dead: Callable[[Member], bool]
-    ledger: Ledger = field(init=False)
+    ledger: StoreCache = field(init=False)
     joining: Joining = field(init=False)
-    partings: Partings = field(init=False)
-    departure: Departure = field(init=False)
+    partings: PeerLossTracker = field(init=False)
+    departure: PreemptionState = field(init=False)
     timing: Timing = field(init=False)
-    teller: Teller = field(init=False)
+    teller: EventDeriver = field(init=False)
     end: End | None = None
     reason: str = "joining"
     _orders: list[Order] = field(default_factory=list)
@@ -98,11 +98,11 @@ class Agent:
     def __post_init__(self) -> None:
         config = self.settings.config
         leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
-        self.ledger = Ledger(keys=self.settings.keys, me=self.settings.me, leases=leases)
-        self.partings = Partings(interval_ms=config.heartbeat_interval_ms)
-        self.departure = Departure(ledger=self.ledger)
+        self.ledger = StoreCache(keys=self.settings.keys, me=self.settings.me, leases=leases)
+        self.partings = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
+        self.departure = PreemptionState(ledger=self.ledger)
         self.timing = Timing(settings=self.settings, ledger=self.ledger)
-        self.teller = Teller(watched=self.settings.watched)
+        self.teller = EventDeriver(watched=self.settings.watched)
         self.joining = Joining(
             ledger=self.ledger,
             config=config,
@@ -449,7 +449,7 @@ class Agent:
             return (StopWorkers(generation=inputs.workers_generation, at_once=is_replaced),)
         return ()
 
-    def _standing(self) -> Standing:
+    def _standing(self) -> MemberProgress:
         if self.end is not None or run_is_over(self.view):
             return "ended"
         if not self.ledger.registered or not self.joining.is_admitted:

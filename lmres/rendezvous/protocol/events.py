@@ -96,7 +96,7 @@ def plan_note(plan: Plan) -> Note:
 
 
 @dataclass(slots=True)
-class Teller:
+class EventDeriver:
     """Reports each new fact in the records once, and each plan after the faults that led to it.
 
     An agent that joins late reports the earlier plans, but not their faults: its events have the present time.

@@ -21,7 +21,7 @@ from lmres.rendezvous.protocol.admission import config_difference, name_in_use, 
 from lmres.rendezvous.protocol.preemption import files_result, was_told_to_end
 from lmres.rendezvous.protocol.records import Door, Member, Refused, RunConfig
 from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
-from lmres.rendezvous.protocol.store_cache import Ledger
+from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
 
 
@@ -33,7 +33,7 @@ class Joining:
     ``tried``: the agent has sent a registration.
     """
 
-    ledger: Ledger
+    ledger: StoreCache
     config: RunConfig
     new_incarnation: Callable[[], str]
     process_is_dead: Callable[[Member], bool]

@@ -95,7 +95,7 @@ class LostMember:
 
 
 @dataclass(slots=True)
-class Partings:
+class PeerLossTracker:
     """An observer's memory of the witnesses' reports. ``interval_ms``: the time between two heartbeats.
 
     ``_since``: when each valid report, named by its revision, was first seen.

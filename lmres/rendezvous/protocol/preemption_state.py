@@ -15,14 +15,14 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.preemption import UNHURRIED_MS, Notices, unsaved
 from lmres.rendezvous.protocol.records import Leaving, Paused
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
-from lmres.rendezvous.protocol.store_cache import Ledger
+from lmres.rendezvous.protocol.store_cache import StoreCache
 
 
 @dataclass(slots=True)
-class Departure:
+class PreemptionState:
     """``save``: the state that this agent's vault must save first. ``reason``: what the agent waits for, or ""."""
 
-    ledger: Ledger
+    ledger: StoreCache
     notices: Notices = field(default_factory=Notices)
     save: Save | None = None
     reason: str = ""

@@ -21,7 +21,7 @@ from lmres.store.api import Txn, TxnResult
 
 Requests: TypeAlias = Generator[Txn, TxnResult, None]
 Asked: TypeAlias = Generator[Txn, TxnResult, bool]
-Standing = Literal["joining", "standby", "quarantined", "active", "ended"]
+MemberProgress = Literal["joining", "standby", "quarantined", "active", "ended"]
 T = TypeVar("T")
 
 
@@ -176,7 +176,7 @@ class Outcome:
     ``charged``: torch's agent here spends a restart. ``alert``: tell a person about ``waiting_for``.
     """
 
-    standing: Standing
+    standing: MemberProgress
     waiting_for: str
     next_ms: int
     plan: Plan | None = None

@@ -40,7 +40,7 @@ _LASTING = (RunConfig, Plan, Formed, Finished, Banned)
 
 
 @dataclass(slots=True)
-class Ledger:
+class StoreCache:
     """``registered``: as far as this agent knows, the store has the registration of its incarnation."""
 
     keys: Keys

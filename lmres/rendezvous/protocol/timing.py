@@ -16,7 +16,7 @@ from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
 from lmres.rendezvous.protocol.preemption import Phase
 from lmres.rendezvous.protocol.records import Done, Member, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
-from lmres.rendezvous.protocol.store_cache import Ledger
+from lmres.rendezvous.protocol.store_cache import StoreCache
 
 BRIEF_MS = 20
 """The wait after a clear cause. It is usually enough to see failures that belong together, so that one plan covers
@@ -40,7 +40,7 @@ class Timing:
     """
 
     settings: AgentSettings
-    ledger: Ledger
+    ledger: StoreCache
     _started_ms: int | None = None
     _head_seen: tuple[int, int] = (0, 0)
     _formed_seen: tuple[int, int] = (0, 0)

@@ -54,9 +54,9 @@ from lmres.scout.hangs.wait_graph import (
     DOING_ALL,
     MAX_NAMED,
     STATES,
-    CollectiveScene,
     GroupProgress,
     Rank,
+    WaitGraph,
     activity_text,
     missing_operation,
     operation_text,
@@ -102,7 +102,7 @@ class Localized:
 def localize(sightings: Iterable[Sighting], *, unheard: Mapping[str, Sequence[int]] | None = None) -> Localized:
     """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
     report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
-    scene = CollectiveScene(sightings, unheard or {})
+    scene = WaitGraph(sightings, unheard or {})
     certain = _only_rank(scene) or _stopped(scene, direct=True) or _desync(scene)
     if certain is not None:
         return _with_excuses(scene, certain)
@@ -121,7 +121,7 @@ def localize(sightings: Iterable[Sighting], *, unheard: Mapping[str, Sequence[in
 # -- reports from different moments -----------------------------------------------------------------------------------
 
 
-def _wait_may_be_over(scene: CollectiveScene, found: Localized) -> bool:
+def _wait_may_be_over(scene: WaitGraph, found: Localized) -> bool:
     """Return whether the verdict rests on ranks that wait, and that may have been released since they were observed."""
     suspects = {s.rank for s in found.suspects}
     if any(r.is_stopped for r in scene.ranks.values() if r.number in suspects):
@@ -136,7 +136,7 @@ def _wait_may_be_over(scene: CollectiveScene, found: Localized) -> bool:
     return any(_has_arrived(g, moved, waiting) for g in scene.groups)
 
 
-def _waits(scene: CollectiveScene, rank: Rank) -> bool:
+def _waits(scene: WaitGraph, rank: Rank) -> bool:
     return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in scene.groups_of(rank.number))
 
 
@@ -158,13 +158,13 @@ def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bo
 # -- excuses that hold whatever the rule -------------------------------------------------------------------------------
 
 
-def _with_excuses(scene: CollectiveScene, found: Localized) -> Localized:
+def _with_excuses(scene: WaitGraph, found: Localized) -> Localized:
     if found.failure_class == "hang" and not any(r.is_stopped for r in scene.ranks.values()):
         return replace(found, excused=found.excused or _awaits_way_back(scene) or _all_await_input(scene))
     return found
 
 
-def _awaits_way_back(scene: CollectiveScene) -> bool:
+def _awaits_way_back(scene: WaitGraph) -> bool:
     """Return whether a rank is still getting back to its step, which may take any time."""
     longest_ms = max((r.sight.quiet_ms for r in scene.ranks.values()), default=0)
 
@@ -177,7 +177,7 @@ def _awaits_way_back(scene: CollectiveScene) -> bool:
     return any(r.sight.on_way_back and advances(r) for r in scene.ranks.values())
 
 
-def _all_await_input(scene: CollectiveScene) -> bool:
+def _all_await_input(scene: WaitGraph) -> bool:
     """Return whether all ranks may be waiting for the first batch of an epoch, in a loader that never ends."""
     return bool(scene.ranks) and all(
         r.auto and r.phase == "loader" and r.sight.quiet_ms < SLOW_LEAST_MS for r in scene.ranks.values()
@@ -187,7 +187,7 @@ def _all_await_input(scene: CollectiveScene) -> bool:
 # -- (a) stopped ------------------------------------------------------------------------------------------------------
 
 
-def _stopped(scene: CollectiveScene, *, direct: bool) -> Localized | None:
+def _stopped(scene: WaitGraph, *, direct: bool) -> Localized | None:
     """Name stopped processes. With ``direct``: only those that are behind or whose progress is unknown."""
     stopped = [r for r in scene.ranks.values() if r.is_stopped]
     if direct:
@@ -202,7 +202,7 @@ def _stopped(scene: CollectiveScene, *, direct: bool) -> Localized | None:
 # -- (b) desync -------------------------------------------------------------------------------------------------------
 
 
-def _desync(scene: CollectiveScene) -> Localized | None:
+def _desync(scene: WaitGraph) -> Localized | None:
     for group in scene.groups:
         for number, marks in _by_number(group):
             if len({_kind(m) for m in marks.values()}) > 1:
@@ -210,7 +210,7 @@ def _desync(scene: CollectiveScene) -> Localized | None:
     return None
 
 
-def _uneven_steps(scene: CollectiveScene) -> Localized | None:
+def _uneven_steps(scene: WaitGraph) -> Localized | None:
     """Name ranks at different optimizer steps. Only after an alarm: otherwise uneven steps mean nothing."""
     for group in scene.groups if scene.alarm else ():
         uneven = _first_uneven(group)
@@ -252,7 +252,7 @@ def _kind(mark: OpMark) -> tuple[str, str]:
 
 
 def _desync_of(
-    scene: CollectiveScene, group: GroupProgress, number: int, marks: Mapping[int, OpMark], *, steps: bool
+    scene: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, OpMark], *, steps: bool
 ) -> Localized:
     signatures: dict[int, object] = {rank: m.step if steps else _kind(m) for rank, m in marks.items()}
     majority, count = Counter(signatures.values()).most_common(1)[0]
@@ -302,7 +302,7 @@ def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
 # -- (c) wait-for -----------------------------------------------------------------------------------------------------
 
 
-def _blocking_ranks(scene: CollectiveScene) -> Localized | None:
+def _blocking_ranks(scene: WaitGraph) -> Localized | None:
     waits = {n: scene.waits_for(n) for n in scene.ranks}
     behind = _behind(scene, waits)
     roots = [r for r in behind if not waits[r.number] and not _waits_elsewhere(scene, r.number)]
@@ -322,20 +322,20 @@ def _blocking_ranks(scene: CollectiveScene) -> Localized | None:
     )
 
 
-def _others_go_on(scene: CollectiveScene, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
+def _others_go_on(scene: WaitGraph, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
     """Return whether no rank waits and others have just made progress: the roots may have been observed earlier."""
     moved = (r not in roots and 2 * r.sight.quiet_ms < r.timeout_ms for r in scene.ranks.values())
     return not any(waits.values()) and any(moved)
 
 
-def _behind(scene: CollectiveScene, waits: Mapping[int, set[int]]) -> list[Rank]:
+def _behind(scene: WaitGraph, waits: Mapping[int, set[int]]) -> list[Rank]:
     """Return the ranks that are waited for; if there are none, all ranks that entered fewer operations."""
     behind = [r for n, r in scene.ranks.items() if scene.is_behind(n)]
     blocking = {b for others in waits.values() for b in others}
     return [r for r in behind if r.number in blocking] or behind
 
 
-def _excused(scene: CollectiveScene, roots: Sequence[Rank]) -> bool:
+def _excused(scene: WaitGraph, roots: Sequence[Rank]) -> bool:
     """Return whether all roots are within their own timeout and the other ranks may still wait for them."""
     if not roots or any(r.is_quiet for r in roots):
         return False
@@ -348,14 +348,14 @@ def _patience_ms(rank: Rank) -> int:
     return max(MAX_EXCUSES * rank.timeout_ms, AUTO_EXCUSE_MS if rank.auto else 0)
 
 
-def _waits_elsewhere(scene: CollectiveScene, rank: int) -> bool:
+def _waits_elsewhere(scene: WaitGraph, rank: int) -> bool:
     """Return whether the rank waits in a collective of a group in which it is not behind."""
     return scene.ranks[rank].is_waiting_inside and any(
         g.is_waiting(rank) and not g.is_behind(rank) for g in scene.groups_of(rank)
     )
 
 
-def _waiting_roots(scene: CollectiveScene) -> Localized | None:
+def _waiting_roots(scene: WaitGraph) -> Localized | None:
     """Handle the case that all ranks that are behind wait themselves: in a cycle, or in a group where none returns."""
     waits = {n: scene.waits_for(n) for n in scene.ranks}
     behind = _behind(scene, waits)
@@ -402,7 +402,7 @@ def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
 # -- the rest ---------------------------------------------------------------------------------------------------------
 
 
-def _only_rank(scene: CollectiveScene) -> Localized | None:
+def _only_rank(scene: WaitGraph) -> Localized | None:
     if len(scene.ranks) != 1 or scene.unheard or scene.silent_nodes:
         return None
     rank = next(iter(scene.ranks.values()))
@@ -411,7 +411,7 @@ def _only_rank(scene: CollectiveScene) -> Localized | None:
     return _hang("attributed", [rank], activity_text(rank))
 
 
-def _silent_nodes(scene: CollectiveScene) -> Localized | None:
+def _silent_nodes(scene: WaitGraph) -> Localized | None:
     if not scene.silent_nodes:
         return None
     return _hang(
@@ -419,7 +419,7 @@ def _silent_nodes(scene: CollectiveScene) -> Localized | None:
     )
 
 
-def _none_returns(scene: CollectiveScene) -> Localized | None:
+def _none_returns(scene: WaitGraph) -> Localized | None:
     for group in scene.groups:
         inside = [n for n in group.entered if group.is_waiting(n)]
         if inside and len(inside) == len(group.entered):
@@ -432,7 +432,7 @@ def _none_returns(scene: CollectiveScene) -> Localized | None:
     return None
 
 
-def _quiet_ranks(scene: CollectiveScene) -> Localized:
+def _quiet_ranks(scene: WaitGraph) -> Localized:
     ranks = list(scene.ranks.values())
     quiet = [r for r in ranks if r.is_quiet]
     moving = [r for r in ranks if r.makes_progress]
@@ -460,7 +460,7 @@ def _quiet_ranks(scene: CollectiveScene) -> Localized:
     return _hang("inconclusive", [], "; ".join([quiet_text(scene), *words]))
 
 
-def _progress_text(scene: CollectiveScene) -> str:
+def _progress_text(scene: WaitGraph) -> str:
     group = scene.default
     if group is None or group.highest == 0:
         return ""
@@ -482,7 +482,7 @@ def _hang(
     return Localized(failure_class="hang", verdict=verdict, suspects=suspects, detail=_bounded(detail), excused=excused)
 
 
-def _unheard_suspects(scene: CollectiveScene) -> list[Suspect]:
+def _unheard_suspects(scene: WaitGraph) -> list[Suspect]:
     return [Suspect(node_id=node_id, rank=rank) for rank, node_id in sorted(scene.unheard.items())]
 
 

@@ -81,7 +81,7 @@ class Rank:
         return f"rank {self.number} on {self.node_id}"
 
 
-class CollectiveScene:
+class WaitGraph:
     """All reported ranks and the process groups that they share."""
 
     def __init__(self, sightings: Iterable[Sighting], unheard: Mapping[str, Sequence[int]]) -> None:
@@ -177,7 +177,7 @@ class GroupProgress:
 # -- words ------------------------------------------------------------------------------------------------------------
 
 
-def missing_operation(scene: CollectiveScene, rank: Rank) -> str:
+def missing_operation(scene: WaitGraph, rank: Rank) -> str:
     """Describe the operation that the rank has not entered, and the ranks that wait in it."""
     group = next((g for g in (scene.default, *scene.groups) if g is not None and g.is_behind(rank.number)), None)
     if group is None:
@@ -214,15 +214,15 @@ def program_line(stack: Sequence[str]) -> str:
     return (own or list(stack))[-1].strip()[:200]
 
 
-def silent_nodes_text(scene: CollectiveScene) -> str:
+def silent_nodes_text(scene: WaitGraph) -> str:
     return f"; no report from {', '.join(scene.silent_nodes)}" if scene.silent_nodes else ""
 
 
-def quiet_text(scene: CollectiveScene) -> str:
+def quiet_text(scene: WaitGraph) -> str:
     return f"no progress for {seconds(max((r.sight.quiet_ms for r in scene.ranks.values()), default=0))}"
 
 
-def rank_names(scene: CollectiveScene, ranks: Sequence[int]) -> str:
+def rank_names(scene: WaitGraph, ranks: Sequence[int]) -> str:
     shown = [scene.ranks[r].named for r in ranks[:MAX_NAMED]]
     more = f" and {len(ranks) - MAX_NAMED} more" if len(ranks) > MAX_NAMED else ""
     return ", ".join(shown[:-1]) + (" and " if len(shown) > 1 else "") + shown[-1] + more

@@ -12,7 +12,7 @@ import pytest
 
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from tests import leaks
 
@@ -34,7 +34,7 @@ def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Itera
 
         monkeypatch.setattr(kind, method, noting)
 
-    after(Pulse, "__init__", pulses.append)
+    after(Heartbeat, "__init__", pulses.append)
     after(Membership, "__init__", memberships.append)
     after(Replicas, "__init__", replicas.append)
     after(GlooGroup, "__init__", groups.add)

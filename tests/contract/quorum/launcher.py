@@ -34,7 +34,7 @@ from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.healing.loop_start import LoopStart
-from lmres.quorum.healing.receiver import Begun, Follower, LogMemory
+from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.worker import WITHOUT_VAULT, set_up_log
@@ -64,7 +64,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
     loop_start = LoopStart(engine, shared, slot, replicas.first_results)
     give(engine, replicas, loop_start.at_boundary)
-    follower = Follower(engine, replicas, membership, memory, Begun(shared), loop_start)
+    follower = HealReceiver(engine, replicas, membership, memory, Begun(shared), loop_start)
     received: list[StorageWeakRef] = []
     allocate = follower._allocate
 

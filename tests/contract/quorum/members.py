@@ -16,7 +16,7 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, Units
 from lmres.quorum.epoch import Replica
-from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from tests.memory_store import MemoryStore
 
@@ -63,7 +63,7 @@ class Members:
 
     def __init__(self, ranks: int = 1) -> None:
         self.ranks = ranks
-        self.store, self.pulse = MemoryStore(), Pulse("127.0.0.1")
+        self.store, self.pulse = MemoryStore(), Heartbeat("127.0.0.1")
         self._created: list[tuple[Membership, Replicas]] = []
 
     def __enter__(self) -> Members:

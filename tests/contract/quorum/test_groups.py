@@ -34,7 +34,7 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import Epoch, Holds, Replica
 from lmres.quorum.healing.sender import give
-from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.store.api import Put, Range, Txn
@@ -226,7 +226,7 @@ def test_a_failing_store_does_not_hold_up_the_training() -> None:
 
 def test_the_last_member_deletes_the_records_of_a_run() -> None:
     """Else the next run with this name would take itself for a late part of the last one, if the store is etcd."""
-    store, pulse = MemoryStore(), Pulse("127.0.0.1")
+    store, pulse = MemoryStore(), Heartbeat("127.0.0.1")
     members = [
         Membership(
             store.clone(),
@@ -248,7 +248,7 @@ def test_the_last_member_deletes_the_records_of_a_run() -> None:
 
 
 def test_the_keys_of_old_epochs_are_deleted() -> None:
-    store, pulse = MemoryStore(), Pulse("127.0.0.1")
+    store, pulse = MemoryStore(), Heartbeat("127.0.0.1")
     me = Replica(slot=0, life="a", pulses=(pulse.address,))
     member = Membership(store.clone(), "/epoch", me, rank=0, timeout_s=30.0, groups="/groups/")
     number = member.join().number
@@ -263,7 +263,7 @@ def test_the_keys_of_old_epochs_are_deleted() -> None:
 
 def test_members_join_and_a_dead_one_is_removed() -> None:
     store = MemoryStore()
-    pulses = [Pulse("127.0.0.1") for _ in range(3)]
+    pulses = [Heartbeat("127.0.0.1") for _ in range(3)]
     members = []
     for slot, pulse in enumerate(pulses):
         me = Replica(slot=slot, life=uuid.uuid4().hex, pulses=(pulse.address,))
@@ -314,7 +314,7 @@ def test_members_wait_for_what_comes_after_the_newest_change() -> None:
 
 
 def test_a_process_is_alive_while_a_call_holds_the_interpreter() -> None:
-    pulse = Pulse("127.0.0.1")
+    pulse = Heartbeat("127.0.0.1")
     host, _, port = pulse.address.partition(" ")
     with socket.create_connection((host, int(port)), 30) as watcher:
         for _ in range(3):

@@ -25,8 +25,8 @@ from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Epoch, Holds, Standing
-from lmres.quorum.healing.receiver import Follower, LogMemory
+from lmres.quorum.epoch import Epoch, Holds, MemberProgress
+from lmres.quorum.healing.receiver import HealReceiver, LogMemory
 from lmres.quorum.healing.sender import ForNewcomer
 from lmres.quorum.membership.membership import Membership
 from tests.contract.quorum.members import Members
@@ -186,7 +186,7 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
 def test_a_member_that_can_not_give_its_state_goes_on(has_ended: threading.Event) -> None:
     """Else it would end, and then the next one that gives its state to the newcomer."""
 
-    def fail(newcomer: Standing, far: bool) -> NoReturn:
+    def fail(newcomer: MemberProgress, far: bool) -> NoReturn:
         raise TypeError("can not be pickled")
 
     check_newcomer_is_removed(has_ended, state=fail)
@@ -306,7 +306,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
     """The replica that trained is lost while this one repeats its loop, and the state in a vault is older."""
     engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), resume_step=450, steps=500, roots=())
     here: Any = SimpleNamespace(log_bytes=9, take_part=print)
-    follower = Follower(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
+    follower = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
     follower._has_state = True
     with pytest.raises(SystemExit):
         assert follower.is_over
@@ -315,7 +315,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
 
 def test_a_newcomer_reads_each_part_of_the_log_once() -> None:
     memory, anything = LogMemory(), SimpleNamespace(note=print)
-    follower = Follower(anything, anything, anything, memory, anything, None)  # type: ignore[arg-type]
+    follower = HealReceiver(anything, anything, anything, memory, anything, None)  # type: ignore[arg-type]
     for first, present in ((0, 3), (3, 3), (3, 5)):
         log = ResumeJournal(bytearray(1 << 10))
         for step in range(first, present):
@@ -341,7 +341,7 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
     membership: Any = SimpleNamespace(join=lambda: Epoch(number=1, members=()))
     has_begun: Any = SimpleNamespace(note=print)
     with pytest.raises(SystemExit):
-        Follower(engine, here, membership, LogMemory(), has_begun, None).open()  # type: ignore[arg-type]
+        HealReceiver(engine, here, membership, LogMemory(), has_begun, None).open()  # type: ignore[arg-type]
     assert asked == [2]
 
 

@@ -27,7 +27,7 @@ from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import Epoch, Holds, Replica
 from lmres.quorum.manager import Manager
-from lmres.quorum.membership.heartbeat import Pulse
+from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from tests.contract.quorum.members import Lane, Members, replicas_in
 from tests.contract.quorum.test_groups import on_all
@@ -225,7 +225,7 @@ def test_all_replicas_know_the_same_contributors() -> None:
 
 def test_a_rank_may_still_save_when_the_others_of_its_replica_have_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "_exit", sys.exit)
-    store, pulse = MemoryStore(), Pulse("127.0.0.1")
+    store, pulse = MemoryStore(), Heartbeat("127.0.0.1")
     me = Replica(slot=0, life="me", pulses=(pulse.address, pulse.address))
     members = [Membership(store.clone(), "/epoch", me, rank=rank, timeout_s=30.0) for rank in range(2)]
     ranks = [

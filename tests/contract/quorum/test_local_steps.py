@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.registry import WeakRegistry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent.local_steps import LocalSteps
@@ -24,9 +24,9 @@ def linear() -> torch.nn.Linear:
     return layer
 
 
-def models_of(*models: torch.nn.Module) -> Living:
+def models_of(*models: torch.nn.Module) -> WeakRegistry:
     """Return these as what the program has used."""
-    found = Living()
+    found = WeakRegistry()
     for model in models:
         found.use(model, 0)
     return found
@@ -67,7 +67,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
 
         runs = []
         for _ in range(2):
-            engine: Any = SimpleNamespace(roots=Living())
+            engine: Any = SimpleNamespace(roots=WeakRegistry())
             runs.append((engine, LocalSteps(engine, replicas_in(group), "diloco", 2)))
         kept, dropped = linear(), [linear()]
         complete = train(*runs[0], kept, 0)
@@ -87,7 +87,7 @@ def test_one_rank_may_have_called_another_model_first() -> None:
     """Some programs print a summary on rank 0. It calls the model before DDP makes its parameters equal."""
 
     def work(group: GlooGroup) -> float:
-        engine: Any = SimpleNamespace(roots=Living())
+        engine: Any = SimpleNamespace(roots=WeakRegistry())
         steps, bare = LocalSteps(engine, replicas_in(group), "diloco", 2), linear()
         if group.rank == 0:
             engine.roots.use(bare, 0)

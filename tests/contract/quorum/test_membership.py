@@ -16,7 +16,7 @@ import pytest
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
 from lmres.quorum.epoch import Epoch, Replica, joined
-from lmres.quorum.membership.heartbeat import Pulse, PulseWatch
+from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatWatch
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.store.api import Put, Txn, TxnResult
@@ -36,7 +36,7 @@ def write(store: MemoryStore, epoch: Epoch) -> None:
 
 def test_a_replica_with_fewer_processes_is_refused() -> None:
     """For example because one GPU of its host is gone. Some ranks of the others would have no partner there."""
-    store, pulse = MemoryStore(), Pulse(HOST)
+    store, pulse = MemoryStore(), Heartbeat(HOST)
     whole = member(store, Replica(slot=0, life="whole", pulses=(pulse.address, pulse.address)), rank=1)
     whole.join()
     small = member(store, Replica(slot=1, life="small", pulses=(pulse.address,)))
@@ -47,7 +47,7 @@ def test_a_replica_with_fewer_processes_is_refused() -> None:
 
 
 def test_a_dead_replica_with_fewer_processes_is_removed() -> None:
-    store, pulse, dead = MemoryStore(), Pulse(HOST), Pulse(HOST)
+    store, pulse, dead = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
     dead.close()
     write(store, joined(None, Replica(slot=1, life="dead", pulses=(dead.address,))))
     whole = member(store, Replica(slot=0, life="whole", pulses=(pulse.address, pulse.address)), rank=1)
@@ -58,7 +58,7 @@ def test_a_dead_replica_with_fewer_processes_is_removed() -> None:
 
 def test_a_new_replica_at_the_address_of_the_last_one_is_watched() -> None:
     """With ``ports``, it may get the same port."""
-    store, pulse, other = MemoryStore(), Pulse(HOST), Pulse(HOST)
+    store, pulse, other = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
     here = member(store, Replica(slot=0, life="here", pulses=(pulse.address,)))
     epoch = here.join()
     for life in ("before", "new"):
@@ -73,7 +73,7 @@ def test_a_new_replica_at_the_address_of_the_last_one_is_watched() -> None:
 def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """After others have written there, several members restore what they know, and some know only an older epoch."""
     monkeypatch.setattr(Membership, "_follow", lambda self, store: None)
-    store, pulse = MemoryStore(), Pulse(HOST)
+    store, pulse = MemoryStore(), Heartbeat(HOST)
     first, second = (member(store, Replica(slot=s, life=f"{s}", pulses=(pulse.address,))) for s in range(2))
     older = first.join()
     newest = second.join()
@@ -88,7 +88,7 @@ def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatc
 
 def test_a_late_answer_of_the_store_causes_no_new_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """This process joins while its thread still waits for an answer with the epoch before."""
-    store, pulse = MemoryStore(), Pulse(HOST)
+    store, pulse = MemoryStore(), Heartbeat(HOST)
     write(store, joined(None, Replica(slot=1, life="other", pulses=(pulse.address,))))
     late, has_read, has_joined = store.clone(), threading.Event(), threading.Event()
 
@@ -118,8 +118,8 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
         return connect(*args)
 
     monkeypatch.setattr(socket, "create_connection", fail_once)
-    pulse, reasons = Pulse(HOST), queue.Queue[str]()
-    watch = PulseWatch(pulse.address, 30.0, reasons.put)
+    pulse, reasons = Heartbeat(HOST), queue.Queue[str]()
+    watch = HeartbeatWatch(pulse.address, 30.0, reasons.put)
     wait_until("a connection", lambda: watch._connection is not None)
     assert reasons.empty()
     pulse.close()
@@ -160,7 +160,7 @@ class Lossy(MemoryStore):
 
 def test_a_standby_takes_a_place_although_a_request_is_lost() -> None:
     """The host that it replaces may have had the member of etcd that the standby used."""
-    store, pulse = Lossy(), Pulse(HOST)
+    store, pulse = Lossy(), Heartbeat(HOST)
     active = Membership(
         store.clone(), "/epoch", Replica(slot=-1, life="active", pulses=(pulse.address,)), rank=0, timeout_s=30.0
     )
@@ -180,7 +180,7 @@ def test_a_standby_takes_a_place_although_a_request_is_lost() -> None:
 def test_a_process_without_an_agent_ends_if_the_store_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """So does a standby: its agent has not started the run of a replica yet."""
     monkeypatch.setattr(os, "_exit", sys.exit)
-    store, pulse = Lossy(), Pulse(HOST)
+    store, pulse = Lossy(), Heartbeat(HOST)
     here = Membership(
         store, "/epoch", Replica(slot=0, life="a", pulses=(pulse.address,)), rank=0, timeout_s=30.0, lost_after_s=0.1
     )
@@ -217,7 +217,7 @@ def test_a_process_without_an_agent_ends_if_there_is_another_store(monkeypatch: 
         codes.put(code)
 
     monkeypatch.setattr(os, "_exit", end)
-    store, pulse = Replaced(), Pulse(HOST)
+    store, pulse = Replaced(), Heartbeat(HOST)
     me = Replica(slot=0, life="a", pulses=(pulse.address,))
     here = Membership(store, "/epoch", me, rank=0, timeout_s=30.0, groups="/groups/", lost_after_s=60.0)
     number = here.join().number

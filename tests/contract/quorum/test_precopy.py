@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.registry import WeakRegistry
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing import digests, precopy, updates
@@ -62,7 +62,7 @@ def test_replicas_that_are_too_few_send_their_state_at_once(tmp_path: Path, monk
         (2, "1 updates:UpdateTarget.apply 2 fails"),
         (2, "0 updates:UpdateSource.update 2 fails"),
         (3, "0 updates:UpdateSource.update 2 dies"),
-        (3, "0 sender:Giver.digests 1 dies"),
+        (3, "0 sender:HealSender.digests 1 dies"),
     ],
 )
 def test_a_failure_within_a_precopy_harms_no_other_replica(
@@ -157,7 +157,7 @@ def test_updates_make_the_steps_of_torchs_optimizers(
         each[1].step()
     assert is_repeatable(optimizer)
     repeating.register_step_pre_hook(lambda *args: pytest.fail("the program has noticed a step"))
-    living, source = Living(), UpdateSource()
+    living, source = WeakRegistry(), UpdateSource()
     number, target, completes = living.use(repeating, 0), UpdateTarget(living), []
     for step in range(16):
         backward(model, optimizer, step)
@@ -192,7 +192,7 @@ def test_the_first_tensors_of_a_parcel_can_be_used_while_the_others_arrive(monke
                 piece.zero_()
             transport.send(group, 1, copy)
             return []
-        incoming = transport.IncomingParcel(group, 0, memory=torch.zeros(1 << 17, dtype=torch.uint8))
+        incoming = transport.IncomingObject(group, 0, memory=torch.zeros(1 << 17, dtype=torch.uint8))
         tensors, are_equal = incoming.content(), []
         for tensor, wanted in zip(tensors[:-1], sent, strict=False):
             incoming.wait([tensor])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.protocol.certify import NOT_FINITE, Certifier, Covered, Print, Replayed, ReplicaMismatch
+from lmres.gemini.protocol.certify import NOT_FINITE, Certifier, Covered, Replayed, ReplicaMismatch, StateDigest
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.watermark import Hub, VaultReport
 
@@ -53,7 +53,7 @@ class Group:
                     seen=frozenset({at}),
                     floor=step,
                     ranks=(rank,),
-                    prints={at: {rank: Print(layout=layout, digest=digest, finite=finite)}},
+                    prints={at: {rank: StateDigest(layout=layout, digest=digest, finite=finite)}},
                     replays=((rank, replay[rank]),) if replay is not None and rank in replay else (),
                     room=room,
                 )
@@ -220,7 +220,7 @@ def test_a_rank_that_is_not_finite_while_its_replicas_are_is_wrong(ranks: int) -
     group = Group(ranks)
     group.step(1)
     for rank, name in enumerate(group.names):
-        said = Print(layout="l", digest=NOT_FINITE if rank == 1 else "d2", finite=rank != 1)
+        said = StateDigest(layout="l", digest=NOT_FINITE if rank == 1 else "d2", finite=rank != 1)
         whole = frozenset({key(2)}) if rank != 1 else frozenset()
         group.hub.report(
             VaultReport(node_id=name, whole=whole, seen=whole, floor=1, ranks=(rank,), prints={key(2): {rank: said}})
@@ -233,7 +233,7 @@ def test_if_no_rank_is_finite_the_program_causes_it() -> None:
     group = Group(2)
     group.step(1)
     for rank, name in enumerate(group.names):
-        prints = {key(2): {rank: Print(layout="l", digest=NOT_FINITE, finite=False)}}
+        prints = {key(2): {rank: StateDigest(layout="l", digest=NOT_FINITE, finite=False)}}
         group.hub.report(VaultReport(node_id=name, floor=1, ranks=(rank,), prints=prints))
     assert group.findings() == []
 
@@ -341,7 +341,7 @@ def test_only_ranks_that_agreed_are_reported_as_covered() -> None:
 def test_a_rank_with_other_tensors_is_no_replica_any_more() -> None:
     group = Group()
     group.replayed(1, 0)
-    prints = {rank: Print(layout="more" if rank == 0 else "l", digest=f"d{rank == 0}") for rank in range(3)}
+    prints = {rank: StateDigest(layout="more" if rank == 0 else "l", digest=f"d{rank == 0}") for rank in range(3)}
     for rank, name in enumerate(group.names):
         group.hub.report(
             VaultReport(
@@ -493,7 +493,7 @@ def test_strangers_do_not_count(ranks: int) -> None:
     group = Group(ranks)
     group.step(1)
     before = group.hub.verdict()
-    prints = {key(2): {9: Print(layout="l", digest="x")}}
+    prints = {key(2): {9: StateDigest(layout="l", digest="x")}}
     assert group.hub.report(VaultReport(node_id="stranger", ranks=(9,), prints=prints)) == before
 
 

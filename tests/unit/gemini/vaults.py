@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from lmres.gemini.protocol.certify import Certifier, Print, Replayed
+from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
 
@@ -107,13 +107,13 @@ class Vault:
     def _compared(self) -> dict[str, Any]:
         if self.first_rank is None:
             return {}
-        prints: dict[Key, dict[int, Print]] = {}
+        prints: dict[Key, dict[int, StateDigest]] = {}
         replays = []
         for i, buffers in enumerate(self.slots):
             rank = self.first_rank + i
             for key in buffers.keys:
                 if key is not None and (self.verdict.safe is None or key >= self.verdict.safe):
-                    prints.setdefault(key, {})[rank] = Print(layout="l", digest=str(key))
+                    prints.setdefault(key, {})[rank] = StateDigest(layout="l", digest=str(key))
             step = self.step[i] // REPLAY_EVERY * REPLAY_EVERY
             part = self.step[i] // REPLAY_EVERY % PARTS
             replays.append((rank, Replayed(step=step, part=part, parts=PARTS, what=f"part {part}", digest=str(step))))

@@ -12,9 +12,9 @@ from lmres.quorum.epoch import (
     Epoch,
     HandOver,
     Holds,
+    MemberProgress,
     PreCopy,
     Replica,
-    Standing,
     StateLost,
     agree,
     asked_to_leave,
@@ -42,8 +42,8 @@ def epoch(*slots: int, number: int = 1) -> Epoch:
     return Epoch(number=number, members=tuple(replica(slot) for slot in slots))
 
 
-def standing(*finished: int, holds: Holds = Holds.TRAINED, can_give: bool = False) -> Standing:
-    return Standing(holds=holds, can_give=can_give, step=7, finished=finished)
+def standing(*finished: int, holds: Holds = Holds.TRAINED, can_give: bool = False) -> MemberProgress:
+    return MemberProgress(holds=holds, can_give=can_give, step=7, finished=finished)
 
 
 # -- the next epoch ----------------------------------------------------------------------------------------------------
@@ -183,13 +183,13 @@ def test_a_newcomer_waits_while_no_member_can_give_its_state() -> None:
 
 
 def test_a_newcomer_that_repeats_its_loop_gets_nothing_now() -> None:
-    away = Standing(holds=Holds.AWAY, can_give=True, step=3, finished=(0,), log_bytes=9)
+    away = MemberProgress(holds=Holds.AWAY, can_give=True, step=3, finished=(0,), log_bytes=9)
     agreed = agree([standing(5, can_give=True), away, standing(0, holds=Holds.NOTHING)])
     assert (agreed.present, agreed.giver, agreed.receivers, agreed.far) == ((0, 2), 0, (2,), ())
 
 
-TRAINS = Standing(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
-ASKS = Standing(holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), log_bytes=9, precopy=PreCopy.READY)
+TRAINS = MemberProgress(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
+ASKS = MemberProgress(holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), log_bytes=9, precopy=PreCopy.READY)
 
 
 def test_one_near_newcomer_gets_a_precopy_from_a_member_that_sends_none() -> None:
@@ -222,7 +222,7 @@ def test_all_begin_with_the_state_of_the_first() -> None:
 
 
 def test_replicas_that_begin_alike_may_have_loaded_different_checkpoints() -> None:
-    first, newest = (Standing(holds=Holds.ALIKE, can_give=True, step=step, finished=(0,)) for step in (20, 30))
+    first, newest = (MemberProgress(holds=Holds.ALIKE, can_give=True, step=step, finished=(0,)) for step in (20, 30))
     assert agree([first, newest, first]) == Agreement(hand_overs=(), present=(0, 1, 2), giver=1, receivers=(0, 2))
 
 
@@ -234,7 +234,7 @@ def test_a_lost_state_is_an_error() -> None:
 # -- many interrupted units --------------------------------------------------------------------------------------------
 
 
-def play(seed: int, meet: Callable[[Sequence[Standing]], Agreement]) -> bool:
+def play(seed: int, meet: Callable[[Sequence[MemberProgress]], Agreement]) -> bool:
     """Train with random deaths and newcomers. Return whether all living replicas have the same results in the end.
 
     A unit's result depends on who took part, so doing it again gives another one.
@@ -260,7 +260,7 @@ def play(seed: int, meet: Callable[[Sequence[Standing]], Agreement]) -> bool:
                 return True  # all that had the state are gone, which is another story
             agreed = meet(
                 [
-                    Standing(
+                    MemberProgress(
                         holds=Holds.NOTHING if slot in newcomers else Holds.TRAINED,
                         can_give=chance.random() < 0.5,
                         step=0,
@@ -293,7 +293,7 @@ def test_the_results_of_all_replicas_are_equal() -> None:
 def test_the_game_finds_replicas_that_only_repeat_what_failed() -> None:
     """The obvious rule, that a replica repeats what it lacks, mixes results."""
 
-    def naive(standings: Sequence[Standing]) -> Agreement:
+    def naive(standings: Sequence[MemberProgress]) -> Agreement:
         agreed = agree(standings)
         return Agreement(hand_overs=(), present=agreed.present, giver=agreed.giver, receivers=agreed.receivers)
 
@@ -301,8 +301,8 @@ def test_the_game_finds_replicas_that_only_repeat_what_failed() -> None:
 
 
 def test_a_replica_that_needs_a_step_of_its_own_gets_only_the_log() -> None:
-    trained = Standing(holds=Holds.TRAINED, can_give=True, step=20, finished=(7,))
-    newcomer = Standing(holds=Holds.NOTHING, can_give=True, step=20, finished=(0,), log_bytes=9, needs_step=True)
+    trained = MemberProgress(holds=Holds.TRAINED, can_give=True, step=20, finished=(7,))
+    newcomer = MemberProgress(holds=Holds.NOTHING, can_give=True, step=20, finished=(0,), log_bytes=9, needs_step=True)
     agreed = agree([trained, newcomer])
     assert (agreed.giver, agreed.far, agreed.receivers, agreed.present) == (0, (1,), (), (0,))
     assert agreed.owes_step

@@ -33,7 +33,7 @@ from lmres.adapters import frameworks
 from lmres.adapters.capture.rng import Noted, is_generator, kept_rng, set_rng, unpack
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.registry import WeakRegistry
 
 REAL_DELIVERIES = 4
 KEPT_ITERATORS = 64
@@ -104,7 +104,7 @@ class Loaders:
         self.live: dict[int, LiveIterator] = {}
         self.wanted: dict[int, dict[str, Any]] = {}
         self._engine = engine
-        self._used = Living()
+        self._used = WeakRegistry()
         self._batches: dict[Any, Any] = {}
         self.keeping = False
         """``itertools.cycle`` stores the batches of the next iterator."""

@@ -18,7 +18,7 @@ from torch.compiler import is_compiling
 
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.wrap import is_layer, layer, stand_in
-from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.resume.tuning import settings_of
 from lmres.adapters.resume.variables.frames import is_program
 
@@ -30,7 +30,7 @@ def install(engine: ResumeEngine) -> None:
         _register(engine, kind, engine.schedulers)
 
 
-def _register(engine: ResumeEngine, kind: Any, living: Living) -> None:
+def _register(engine: ResumeEngine, kind: Any, living: WeakRegistry) -> None:
     """Add each new object of this class to the engine's ones."""
     make = kind.__init__
 

@@ -24,7 +24,7 @@ _MAX_EARLY = 4096
 _MAX_ANCHORS = 8
 
 
-class HubSeat:
+class CoordinatorLink:
     """The hub, or the connection to it.
 
     ``on_verdict`` gets each new verdict, and whether the gate or an interval changed.

@@ -30,7 +30,7 @@ class PartHolder:
 _Reply: TypeAlias = list[tuple[str, PartHolder]]
 
 
-class Whereabouts:
+class PartLocator:
     """Asks the vaults when it is first needed, and waits at most ``ASK_S`` for their answers. Any thread."""
 
     def __init__(

@@ -71,7 +71,7 @@ class _HeldRank:
         self.alike = True  # whether local ranks have the same shared part, as far as is known
 
 
-class PeerCopies:
+class CopyReceiver:
     """All copies for other vaults. ``local_passed``: returns whether no local rank can still seal a step."""
 
     def __init__(

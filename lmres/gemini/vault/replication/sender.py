@@ -42,7 +42,7 @@ class _ReplicaPeer:
         return key in self.held.get(rank, ())
 
 
-class Replicator:
+class CopySender:
     """Has snapshots copied to other vaults. ``sealed_copies``: returns the snapshots that are readable here."""
 
     def __init__(

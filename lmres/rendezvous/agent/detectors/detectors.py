@@ -1,7 +1,7 @@
 """All parts of a node that find failures without a crash, and pass them on as evidence.
 
-- ``Scouting``: hangs and stragglers, from the workers' progress pages.
-- ``Fitness``: the health of the host.
+- ``HangMonitor``: hangs and stragglers, from the workers' progress pages.
+- ``HealthMonitor``: the health of the host.
 - The vaults: states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
 
 Without a policy, or with ``detection.enabled: false``, all methods do nothing.
@@ -16,9 +16,9 @@ from typing import Any
 
 from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.detectors.hang_monitor import Scouting, in_place_of_slow
-from lmres.rendezvous.agent.detectors.health_monitor import Fitness
-from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor, in_place_of_slow
+from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
+from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
@@ -32,7 +32,7 @@ CLOSE_S = 2.0
 
 
 class Detectors:
-    def __init__(self, context: AgentContext, crew: Crew) -> None:
+    def __init__(self, context: AgentContext, crew: WorkerGroup) -> None:
         self._context = context
         self._policy = context.policy
         self._agent = context.agent
@@ -40,8 +40,8 @@ class Detectors:
         self._corruption: queue.SimpleQueue[tuple[int, Mapping[str, Any]]] = queue.SimpleQueue()
         self._judge_works = True
         self._on = context.attach and context.policy.detection.enabled
-        self._fitness = Fitness(context, crew) if self._on else None
-        self._scouting: Scouting | None = None
+        self._fitness = HealthMonitor(context, crew) if self._on else None
+        self._scouting: HangMonitor | None = None
         self._history = History()
 
     def start(self) -> None:
@@ -63,7 +63,7 @@ class Detectors:
             self._scouting.close()
         ranks = len(plan.active) * self._context.local_world_size
         restores = plan.recovery_step > 0 and self._context.replica is None  # a replica waits for the others
-        self._scouting = Scouting(
+        self._scouting = HangMonitor(
             self._context, self._crew, plan.generation, slot=slot, ranks=ranks, history=self._history, restores=restores
         )
         self._scouting.start()

@@ -29,7 +29,7 @@ from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
-from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.workers.stacks import MAX_WAIT_S, read_stacks
@@ -60,14 +60,14 @@ MAX_ALARM_BYTES = 4 << 20
 shorter. ``LEAST_SIGHTING_BYTES`` is enough for the process groups of eight workers."""
 
 
-class Scouting:
+class HangMonitor:
     """The thread that watches the workers of one generation, and its data. Other threads may call ``look`` and
     ``close`` and use the public attributes."""
 
     def __init__(
         self,
         context: AgentContext,
-        crew: Crew,
+        crew: WorkerGroup,
         generation: int,
         *,
         slot: int,

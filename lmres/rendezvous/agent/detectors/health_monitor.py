@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.records import HostHealth
 from lmres.scout.health.probes.run import CheckedHost, Checks
 from lmres.scout.health.verdict import HealthVerdict, Judge, Reading, Said
@@ -23,8 +23,8 @@ FIRST_S = 10.0
 CLOSE_S = 2.0
 
 
-class Fitness:
-    def __init__(self, context: AgentContext, crew: Crew) -> None:
+class HealthMonitor:
+    def __init__(self, context: AgentContext, crew: WorkerGroup) -> None:
         self._context = context
         self._crew = crew
         self._settings = context.policy.detection.health

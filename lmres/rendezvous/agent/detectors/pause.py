@@ -16,8 +16,8 @@ from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.process import WorkerProcess
 
 
-class Standstill:
-    """Owned by ``Crew``, which shares its lock."""
+class PauseCoordinator:
+    """Owned by ``WorkerGroup``, which shares its lock."""
 
     def __init__(self, context: AgentContext, *, lock: threading.Lock, monitor: WorkerMonitor) -> None:
         self._context = context

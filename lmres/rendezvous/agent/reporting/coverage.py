@@ -13,7 +13,7 @@ from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import UNARMED_MS
-from lmres.rendezvous.agent.worker_group import Crew
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.exposure import Change, Exposure
 from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import Plan, plain_text
@@ -95,7 +95,7 @@ class Coverage:
                 exposure.suspect(reason)
             self._publish()
 
-    def look(self, crew: Crew, keeping: Keeping | None, now_ms: int) -> None:
+    def look(self, crew: WorkerGroup, keeping: Keeping | None, now_ms: int) -> None:
         """Apply the rule. Called after each round."""
         with self._lock:
             plan, exposure, started_ms = self._plan, self._exposure, crew.started_ms
@@ -116,7 +116,7 @@ class Coverage:
             self._report(exposure.look(now_ms, step, keeping, own, is_explained=is_explained))
             self._publish()
 
-    def _absent(self, crew: Crew, age_ms: int, *, is_watched: bool) -> list[int]:
+    def _absent(self, crew: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
         """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""
         is_over = crew.succeeded == crew.generation
         needs_torch = is_watched and self._context.policy.detection.enabled and (is_over or age_ms > UNARMED_MS)

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.phases import Marks
 from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, depth, lowest
 from lmres.rendezvous.protocol.plan import Plan
@@ -122,7 +122,7 @@ class Recoveries:
             self.records = tuple(_with_level(r, now) if r.generation == generation else r for r in self.records)
         self._context.poke()
 
-    def look(self, crew: Crew) -> None:
+    def look(self, crew: WorkerGroup) -> None:
         """Note the times of the attempt, and report it when the new workers have completed their first step."""
         with self._lock:
             attempt, marks, started_ms = self._attempt, self._marks, crew.started_ms

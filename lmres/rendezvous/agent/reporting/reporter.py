@@ -13,7 +13,7 @@ from typing import Any
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.reporting.coverage import Coverage
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
-from lmres.rendezvous.agent.worker_group import Crew, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.records import Keeping
 from lmres.rendezvous.protocol.rounds import End, Note, Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -22,7 +22,7 @@ from lmres.scout.consensus import ranks
 log = logging.getLogger("lmres")
 
 
-class Narrator:
+class AgentReporter:
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._agent = context.agent
@@ -45,7 +45,7 @@ class Narrator:
         unprotected = self._coverage.record
         return self._recoveries.records if unprotected is None else (*self._recoveries.records, unprotected)
 
-    def report(self, outcome: Outcome, crew: Crew, keeping: Keeping | None) -> None:
+    def report(self, outcome: Outcome, crew: WorkerGroup, keeping: Keeping | None) -> None:
         """Report what a round has changed. ``keeping``: the last status of the vault."""
         for note in outcome.notes:
             self._report_note(note)
@@ -62,7 +62,7 @@ class Narrator:
         if outcome.end is not None:
             self._report_end(outcome.end)
 
-    def report_warm(self, outcome: Outcome, crew: Crew, ready: int) -> None:
+    def report_warm(self, outcome: Outcome, crew: WorkerGroup, ready: int) -> None:
         """Report once in a generation that all warm workers are ready, so that the next start is fast."""
         plan = outcome.plan
         if plan is None or self._warm_reported == plan.generation or ready < self._context.local_world_size:
@@ -119,7 +119,7 @@ class Narrator:
             early = self._agent.view.generation == 0
             log.log(logging.WARNING if outcome.alert else logging.INFO if early else logging.DEBUG, "%s", shown)
 
-    def _report_started(self, outcome: Outcome, crew: Crew) -> None:
+    def _report_started(self, outcome: Outcome, crew: WorkerGroup) -> None:
         plan, slot = outcome.plan, outcome.slot
         if crew.started_ms is None or plan is None or slot is None or plan.generation != crew.generation:
             return

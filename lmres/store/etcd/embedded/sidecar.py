@@ -40,7 +40,7 @@ _MAX_FILES = 65_536
 _PR_SET_PDEATHSIG = 1
 
 
-class KeeperSettings(msgspec.Struct, frozen=True, kw_only=True):
+class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
     """``agent``: the pid of the agent. ``command``: that of the member. ``host`` and ``port``: where it answers.
     ``prefix``: of the run's records. ``secret_file``: the run's secret. The rest: see ``MemberLifetime``."""
 
@@ -60,7 +60,7 @@ class KeeperSettings(msgspec.Struct, frozen=True, kw_only=True):
 def main(argv: list[str]) -> None:
     """Run one member. ``argv``: the socket that claims the endpoint, and the settings as JSON."""
     claim = begin(int(argv[0]), files=_MAX_FILES)
-    settings = msgspec.json.decode(argv[1], type=KeeperSettings)
+    settings = msgspec.json.decode(argv[1], type=SidecarSettings)
     signals: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT):  # etcd most likely gets them too
         signal.signal(number, lambda number, _: signals.append(number))
@@ -82,7 +82,7 @@ def main(argv: list[str]) -> None:
         claim.close()
 
 
-def _run(settings: KeeperSettings, lifetime: MemberLifetime, signals: list[int]) -> tuple[str, bool]:
+def _run(settings: SidecarSettings, lifetime: MemberLifetime, signals: list[int]) -> tuple[str, bool]:
     """Run the member until it must end or has ended. Return why, and whether a signal has ended it."""
     prctl = ctypes.CDLL(None).prctl
     member = subprocess.Popen(
@@ -118,7 +118,7 @@ def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def _watch(
-    member: subprocess.Popen[bytes], settings: KeeperSettings, lifetime: MemberLifetime, signals: list[int]
+    member: subprocess.Popen[bytes], settings: SidecarSettings, lifetime: MemberLifetime, signals: list[int]
 ) -> str:
     """Wait until the member must end or has ended, and return why."""
     login = Login(EtcdAccess(), read_secret(settings.secret_file))

@@ -37,7 +37,7 @@ from lmres.store.etcd.embedded.members import (
     next_step,
     seats_of,
 )
-from lmres.store.etcd.embedded.sidecar import KeeperSettings
+from lmres.store.etcd.embedded.sidecar import SidecarSettings
 from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login, ask_for_logins
 from lmres.store.etcd.messages import AlreadyExists, MembersReply, decode
@@ -69,7 +69,7 @@ LOG = "etcd.log"
 """In the state folder."""
 
 
-class MemberUpkeep:
+class MemberSupervisor:
     """``silent_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
     ``secret``: the members answer only clients that know it."""
 
@@ -299,7 +299,7 @@ class MemberUpkeep:
             "log-outputs": "stderr",
         }
         silent_ms = round(self._silent_s * 1000)
-        settings = KeeperSettings(
+        settings = SidecarSettings(
             agent=os.getpid(),
             command=(*binary, *(f"--{name}={value}" for name, value in flags.items())),
             data=str(data),

@@ -13,13 +13,13 @@ import pytest
 
 from lmres.policy.schema import Detection, HealthPolicy, Policy
 from lmres.rendezvous.agent.detectors import health_monitor as watching
-from lmres.rendezvous.agent.detectors.health_monitor import Fitness
+from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes import run as health
 from lmres.scout.health.probes.readers import CannotRead
 from lmres.scout.health.verdict import Judge, MemoryReading
-from tests.contract.test_crew import ME, context, eventually
+from tests.contract.test_worker_group import ME, context, eventually
 from tests.messages import mentions
 
 
@@ -49,7 +49,7 @@ class Patient:
             events=self.events,
             poke=self.poke,
         )
-        self.fitness = Fitness(shared, self)  # type: ignore[arg-type]
+        self.fitness = HealthMonitor(shared, self)  # type: ignore[arg-type]
 
     generation = 4
 

@@ -14,17 +14,17 @@ from lmres.store.api import DeletePrefix, Get, Put, Txn
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.members import KnownMember
 from lmres.store.etcd.embedded.sidecar import member_environment
-from lmres.store.etcd.embedded.supervisor import MemberUpkeep, have_one_here
+from lmres.store.etcd.embedded.supervisor import MemberSupervisor, have_one_here
 from tests.contract.etcd_members import EtcdMember, answers, client_of, etcd_binary
 from tests.contract.store_servers import LONG_MS
 
 
-def upkeep_of(folder: Path, *ports: int, **conf: str) -> tuple[EtcdStore, MemberUpkeep]:
+def upkeep_of(folder: Path, *ports: int, **conf: str) -> tuple[EtcdStore, MemberSupervisor]:
     endpoint = ";".join(f"127.0.0.1:{port}" for port in ports)
     config = {"store_type": "etcd", **conf}
     options = parse_options(endpoint=endpoint, run_id="run", min_nodes=1, max_nodes=1, local_addr=None, config=config)
     store = EtcdStore(options.store, client_id="a")
-    return store, MemberUpkeep(options, store, state_dir=folder, silent_s=600)
+    return store, MemberSupervisor(options, store, state_dir=folder, silent_s=600)
 
 
 READ = Txn(success=(Get(key="/lmres/run/n"),))

@@ -4,14 +4,14 @@ import json
 import sys
 import threading
 
-from lmres.rendezvous.agent.peer_monitor import Neighbours
+from lmres.rendezvous.agent.peer_monitor import PeerMonitor
 from lmres.rendezvous.protocol.records import Member
-from tests.contract.test_neighbours import RUN, member
+from tests.contract.test_peer_monitor import RUN, member
 
 
 def main() -> None:
     name, others = sys.argv[1], json.loads(sys.argv[2])
-    mine = Neighbours(run=RUN, address="127.0.0.1", poke=lambda: None)
+    mine = PeerMonitor(run=RUN, address="127.0.0.1", poke=lambda: None)
     me = member(name, mine.port)
     members: tuple[Member, ...] = (me, *(member(n, port) for n, port in others.items()))
     mine.start()

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from lmres.rendezvous.agent.peer_monitor import MAX_ACCEPTED, NeighbourHello, Neighbours, read_hello
+from lmres.rendezvous.agent.peer_monitor import MAX_ACCEPTED, NeighbourHello, PeerMonitor, read_hello
 from lmres.rendezvous.protocol.records import Member
 from lmres.system.auth import Secret
 
@@ -51,11 +51,11 @@ class Group:
     """Neighbours in this process. All know each other after ``meet``."""
 
     def __init__(self) -> None:
-        self.nodes: dict[str, Neighbours] = {}
+        self.nodes: dict[str, PeerMonitor] = {}
         self.members: dict[str, Member] = {}
 
-    def add(self, name: str, *, address: str = "127.0.0.1", secret: Secret | None = None) -> Neighbours:
-        node = Neighbours(run=RUN, address=address, poke=lambda: None, secret=secret)
+    def add(self, name: str, *, address: str = "127.0.0.1", secret: Secret | None = None) -> PeerMonitor:
+        node = PeerMonitor(run=RUN, address=address, poke=lambda: None, secret=secret)
         self.nodes[name] = node
         self.members[name] = member(name, node.port, address=address)
         node.start()
@@ -93,7 +93,7 @@ def peer(group: Group) -> Iterator[subprocess.Popen[bytes]]:
     for name in "ab":
         group.add(name)
     ports = json.dumps({n: node.port for n, node in group.nodes.items()})
-    command = [sys.executable, "-m", "tests.contract.neighbours_peer", "p", ports]
+    command = [sys.executable, "-m", "tests.contract.monitored_peer", "p", ports]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as process:
         assert process.stdout is not None
         group.members["p"] = member("p", int(process.stdout.readline()))
@@ -319,7 +319,7 @@ def test_only_agents_that_know_the_secret_are_heard(group: Group, caplog: pytest
 
 
 def test_close_before_start_and_twice() -> None:
-    node = Neighbours(run=RUN, address="127.0.0.1", poke=lambda: None)
+    node = PeerMonitor(run=RUN, address="127.0.0.1", poke=lambda: None)
     port = node.port
     node.close()
     node.close()

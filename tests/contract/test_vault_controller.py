@@ -21,13 +21,13 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Policy, parse_policy
 from lmres.rendezvous.agent import vault_controller
-from lmres.rendezvous.agent.vault_controller import Safekeeping
+from lmres.rendezvous.agent.vault_controller import VaultController
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.rounds import Save
 from lmres.rendezvous.protocol.vault_orders import VaultScene
 from lmres.system import backoff
-from tests.contract.test_crew import context
+from tests.contract.test_worker_group import context
 from tests.contract.vault_kit import BOUND_S, RUN, Node, capture, check_whole, until
 from tests.messages import mentions
 
@@ -68,7 +68,7 @@ class Agent:
         folder.mkdir()
         self.told: list[str] = []
         me: Any = SimpleNamespace(me=ME)
-        self.safe = Safekeeping(
+        self.safe = VaultController(
             context(policy=policy or Policy(), run_id=RUN, agent=me, state_dir=folder),
             on_event=lambda kind, fields: self.told.append(kind),
         )

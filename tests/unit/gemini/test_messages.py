@@ -12,7 +12,7 @@ import pytest
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.certify import Print, Replayed
+from lmres.gemini.protocol.certify import Replayed, StateDigest
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart
 from lmres.gemini.protocol.messages import Assignment, Prepare, VaultPeer
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
@@ -37,7 +37,7 @@ KEY = Key(5, 2)
 REPORT = VaultReport(
     node_id="b",
     whole=frozenset({KEY}),
-    prints={KEY: {1: Print(layout="l", digest="d")}},
+    prints={KEY: {1: StateDigest(layout="l", digest="d")}},
     replays=((1, Replayed(step=5, part=0, parts=2, what="linear", digest="d")),),
     safe=KEY,
 )

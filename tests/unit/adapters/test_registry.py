@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.adapters.resume.registry import Living
+from lmres.adapters.resume.registry import WeakRegistry
 
 
 class Thing:
@@ -10,7 +10,7 @@ class Thing:
 
 
 def test_objects_are_freed_with_the_programs_last_reference() -> None:
-    living, first, second = Living(), Thing(), Thing()
+    living, first, second = WeakRegistry(), Thing(), Thing()
     assert [living.use(first, 0), living.use(second, 0), living.use(first, 7)] == [1, 2, 1]
     assert living.all() == [(1, 7, first), (2, 0, second)]
     del first
@@ -19,6 +19,6 @@ def test_objects_are_freed_with_the_programs_last_reference() -> None:
 
 
 def test_a_number_is_never_used_twice() -> None:
-    living = Living()
+    living = WeakRegistry()
     numbers = [living.use(Thing(), step) for step in range(50)]  # mostly at the same address
     assert numbers == list(range(1, 51))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmres.rendezvous.agent import fencing
-from lmres.rendezvous.agent.fencing import OwnLease
+from lmres.rendezvous.agent.fencing import LeaseFence
 
 
 class Clock:
@@ -20,7 +20,7 @@ class Clock:
             self.now_s += timeout_ms / 1000
             return is_cut_off
 
-        self.lease = OwnLease(timeout_s=5.0, is_cut_off=probe, on_end=self.ends_s.append)
+        self.lease = LeaseFence(timeout_s=5.0, is_cut_off=probe, on_end=self.ends_s.append)
 
     def fail_until(self, end_s: float) -> None:
         """Send requests that are not answered."""

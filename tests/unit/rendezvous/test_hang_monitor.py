@@ -13,8 +13,8 @@ import pytest
 
 from lmres.policy.schema import Detection, Policy, Straggler
 from lmres.rendezvous.agent.detectors import hang_monitor, watched_worker
-from lmres.rendezvous.agent.detectors.hang_monitor import MAX_SIGHTING_BYTES, Scouting
-from lmres.rendezvous.agent.worker_group import Crew
+from lmres.rendezvous.agent.detectors.hang_monitor import MAX_SIGHTING_BYTES, HangMonitor
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.records import Member
@@ -24,7 +24,7 @@ from lmres.rendezvous.workers.reports import Reported
 from lmres.scout.hangs.report import GroupSight, OpMark, Phase, RankPace, Sighting, WorkerSight
 from lmres.scout.hangs.timeout import History
 from lmres.store.tcp import wire
-from tests.contract.test_crew import context
+from tests.contract.test_worker_group import context
 
 T0 = 1_000_000
 MS = 1_000_000
@@ -126,9 +126,9 @@ class Scene:
         self.scouting = self.watch(1, slot=slot, ranks=ranks)
         self.now_ms = T0
 
-    def watch(self, generation: int, *, slot: int = 0, ranks: int = 2) -> Scouting:
-        crew = cast(Crew, self.crew)
-        return Scouting(self.context, crew, generation, slot=slot, ranks=ranks, history=self.history)
+    def watch(self, generation: int, *, slot: int = 0, ranks: int = 2) -> HangMonitor:
+        crew = cast(WorkerGroup, self.crew)
+        return HangMonitor(self.context, crew, generation, slot=slot, ranks=ranks, history=self.history)
 
     def _poke(self) -> None:
         self.pokes += 1

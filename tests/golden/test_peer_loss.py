@@ -6,7 +6,7 @@ import pytest
 
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.leases import LeaseTable
-from lmres.rendezvous.protocol.peer_loss import Partings
+from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, Parted
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
@@ -21,7 +21,7 @@ class Watch:
         self.keys = Keys(run="watch")
         self.view = View(keys=self.keys)
         self.leases = LeaseTable(interval_ms=INTERVAL, timeout_ms=TIMEOUT)
-        self.partings = Partings(interval_ms=INTERVAL)
+        self.partings = PeerLossTracker(interval_ms=INTERVAL)
         self.now_ms = self.revision = self._number = 0
         self._beats: dict[str, tuple[str, StoreEntry]] = {}
         self._incarnations: dict[str, int] = {}

@@ -16,7 +16,7 @@ import pytest
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.reporting.event_log import EventLog
-from lmres.rendezvous.agent.worker_group import MAX_ALIKE, Crew
+from lmres.rendezvous.agent.worker_group import MAX_ALIKE, WorkerGroup
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import LastOutput, Member
 from lmres.rendezvous.workers.guardian import Guardian
@@ -53,7 +53,7 @@ class Harness:
         self.notes: list[dict[str, Any]] = []
         self.changed = threading.Event()
         self.guardian = Guardian(token="t" * 16, timeout_s=30, on_problem=lambda text: None)
-        self.crew = Crew(
+        self.crew = WorkerGroup(
             context(guardian=self.guardian, attach=False, policy=QUICK, poke=self.changed.set),
             token=f"token-{time.monotonic_ns()}",
             forks=None,
