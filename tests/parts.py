@@ -13,7 +13,7 @@ from functools import cache
 from pathlib import Path
 
 TESTS = Path(__file__).parent
-GUARANTEES = TESTS.parent / "lmres" / "docs" / "guarantees.md"
+GUARANTEES = TESTS.parent / "docs" / "guarantees.md"
 QUICK_SEEDS = 100
 
 PARTS = {

@@ -21,7 +21,7 @@ from tests.contract.resume_kit import COMMON, Nursery, Trial
 from tests.contract.vault_kit import until
 from tests.messages import mentions
 
-PAGE = Path(__file__).parents[2] / "lmres" / "docs" / "state.md"
+PAGE = Path(__file__).parents[2] / "docs" / "state.md"
 RANKS = 2
 BOUND_S = 120.0
 LAST_SAVES = """

@@ -9,7 +9,7 @@ Played are its three members, the way to them and the lease of the run's keys; t
 - The run's keys are deleted when no agent has renewed their lease for ``KEEP_MS``. Without a leader no lease ends, and
   a new leader gives each its full time again.
 
-Only one member is down at a time: more is not survived (``lmres/docs/guarantees.md``).
+Only one member is down at a time: more is not survived (``docs/guarantees.md``).
 """
 
 from __future__ import annotations

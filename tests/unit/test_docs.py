@@ -19,7 +19,7 @@ from lmres.rendezvous.options import parse_options, split_conf
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
     path
-    for folder in ("lmres", "examples", "tests")
+    for folder in ("docs", "lmres", "examples", "tests")
     for path in (ROOT / folder).rglob("*.md")
     if not path.is_relative_to(ROOT / "tests" / "golden")
 )

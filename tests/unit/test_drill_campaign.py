@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import lmres
 from lmres.cli.drill import without_waiting
 from lmres.cli.main import main
 from lmres.drill.campaign import SHIPPED, RandomFaults, load_campaign
@@ -32,7 +31,7 @@ def test_the_shipped_campaigns() -> None:
 
 
 def test_the_page_lists_every_fault() -> None:
-    page = (Path(lmres.__file__).parent / "docs" / "drill.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "drill.md").read_text(encoding="utf-8")
     for name, kind in KINDS.items():
         (row,) = [line for line in page.splitlines() if line.startswith(f"| `{name}`")]
         assert (

@@ -10,7 +10,7 @@ from typing import Literal, get_args, get_origin, get_type_hints
 from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import Section
 
-PAGE = Path(__file__).parents[2] / "lmres" / "docs" / "policy.md"
+PAGE = Path(__file__).parents[2] / "docs" / "policy.md"
 
 
 def shown(value: object) -> str:

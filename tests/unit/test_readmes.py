@@ -28,7 +28,7 @@ def test_a_behaviour_is_a_short_path_of_functions_that_exist(title: str) -> None
 
 
 def test_each_guarantee_names_a_test_that_exists() -> None:
-    text = (GUIDE.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")
+    text = (GUIDE.parents[1] / "docs" / "guarantees.md").read_text(encoding="utf-8")
     rows = [
         line for line in text.splitlines() if line.startswith("| ") and "tested by" not in line and "---" not in line
     ]

@@ -299,7 +299,7 @@ class WorkerGroup:
             stopper.join(timeout_s)
 
     def pause(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
-        """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``PauseCoordinator.request``."""
+        """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``PauseCoordinator``."""
         self._standstill.request(step, generation=generation, ahead=ahead)
 
     # -- reports and exits of workers ----------------------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """The records that agents write to the store. Each is declared once, with its key, its fields and its meaning.
 
 ``stored`` gives the key of a class below the run's folder, for example ``reg/ready/{generation}/{node_id}``. No other
-module needs to know it: ``Keys.of`` builds the key, the view reads every declared class, and ``StoreCache.publish`` writes
-the facts of a host. There are two areas:
+module needs to know it: ``Keys.of`` builds the key, the view reads every declared class, and ``StoreCache.publish``
+writes the facts of a host. There are two areas:
 
 - ``ctl``: what every agent follows (plans, formations, the end of the run);
 - ``reg``: what only the deciding agents must react to.

@@ -12,7 +12,7 @@ from lmres.rendezvous.protocol.records import Keeping, Lease
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "lmres" / "docs" / "metrics.md"
+PAGE = ROOT / "docs" / "metrics.md"
 PLAN = Plan(
     plan_id="p",
     generation=2,
@@ -107,9 +107,7 @@ def test_the_page_lists_the_metrics() -> None:
     assert ", ".join(f"`{name}`" for name in CLASSES) in " ".join(text.split())
 
 
-@pytest.mark.parametrize(
-    "path", ["lmres/docs/metrics.md", "examples/grafana/lmres.json", "examples/grafana/alerts.yaml"]
-)
+@pytest.mark.parametrize("path", ["docs/metrics.md", "examples/grafana/lmres.json", "examples/grafana/alerts.yaml"])
 def test_queries_use_metrics_that_exist(path: str) -> None:
     used = set(re.findall(r"\blmres_\w+", (ROOT / path).read_text(encoding="utf-8")))
     assert used and used <= {metric.name for metric in METRICS}
