@@ -86,7 +86,7 @@ class ReplicaGroup:
         if not found:
             raise NoSuchRun(f"no replica of the run {self.observer.run.run_id!r} runs now")
         taken = {node.node_id for status in found.values() for node in status.nodes if node.role == "active"}
-        hosts = {member.node_id: member.pulse(0).partition(" ")[0] for member in self.agents.members}
+        hosts = {member.node_id: member.heartbeat(0).partition(" ")[0] for member in self.agents.members}
         drained = {node_id: (hosts.get(node_id, ""), reason) for node_id, reason in self.agents.drained.items()}
         return status_of_replicas(found, standbys=len(self._standbys(taken)), drained=drained)
 

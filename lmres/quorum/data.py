@@ -1,4 +1,4 @@
-"""Deal the samples of a dataset to replicas."""
+"""Assign the samples of a dataset to replicas."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[m
         self.global_rank = rank + ranks * replica_rank
         self.global_world_size = ranks * num_replica_groups
         super().__init__(dataset, rank=self.global_rank, num_replicas=self.global_world_size, **settings)
-        self._dealer = SampleAssigner(manager, len(dataset)) if manager is not None else None
+        self._assigner = SampleAssigner(manager, len(dataset)) if manager is not None else None
         self._passes = 0
 
     def set_epoch(self, epoch: int) -> None:
@@ -58,29 +58,29 @@ class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[m
         self._passes = 0
 
     def __iter__(self) -> Iterator[int]:
-        if self._dealer is None:
+        if self._assigner is None:
             return iter(super().__iter__())
         order = list(range(len(self.dataset)))
         if self.shuffle:
             order = torch.randperm(len(order), generator=torch.Generator().manual_seed(self.seed + self.epoch)).tolist()
         self._passes += 1
-        return _Pass(self._dealer, order, (self.epoch, self._passes))
+        return _Pass(self._assigner, order, (self.epoch, self._passes))
 
 
 class _Pass:
     """The samples of one pass. Unlike other iterators it continues after ``StopIteration``, which also ends a batch
     that is smaller than the others."""
 
-    def __init__(self, dealer: SampleAssigner, order: list[int], number: tuple[int, int]) -> None:
-        self._dealer, self._order, self._number = dealer, order, number
+    def __init__(self, assigner: SampleAssigner, order: list[int], number: tuple[int, int]) -> None:
+        self._assigner, self._order, self._number = assigner, order, number
         self._batch_size = _batch_size()
-        dealer.reset()
+        assigner.reset()
 
     def __iter__(self) -> Iterator[int]:
         return self
 
     def __next__(self) -> int:
-        place = self._dealer.draw(self._number, self._batch_size)
+        place = self._assigner.draw(self._number, self._batch_size)
         if place is None:
             raise StopIteration
         return self._order[place]

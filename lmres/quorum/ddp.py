@@ -25,23 +25,23 @@ class _Gradients(GradientGroup):
         if not in_backward():
             return super().allreduce(tensors, opts)
         self._manager.wait_quorum()
-        dealer = self._manager.dealer
-        if dealer is None or not self._elements or self.ddp._comm_hooks:
+        assigner = self._manager.assigner
+        if assigner is None or not self._elements or self.ddp._comm_hooks:
             return super().allreduce(tensors, opts)
         is_first = not self._reductions
-        if dealer.is_idle and tensors[0].is_floating_point():
+        if assigner.is_idle and tensors[0].is_floating_point():
             tensors[0].zero_()
         work = super().allreduce(tensors, opts)
         if is_first:
-            self._reductions.start(dealer.count())
+            self._reductions.start(assigner.count())
         return work
 
     def _missing(self, living: int) -> float:
-        dealer = self._manager.dealer
-        return 1.0 / dealer.contributors() if dealer is not None else super()._missing(living)
+        assigner = self._manager.assigner
+        return 1.0 / assigner.contributors() if assigner is not None else super()._missing(living)
 
     def _fill(self, flat: torch.Tensor, index: int) -> None:
-        if self._manager.dealer is not None and self._manager.dealer.is_idle:
+        if self._manager.assigner is not None and self._manager.assigner.is_idle:
             flat.zero_()
         else:
             super()._fill(flat, index)

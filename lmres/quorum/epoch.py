@@ -27,9 +27,10 @@ MAX_SLOT = 1 << 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Replica:
-    """``life``: unique to one start of its processes. ``pulses``: for each of its ranks, the address (``host port``) at
-    which the rank shows that it is alive. ``node_id``: that of an agent. ``leaves``: it must leave between two steps.
+class EpochMember:
+    """A replica, or an agent in the list of agents. ``life``: unique to one start of its processes. ``pulses``: for
+    each of its ranks, the address (``host port``) at which the rank shows that it is alive. ``node_id``: that of an
+    agent. ``leaves``: it must leave between two steps.
     """
 
     slot: int
@@ -42,7 +43,7 @@ class Replica:
         if not -1 <= self.slot <= MAX_SLOT:
             raise ValueError(f"a slot must be a number from 0 to {MAX_SLOT}, found {self.slot}")
 
-    def pulse(self, rank: int) -> str:
+    def heartbeat(self, rank: int) -> str:
         """Return the address of the process with this rank. A replica that has died may have had fewer."""
         return self.pulses[rank % len(self.pulses)]
 
@@ -54,7 +55,7 @@ class Epoch:
     stopped the run."""
 
     number: int
-    members: tuple[Replica, ...]
+    members: tuple[EpochMember, ...]
     finished: tuple[int, ...] = ()
     drained: dict[str, str] = field(default_factory=dict)
     config: RunConfig | None = None
@@ -82,7 +83,7 @@ class Epoch:
 # -- the next epoch ----------------------------------------------------------------------------------------------------
 
 
-def joined(epoch: Epoch | None, newcomer: Replica) -> Epoch:
+def joined(epoch: Epoch | None, newcomer: EpochMember) -> Epoch:
     """Return the epoch in which the newcomer takes part. It replaces an earlier life in its slot. With slot -1 it gets
     the lowest free one."""
     if epoch is None:
@@ -127,7 +128,7 @@ def _with_slot(epoch: Epoch, life: str, slot: int) -> Epoch:
     return replace(epoch, number=epoch.number + 1, members=tuple(sorted(members, key=lambda m: m.slot)))
 
 
-def standbys(epoch: Epoch, size: int) -> tuple[Replica, ...]:
+def standbys(epoch: Epoch, size: int) -> tuple[EpochMember, ...]:
     """Return the members that wait for a slot below ``size``. Drained nodes get none."""
     return tuple(member for member in epoch.members if member.slot >= size and member.node_id not in epoch.drained)
 
@@ -213,14 +214,14 @@ def has_lost(before: Epoch, now: Epoch) -> bool:
     return any(now.index(member.life) is None for member in before.members)
 
 
-def newcomers(epoch: Epoch, before: Epoch) -> tuple[Replica, ...]:
+def newcomers(epoch: Epoch, before: Epoch) -> tuple[EpochMember, ...]:
     """Return the members that were not there before, beginning with another one in each epoch."""
     found = [member for member in epoch.members if before.index(member.life) is None]
     first = epoch.number % max(1, len(found))
     return (*found[first:], *found[:first])
 
 
-def watched_by(epoch: Epoch, life: str) -> Replica | None:
+def watched_by(epoch: Epoch, life: str) -> EpochMember | None:
     """Return the member that this one watches: the next in the ring."""
     index = epoch.index(life)
     return epoch.members[(index + 1) % len(epoch.members)] if index is not None and len(epoch.members) > 1 else None
@@ -232,7 +233,7 @@ def players(slots: Sequence[int], size: int) -> tuple[int, ...]:
     return tuple(min(range(len(slots)), key=lambda i: (slots[i] - slot) % size) for slot in range(size))
 
 
-# -- a meeting ---------------------------------------------------------------------------------------------------------
+# -- a reconfiguration -------------------------------------------------------------------------------------------------
 
 
 class StateLost(RuntimeError):
@@ -253,7 +254,7 @@ class Holds(IntEnum):
 
 
 class PreCopy(IntEnum):
-    """Whether a state is sent beside the training (``edge/precopy.py``).
+    """Whether a state is sent beside the training (``healing/precopy.py``).
 
     NONE: a member that trains sends no pre-copy, and a newcomer wants the whole state at once. READY: the first can
     send one, and the second asks for one. SENDING: a member is busy with one. RECEIVED: a newcomer has got one, and
@@ -267,12 +268,12 @@ class PreCopy(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberProgress:
-    """What a member brings to the meeting of a new epoch.
+    """What a member brings to the reconfiguration of a new epoch.
 
     ``finished``: the number of finished units, for each process group of the program. ``can_give``: its state is that
     of a boundary between two steps, so that a newcomer can start from it. ``log_bytes``: how much of the others' log it
     has, if its program must repeat its loop up to their step; else -1. ``needs_step``: it must repeat one more step
-    before it takes part. ``digests``: those of its tensors after a pre-copy, by name; only the giver gets them.
+    before it takes part. ``digests``: those of its tensors after a pre-copy, by name; only the sender gets them.
     """
 
     holds: Holds
@@ -290,7 +291,7 @@ class HandOver:
     """The newest result of process group ``group`` goes from one member to others. Members are given by their index."""
 
     group: int
-    giver: int
+    sender: int
     receivers: tuple[int, ...]
 
 
@@ -298,16 +299,16 @@ class HandOver:
 class Agreement:
     """What the members of an epoch do before they continue. Members are given by their index.
 
-    ``present``: those that take part from now on. ``giver`` hands its state to the ``receivers``, and its log to
+    ``present``: those that take part from now on. ``sender`` hands its state to the ``receivers``, and its log to
     those that are ``far`` from entering: they are many steps behind, or ask for a pre-copy. It begins one for the
-    member ``linked``. The receivers in ``with_digests`` may have a part of the state already. If there is no giver,
+    member ``linked``. The receivers in ``with_digests`` may have a part of the state already. If there is no sender,
     newcomers must wait for the next epoch. ``owes_step``: a newcomer must repeat a step that the others have not made
     yet, so they make it even if they are too few.
     """
 
     hand_overs: tuple[HandOver, ...]
     present: tuple[int, ...]
-    giver: int | None = None
+    sender: int | None = None
     receivers: tuple[int, ...] = ()
     far: tuple[int, ...] = ()
     owes_step: bool = False
@@ -315,58 +316,58 @@ class Agreement:
     with_digests: tuple[int, ...] = ()
 
 
-def is_divided(standings: Sequence[MemberProgress]) -> bool:
+def is_divided(progress: Sequence[MemberProgress]) -> bool:
     """Return whether some members are in the program's loop already, and the others wait to begin the program together.
 
     That happens if all training state is lost while a new replica runs its set-up. Those in the loop must begin again,
     because the others' set-up needs them."""
-    are_in_loop = {standing.log_bytes >= 0 for standing in standings}
-    return len(are_in_loop) > 1 and all(standing.holds is not Holds.TRAINED for standing in standings)
+    are_in_loop = {each.log_bytes >= 0 for each in progress}
+    return len(are_in_loop) > 1 and all(each.holds is not Holds.TRAINED for each in progress)
 
 
-def agree(standings: Sequence[MemberProgress]) -> Agreement:
-    """Return what the members do. All compute the same from the same standings.
+def agree(progress: Sequence[MemberProgress]) -> Agreement:
+    """Return what the members do. All compute the same from the same progress.
 
     Raises StateLost, and ValueError if the programs of the members have not called the same collectives.
     """
-    best = max(standing.holds for standing in standings)
+    best = max(each.holds for each in progress)
     if best is Holds.NOTHING:
         raise StateLost(
             "no replica is left that has the training state: the program starts again, from its own checkpoint if"
             " it has one"
         )
-    able = [i for i, standing in enumerate(standings) if standing.holds is best]
-    newest_step = max(standings[i].step for i in able)
+    able = [i for i, each in enumerate(progress) if each.holds is best]
+    newest_step = max(progress[i].step for i in able)
     if best is Holds.INITIAL:
-        able = [next(i for i in able if standings[i].step == newest_step)]
+        able = [next(i for i in able if progress[i].step == newest_step)]
     elif best is not Holds.TRAINED:
-        able = [i for i in able if standings[i].step == newest_step]
-    receivers = tuple(i for i in range(len(standings)) if i not in able and standings[i].holds is not Holds.AWAY)
-    orders = _hand_overs({i: standings[i].finished for i in able})
+        able = [i for i in able if progress[i].step == newest_step]
+    receivers = tuple(i for i in range(len(progress)) if i not in able and progress[i].holds is not Holds.AWAY)
+    orders = _hand_overs({i: progress[i].finished for i in able})
     if not receivers:
         return Agreement(hand_overs=orders, present=tuple(able))
-    newest = tuple(map(max, zip(*(standings[i].finished for i in able), strict=True)))
-    givers = [i for i in able if standings[i].can_give and standings[i].finished == newest]
+    newest = tuple(map(max, zip(*(progress[i].finished for i in able), strict=True)))
+    senders = [i for i in able if progress[i].can_give and progress[i].finished == newest]
     agreed = Agreement(hand_overs=orders, present=tuple(able))
-    if not givers:
+    if not senders:
         return agreed
     # The sender of a pre-copy has its digests already, but can not begin another one.
-    ends_precopy = any(standings[i].precopy is PreCopy.RECEIVED for i in receivers)
-    giver = min(givers, key=lambda i: (standings[i].precopy is PreCopy.SENDING) != ends_precopy)
-    return _with_newcomers(agreed, standings[giver], giver, {i: standings[i] for i in receivers})
+    ends_precopy = any(progress[i].precopy is PreCopy.RECEIVED for i in receivers)
+    sender = min(senders, key=lambda i: (progress[i].precopy is PreCopy.SENDING) != ends_precopy)
+    return _with_newcomers(agreed, progress[sender], sender, {i: progress[i] for i in receivers})
 
 
 def _with_newcomers(
-    agreed: Agreement, offer: MemberProgress, giver: int, new: Mapping[int, MemberProgress]
+    agreed: Agreement, offer: MemberProgress, sender: int, new: Mapping[int, MemberProgress]
 ) -> Agreement:
-    """Add what the giver, whose standing is ``offer``, sends to the ``new`` members."""
+    """Add what the sender, whose progress is ``offer``, sends to the ``new`` members."""
     far = [i for i in new if offer.holds is Holds.TRAINED and _is_far(new[i], offer)]
     asking = [i for i in new if i not in far and new[i].precopy is PreCopy.READY and offer.precopy is not PreCopy.NONE]
     near = tuple(i for i in new if i not in far and i not in asking)
     return replace(
         agreed,
         present=tuple(sorted((*agreed.present, *near))),
-        giver=giver,
+        sender=sender,
         receivers=near,
         far=(*far, *asking),
         owes_step=any(new[i].holds is Holds.NOTHING and new[i].step >= offer.step for i in far),
@@ -380,9 +381,9 @@ def _with_newcomers(
     )
 
 
-def _is_far(newcomer: MemberProgress, giver: MemberProgress) -> bool:
+def _is_far(newcomer: MemberProgress, sender: MemberProgress) -> bool:
     """Return whether the others would wait too long for this program to repeat its loop up to their step."""
-    return newcomer.needs_step or (newcomer.log_bytes >= 0 and giver.step - newcomer.step > NEAR_STEPS)
+    return newcomer.needs_step or (newcomer.log_bytes >= 0 and sender.step - newcomer.step > NEAR_STEPS)
 
 
 def _hand_overs(finished: Mapping[int, tuple[int, ...]]) -> tuple[HandOver, ...]:
@@ -396,6 +397,6 @@ def _hand_overs(finished: Mapping[int, tuple[int, ...]]) -> tuple[HandOver, ...]
                 f"process group {group}: the replicas have finished {counts} collectives, and may differ by one only"
             )
         if behind:
-            giver = next(i for i, numbers in finished.items() if numbers[group] == newest)
-            found.append(HandOver(group=group, giver=giver, receivers=behind))
+            sender = next(i for i, numbers in finished.items() if numbers[group] == newest)
+            found.append(HandOver(group=group, sender=sender, receivers=behind))
     return tuple(found)

@@ -13,6 +13,7 @@ from torch import nn
 
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.manager import Manager
+from lmres.quorum.outer_step import outer_step
 
 
 def extract_local_tensor(tensor: torch.Tensor) -> torch.Tensor:
@@ -130,18 +131,17 @@ class _Fragment:
 
     def perform_sync(self) -> None:
         """Step from the global parameters along the mean, and mix in the local ones."""
-        moved = {name: extract_local_tensor(parameter) for name, parameter in self._model.named_parameters()}
         self._outer.zero_grad()  # it may also have other fragments, whose gradients differ between the replicas
         self._set_grads()
-        for name, parameter in self._model.named_parameters():
-            local_part(parameter).copy_(self.original_parameters[name])
-        if self._manager.should_commit():
-            self._outer.step()
-            self.save_parameters()
-            if self._alpha:
-                for name, parameter in self._model.named_parameters():
-                    local_part(parameter).lerp_(moved[name], self._alpha)
+        own = {name: local_part(parameter) for name, parameter in self._model.named_parameters()}
+        outer_step(list(own.values()), [self.original_parameters[name] for name in own], self._step, self._alpha)
         self._outer.zero_grad()
+
+    def _step(self) -> bool:
+        commits = self._manager.should_commit()
+        if commits:
+            self._outer.step()
+        return commits
 
 
 def _buckets(tensors: Iterable[torch.Tensor], limit_bytes: int) -> list[list[torch.Tensor]]:

@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Callable
 from datetime import timedelta
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -23,16 +23,13 @@ import torch.distributed as dist
 from lmres.adapters.runtime import agent_link as attached
 from lmres.errors import ConfigError
 from lmres.quorum.checkpointing import CheckpointTransport
-from lmres.quorum.collectives.endpoint import RankPlace, connect_replica, leave
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
+from lmres.quorum.endpoint import RankPlace, connect_replica, leave
 from lmres.quorum.epoch import Holds
 from lmres.quorum.process_group import ProcessGroupGloo, ProcessGroupNCCL
-
-if TYPE_CHECKING:
-    from lmres.quorum.sampling.sample_assigner import SampleAssigner
 
 log = logging.getLogger("lmres")
 
@@ -45,6 +42,21 @@ class WorldSizeMode(Enum):
 
     DYNAMIC = 0
     FIXED_WITH_SPARES = 1
+
+
+class Assigner(Protocol):
+    """What a step needs of the one that assigns its samples (see ``SampleAssigner``)."""
+
+    is_idle: bool
+
+    def count(self) -> Reduction:
+        """Return the sum that tells what each replica has used."""
+
+    def contributors(self) -> int:
+        """Return how many gradients are in the sum that has just been computed."""
+
+    def check_counted(self) -> None:
+        """Raise RuntimeError if a step ends whose samples are not counted."""
 
 
 class Manager:
@@ -99,26 +111,26 @@ class Manager:
         self._initial = Holds.INITIAL if init_sync else Holds.ALIKE
         rank = rank if rank is not None else int(os.environ.get("RANK", "0"))
         ranks = world_size if world_size is not None else int(os.environ.get("WORLD_SIZE", "1"))
-        meeting = None
+        local_store = None
         if ranks > 1:
             host, place = store_addr or os.environ["MASTER_ADDR"], store_port or int(os.environ["MASTER_PORT"])
             attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
             found = dist.TCPStore(host, place, is_master=False, wait_for_workers=False)
             number = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
-            meeting = dist.PrefixStore(f"lmres/quorum/{attempt}/{number}", found)
+            local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{number}", found)
         digits = re.search(r"\d+$", replica_id or "")
         self._membership, self.replicas, self._store = connect_replica(
-            RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, meeting=meeting),
+            RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, local_store=local_store),
             timeout_s=timeout.total_seconds(),
         )
         self.replicas.state = lambda newcomer, far: self._state()
         self.replicas.nccl = NcclUse() if isinstance(pg, ProcessGroupNCCL) else None
         self._units = self.replicas.new_group()
         self.reductions = Reductions(self.replicas, self._units)
-        self._has_joined = False
+        self._has_joined = self._is_shut_down = False
         self._error: Exception | None = None
-        self.dealer: SampleAssigner | None = None
-        """Deals the samples, if the program's sampler knows this manager."""
+        self.assigner: Assigner | None = None
+        """Assigns the samples, if the program's sampler knows this manager."""
         atexit.register(self.shutdown)
 
     # -- the program's state -------------------------------------------------------------------------------------------
@@ -165,6 +177,8 @@ class Manager:
                 "start_quorum does not support shrink_only=True and allow_heal=False: replicas always join"
             )
         self._raise_reported()
+        if self._is_shut_down:
+            raise RuntimeError("this Manager has been shut down: create a new one to take part again")
         self.replicas.contributors.begin_step()
         if self._has_joined:
             self.replicas.at_boundary(self._step)
@@ -220,8 +234,8 @@ class Manager:
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """End the step. Return whether the optimizer may step (see ``is_complete``). Raises RuntimeError after
         ``report_error``."""
-        if self.dealer is not None:
-            self.dealer.check_counted()
+        if self.assigner is not None:
+            self.assigner.check_counted()
         if not self.is_complete():
             return False
         self.replicas.can_give = False
@@ -242,9 +256,8 @@ class Manager:
             return True
         changes = self.replicas.contributors.changes
         digest = zlib.crc32(repr(changes).encode())
-        bounds = torch.tensor([digest, -digest] if changes else [_NO_DIGEST, _NO_DIGEST])
-        self.replicas.run_within("allreduce", ([bounds], reducing(dist.ReduceOp.MAX)))
-        return bool(bounds[0] <= -bounds[1])
+        bounds = self.replicas.max_of_ranks(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
+        return bounds[0] <= -bounds[1]
 
     def report_error(self, e: Exception) -> None:
         """Say that this replica has computed something wrong. It leaves at once, and the others finish the step without
@@ -282,16 +295,23 @@ class Manager:
 
     def is_participating(self) -> bool:
         """Return whether the gradients of this replica count in this step."""
-        return self._has_joined and not (self.dealer is not None and self.dealer.is_idle)
+        return self._has_joined and not (self.assigner is not None and self.assigner.is_idle)
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave. The other replicas continue. This also happens when the program ends."""
+        if self._is_shut_down:
+            return
+        self._is_shut_down = True
         if self._has_joined:
             self._has_joined = False
             leave(self.replicas, self._membership, has_failed=self._error is not None)
-            if self._store.upkeep is not None:
-                self._store.upkeep.stop()
-            self._store.store.bye(timeout_ms=1000)
+        else:
+            self._membership.close()
+            self.replicas.stop()
+        self.replicas.close()
+        if self._store.upkeep is not None:
+            self._store.upkeep.stop()
+        self._store.store.bye(timeout_ms=1000)
 
 
 def _check_supported(pg: object, world_size_mode: WorldSizeMode, transport: object) -> None:

@@ -28,7 +28,8 @@ class ProcessGroupGloo:
 
 
 class ProcessGroupNCCL(ProcessGroupGloo):
-    """Says that the replicas reduce the tensors of their GPUs with NCCL (``nccl.py``), and all others with gloo."""
+    """Says that the replicas reduce the tensors of their GPUs with NCCL (``collectives/nccl.py``), and all others with
+    gloo."""
 
 
 ProcessGroupBabyGloo = ProcessGroupGloo

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.quorum.sampling.assignment import Pool, after_step, dealt
+from lmres.quorum.sampling.assignment import Pool, after_step, assigned
 
 SLOTS = range(4)
 
@@ -16,7 +16,7 @@ def test_each_sample_is_used_once(size: int, batch: int, living: list[set[int]])
     for slots in [*living, *[{0, 3}] * (size + 1)]:
         tally = {}
         for slot in slots:
-            samples = [dealt(pool, slot, count) for count in range(batch)]
+            samples = [assigned(pool, slot, count) for count in range(batch)]
             mine = [sample for sample in samples if sample is not None]
             tally[slot] = len(mine)
             used += mine

@@ -1,4 +1,5 @@
-"""Replicas die in the middle of collectives and of meetings, and new ones join. All always have the same results."""
+"""Replicas die in the middle of collectives and of reconfigurations, and new ones join. All always have the same
+results."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from lmres.quorum.epoch import Epoch, Holds, MemberProgress, Replica, agree, joined, without
+from lmres.quorum.epoch import Epoch, EpochMember, Holds, MemberProgress, agree, joined, without
 
 SEEDS = 300
 UNITS = 40
@@ -40,7 +41,7 @@ class World:
     def join(self, slot: int) -> Process:
         self.lives += 1
         process = Process(f"life {self.lives}")
-        self.epoch = joined(self.epoch, Replica(slot=slot, life=process.life, pulses=("",)))
+        self.epoch = joined(self.epoch, EpochMember(slot=slot, life=process.life, pulses=("",)))
         self.processes = {life: p for life, p in self.processes.items() if self.epoch.index(life) is not None}
         self.processes[process.life] = process
         return process
@@ -75,13 +76,13 @@ class World:
                 for receiver in order.receivers:
                     if self.rng.random() < 0.2:
                         break
-                    members[receiver].results.append(members[order.giver].results[-1])
+                    members[receiver].results.append(members[order.sender].results[-1])
             if self.rng.random() < 0.2:
                 self.kill_some()
                 continue
             for receiver in agreed.receivers:
-                assert agreed.giver is not None
-                members[receiver].results = list(members[agreed.giver].results)
+                assert agreed.sender is not None
+                members[receiver].results = list(members[agreed.sender].results)
             present = [members[i] for i in agreed.present]
             if len({len(p.results) for p in present}) > 1 and self.hands_over:
                 continue  # a hand-over was interrupted, so they meet again

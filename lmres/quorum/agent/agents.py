@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from lmres.errors import ConfigError, RecordError, StoreError, StoreLost, StoreRefused
-from lmres.quorum.epoch import Epoch, Replica, ReplicaLoss, joined, relieved
+from lmres.quorum.epoch import Epoch, EpochMember, ReplicaLoss, joined, relieved
 from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.driver import REFUSED_S
@@ -71,7 +71,7 @@ class AgentList(Membership):
         """Drain this node, if a standby can take its place below ``size``. Raises StoreError."""
         self._commit(lambda newest: newest and relieved(newest, self._me.node_id, reason, size))
 
-    def remove(self, replica: Replica, reason: str) -> None:
+    def remove(self, replica: EpochMember, reason: str) -> None:
         super().remove(replica, reason)
         if self.on_removed is not None:
             with contextlib.suppress(StoreError):  # the next agent in this place reports it then
@@ -128,7 +128,7 @@ class AgentList(Membership):
             raise ConfigError(difference)
         same_name = [member for member in others if member.node_id == me.node_id]
         if self._any_answers(same_name):
-            raise ConfigError(name_in_use(me.node_id, f"the one on host {same_name[0].pulse(0).partition(' ')[0]}"))
+            raise ConfigError(name_in_use(me.node_id, f"the one on host {same_name[0].heartbeat(0).partition(' ')[0]}"))
         others = [] if difference else [member for member in others if member not in same_name]
         counted = [member for member in others if member.node_id not in epoch.drained]
         if len(counted) >= config.max_nodes and me.node_id not in epoch.drained:
@@ -137,9 +137,9 @@ class AgentList(Membership):
                 raise ConfigError(too_many(config.max_nodes, alive))
         return joined(replace(epoch, members=tuple(others), config=epoch.config if others else config), me)
 
-    def _any_answers(self, members: Sequence[Replica]) -> bool:
+    def _any_answers(self, members: Sequence[EpochMember]) -> bool:
         """Return whether one of these agents answers before it would count as lost."""
-        while not any(is_alive(member.pulse(0)) for member in members):
+        while not any(is_alive(member.heartbeat(0)) for member in members):
             if not members or time.monotonic() >= self._silent_at_s:
                 return False
             time.sleep(_RETRY_S)

@@ -119,6 +119,6 @@ def replica_run_id(run_id: str, slot: int) -> str:
 
 
 def _any_answers(epoch: Epoch) -> bool:
-    pulses = [member.pulse(0) for member in epoch.members]
+    pulses = [member.heartbeat(0) for member in epoch.members]
     with ThreadPoolExecutor(_PROBES) as pool:  # the first one usually answers, but each lost host takes a second
         return any(map(is_alive, pulses[:1])) or any(pool.map(is_alive, pulses[1:]))

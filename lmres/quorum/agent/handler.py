@@ -28,8 +28,8 @@ from lmres.errors import ConfigError, ExitCode, LmresError, StoreError, StoreLos
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.agent.agents import AgentList
 from lmres.quorum.agent.earlier_job import EarlierJob, replica_run_id
-from lmres.quorum.collectives.endpoint import ADDRESS, CONF, ENDPOINT, RUN
-from lmres.quorum.epoch import Epoch, Replica, loss_key, may_leave, standbys
+from lmres.quorum.endpoint import ADDRESS, CONF, ENDPOINT, RUN
+from lmres.quorum.epoch import Epoch, EpochMember, loss_key, may_leave, standbys
 from lmres.quorum.healing.receiver import BEGUN
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
@@ -154,7 +154,7 @@ class QuorumHandler(LmresHandler):
         # Before the pulse starts: it may get the port of a dead agent, which would then seem to live.
         EarlierJob(found.store, options.run_id, config, self._replicas).wait(options.read_timeout_s)
         pulse = Heartbeat(found.address, options.ports).address
-        me = Replica(slot=-1, life=self._life, pulses=(pulse,), node_id=node.node_id)
+        me = EpochMember(slot=-1, life=self._life, pulses=(pulse,), node_id=node.node_id)
         keys = Keys(run=options.run_key)
         self._root = keys.quorum
         self._agents = AgentList(

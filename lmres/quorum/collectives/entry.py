@@ -80,8 +80,9 @@ class Entry:
             self._changed.wait_for(lambda: self._is_agreed or self._promised != step)
             return self._promised == step
 
-    def was_missed(self, step: int) -> bool:
-        """Return once that the agreed step is before this one. A rank that was in a meeting has agreed to any step."""
+    def forget_if_missed(self, step: int) -> bool:
+        """Forget the agreed step if it is before this one, and return whether it was. A rank that was in a
+        reconfiguration has agreed to any step."""
         with self._changed:
             is_missed = self._is_agreed and 0 <= self._promised < step
             if is_missed:

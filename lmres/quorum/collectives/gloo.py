@@ -36,7 +36,7 @@ _POLL = timedelta(milliseconds=20)
 _SETTLE_S = 0.002
 _GIVE_UP_S = 5.0
 _LINK_S = 40.0
-"""A connection ends if the other host has not confirmed data for so long. Longer than ``parcel.PART_S``, so that a
+"""A connection ends if the other host has not confirmed data for so long. Longer than ``transport.PART_S``, so that a
 sender knows first whom it can not reach."""
 _WAIT_S = 1.0
 _DESCRIPTORS = Path("/proc/self/fd")

@@ -51,7 +51,11 @@ class GradientGroup(ProgramGroup):
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
         is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.trains_alone
-        if not in_backward() or is_ordinary or self._uses_join() or self._is_delayed():
+        if not in_backward() or is_ordinary or self._uses_join():
+            return super().allreduce(tensors, opts)
+        if self.ddp.static_graph and self._first_backward < 0:
+            self._first_backward = torch._C._current_graph_task_id()
+        if self._is_delayed():
             return super().allreduce(tensors, opts)
         if not self._reductions:
             self._buckets, self._layout, self._elements_left = 0, [], self._elements
@@ -87,8 +91,6 @@ class GradientGroup(ProgramGroup):
     def _is_delayed(self) -> bool:
         """Return whether the reducer waits for each bucket in its own callback, so that it must be answered at once.
         With ``static_graph`` it does that in the first backward."""
-        if self.ddp.static_graph and self._first_backward < 0:
-            self._first_backward = torch._C._current_graph_task_id()
         return bool(self._first_backward == torch._C._current_graph_task_id())
 
     def _missing(self, living: int) -> float:

@@ -56,8 +56,8 @@ class Reconfiguration:
 
 @dataclass(frozen=True, slots=True)
 class ReconfigurationResult:
-    """How a meeting has ended for this process. ``has_joined``: it takes part, or has got what brings it nearer.
-    ``place``: the standing of the member whose state it continues from."""
+    """How a reconfiguration has ended for this process. ``has_joined``: it takes part, or has got what brings it
+    nearer. ``place``: the progress of the member whose state it continues from."""
 
     has_joined: bool
     received: Any = None
@@ -65,7 +65,7 @@ class ReconfigurationResult:
 
 
 def exchange(control: GlooGroup, mine: MemberProgress) -> tuple[MemberProgress, ...]:
-    """Return the standings of all members. Raises GroupBroken."""
+    """Return the progress of all members. Raises GroupBroken."""
     counts = [*mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
     row = torch.tensor(
         [mine.holds, mine.can_give, mine.step, mine.log_bytes, mine.needs_step, mine.precopy, *counts],

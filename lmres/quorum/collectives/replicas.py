@@ -2,13 +2,14 @@
 
 A thread connects each new epoch beside the training. Members enter it when a step is over, or at once if a member was
 lost. Then they meet: they compare how many units they have finished, hand on what some of them lack, and do the rest
-again. If the program waits elsewhere, a thread does that in its place. Newcomers get their state in a meeting. Until
-then a process is the only member of an epoch of its own, in which its program runs as usual.
+again. If the program waits elsewhere, a thread does that in its place. Newcomers get their state in a reconfiguration.
+Until then a process is the only member of an epoch of its own, in which its program runs as usual.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -16,43 +17,85 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, NoReturn
+from datetime import timedelta
+from typing import Any, NoReturn, Protocol
 
 import torch
 import torch.distributed as dist
 
 from lmres.quorum.collectives import gloo, transport
-from lmres.quorum.collectives.connections import LAST_S, NOT_FIT, POLL_S, Connections, EpochSource
+from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.presence import Presence
+from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.reconfigure import MAX_GROUPS, Reconfiguration, ReconfigurationResult, exchange
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Contributors, Units, overwrite
-from lmres.quorum.epoch import Agreement, Holds, MemberProgress, PreCopy, Replica, StateLost, agree, is_divided
+from lmres.quorum.collectives.units import Contributors, Presence, Units, overwrite
+from lmres.quorum.epoch import (
+    Agreement,
+    Epoch,
+    EpochMember,
+    Holds,
+    MemberProgress,
+    PreCopy,
+    StateLost,
+    agree,
+    has_lost,
+    is_divided,
+    leavers,
+    newcomers,
+)
+from lmres.quorum.membership.heartbeat import Heartbeat, is_alive
 from lmres.system.auth import Secret
 
 log = logging.getLogger("lmres")
 
+CONNECT_S = 30.0
+GROUP_S = CONNECT_S
+"""How long a group of the program may take to connect."""
+POLL_S = 0.02
+RETRY_S = 0.5
+LAST_S = 5.0
+NOT_FIT = 75
+"""Exit code of a process that must not continue, because its state may differ from that of the others."""
 STAND_IN_S = 1.0
 """How long the program may take to enter a new epoch by itself, once the last one is over."""
 SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
 _MAXIMUM = gloo.reducing(dist.ReduceOp.MAX)
 
 
-class Replicas(Connections):
+class EpochSource(Protocol):
+    """Where this process learns of epochs. Any thread may call it. ``is_new``: this replica does not take part yet."""
+
+    is_new: bool
+
+    def next(self, after: int) -> Epoch:
+        """Wait for an epoch newer than ``after``, and return the newest."""
+
+    def renew(self, number: int) -> None:
+        """Ask for a new epoch with the same members, unless there is one already."""
+
+    def remove(self, replica: EpochMember, reason: str) -> None:
+        """Ask for a new epoch without this member."""
+
+    def leave(self, *, has_finished: bool) -> None:
+        """End this replica's part. It learns of no more epochs."""
+
+
+class Replicas:
     """``me``: this replica. ``rank``: the place of this process within it. ``local``: a group of its processes, None if
     it has only one. ``size``: the number of slots.
 
     Collectives join only ranks with the same place in their replicas.
 
     ``open_store`` returns a store for the groups of an epoch, in which all keys begin with a prefix. ``state``: returns
-    what a newcomer needs, given its standing and whether it is still far behind. ``secret``: that of the run.
+    what a newcomer needs, given its progress and whether it is still far behind. ``secret``: that of the run.
+    ``heartbeat``: that of this process, which ``close`` ends.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 (it only declares attributes)
         self,
-        me: Replica,
+        me: EpochMember,
         size: int,
         epochs: EpochSource,
         open_store: Callable[[str], RunStore],
@@ -61,8 +104,15 @@ class Replicas(Connections):
         local: GlooGroup | None = None,
         state: Callable[[MemberProgress, bool], object] = lambda newcomer, far: None,
         secret: Secret | None = None,
+        heartbeat: Heartbeat | None = None,
     ) -> None:
-        super().__init__(me, epochs, open_store, rank=rank, local=local)
+        self.me, self.rank, self.local = me, rank, local
+        self.least = 1
+        """The number of members without which training waits."""
+        self.enters_every = 1
+        """Newcomers enter only after so many steps."""
+        self.nccl: NcclUse | None = None
+        """Set if the tensors of GPUs are reduced with NCCL."""
         self.secret = secret
         self.size = size
         self.units: list[Units] = []
@@ -81,7 +131,7 @@ class Replicas(Connections):
         """Set while the members of any newer epoch than this one wait for this newcomer (see ``announce``)."""
         self.on_link: Callable[[GlooGroup], None] | None = None
         """Begins to send a pre-copy over this link. None: this program sends none."""
-        self.on_meeting: Callable[[int], None] = lambda epoch: None
+        self.on_reconfiguration: Callable[[int], None] = lambda epoch: None
         """Called with the number of an epoch before this process waits for its members."""
         self.on_begin_again: Callable[[], None] = lambda: None
         """Called before all replicas begin again."""
@@ -94,12 +144,38 @@ class Replicas(Connections):
         self.first_results: FirstResults | None = None
         """Set during the program's set-up."""
         self.presence = Presence()
+        self._epochs, self._open_store = epochs, open_store
+        self._changed = threading.Condition()
+        alone = Epoch(number=0, members=(me,))
+        place = dist.HashStore()
+        self._now = self._met = self._newest = Reconfiguration(
+            alone, place, GlooGroup(place, 0, 1), (0,), takes_part=False
+        )
+        """The epochs whose groups the program uses, which this process has entered last, and which is connected."""
+        self._seen = 0
+        self._holds = Holds.TRAINED
+        self._is_last = False
+        self._has_left = False
+        """Whether another rank of this replica has ended the program, and the replica is no member any more."""
+        self._until_s = math.inf
+        self._leaving = threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._stores: list[RunStore] = []
+        self._link: tuple[GlooGroup, str] | None = None
+        self._heartbeat = heartbeat
         self._watched: list[Reconfiguration] = []
         """Epochs in which this process was not present."""
         self._place: MemberProgress | None = None
-        self._is_meeting = False
+        self._is_reconfiguring = False
         self._owes_step = False
         """See ``Agreement``."""
+
+    @property
+    def slot(self) -> int:
+        """The slot of this replica."""
+        index = self._now.epoch.index(self.me.life)
+        assert index is not None
+        return self._now.epoch.slots[index]
 
     @property
     def slots(self) -> tuple[int, ...]:
@@ -154,25 +230,11 @@ class Replicas(Connections):
         with self._changed:
             after = self.expected_after = self._met.epoch.number
         # Some ranks may have stayed away from an epoch that others have not seen.
-        newest = torch.tensor(after)
-        if self.local is not None:
-            self.local.wait([self.local.start("allreduce", [newest], _MAXIMUM)])
-        after = self.expected_after = int(newest)
+        after = self.expected_after = self.max_of_ranks(after, meets=False)[0]
         self._epochs.renew(after)
         return after
 
-    def for_all_ranks(self, *facts: bool) -> list[bool]:
-        """Return which facts are true on all ranks of this new replica. All must call this. A rank where none is true
-        knows the answer, and does not wait for the others."""
-        are_false = torch.tensor([not fact for fact in facts], dtype=torch.int64)
-        works = [self.local.start("allreduce", [are_false], _MAXIMUM)] if self.local is not None else []
-        if not any(facts):
-            return list(facts)
-        if self.local is not None:
-            self.local.wait(works)
-        return [not is_false for is_false in are_false.tolist()]
-
-    def has_lost_state(self) -> None:
+    def note_lost_state(self) -> None:
         """Note that this process can not continue from its stored state any more."""
         self._holds = Holds.NOTHING
 
@@ -180,8 +242,8 @@ class Replicas(Connections):
         """Use the groups of the others from now on. This process has their state."""
         assert self._place is not None
         self._now, self.log_bytes = self._met, -1
-        for meeting in self._watched:
-            self._leave(meeting)
+        for reconfiguration in self._watched:
+            self._leave(reconfiguration)
         self._watched.clear()
         for units in self.units:
             units.begun = units.finished = self._place.finished[units.group]
@@ -206,6 +268,40 @@ class Replicas(Connections):
             with contextlib.suppress(GroupBroken):
                 self.local.wait([self.local.start("barrier")], self._until_s)
 
+    def stop(self) -> None:
+        """Wait until no thread is in C++ code: Python's exit aborts a process in which one returns from there. One may
+        still connect to a member that has died."""
+        with self._changed:
+            self._leaving.set()
+            threads = self._threads
+        self._met.cut()
+        self._cut_link()
+        gloo.stop_connecting(threads)
+        for store in self._stores:
+            store.close()
+        end_s = time.monotonic() + CONNECT_S + LAST_S
+        for thread in threads:
+            thread.join(max(0.0, end_s - time.monotonic()))
+
+    def close(self) -> None:
+        """End the groups and the heartbeat, which otherwise last as long as this process. Call ``stop`` before."""
+        for connected in (*self._watched, self._now, self._met, self._newest):
+            connected.leave()
+            connected.free()
+        if self.local is not None:
+            self.local.leave()
+            self.local.free()
+        if self._heartbeat is not None:
+            self._heartbeat.close()
+
+    def start_thread(self, work: Callable[[], None], name: str) -> None:
+        """Run ``work`` in a thread that ends before this process does."""
+        with self._changed:
+            if not self._leaving.is_set():
+                thread = threading.Thread(target=work, name=name, daemon=True)
+                thread.start()
+                self._threads = [*(each for each in self._threads if each.is_alive()), thread]
+
     # -- groups of the program -----------------------------------------------------------------------------------------
 
     def new_group(self) -> Units:
@@ -217,6 +313,49 @@ class Replicas(Connections):
         self.units.append(Units(self, len(self.units)))
         return self.units[-1]
 
+    def connected(self, units: Units) -> GlooGroup:
+        """Return the group in which the collectives of ``units`` run now. Raises GroupBroken if the epoch has ended."""
+        now = self._now
+        if units.group not in now.groups:
+            lives = [now.epoch.members[i].life for i in now.present]
+            create: Callable[..., GlooGroup] = GlooGroup
+            if self.nccl is not None and len(lives) > 1:
+                create = functools.partial(NcclGroup, use=self.nccl, in_thread=self.start_thread)
+            group = self._connect(now, f"group{units.group}", create, lives.index(self.me.life), len(lives))
+            with self._changed:
+                if self._is_over(now):  # its groups have been cut, this one too late
+                    group.cut()
+                    raise GroupBroken("a member was lost while the group was connected")
+                now.groups[units.group] = group
+        return now.groups[units.group]
+
+    def _connect(
+        self, now: Reconfiguration, name: str, create: Callable[..., GlooGroup], rank: int, size: int
+    ) -> GlooGroup:
+        """Connect in a thread, because it blocks if a member dies meanwhile."""
+        made: list[GlooGroup | Exception] = []
+
+        def connect() -> None:
+            try:
+                result: GlooGroup | Exception = create(dist.PrefixStore(name, now.store), rank, size, GROUP_S)
+            except RuntimeError as error:
+                result = error
+            with self._changed:
+                made.append(result)
+                self._changed.notify_all()
+
+        self.start_thread(connect, "lmres-connect")
+        with self._changed:
+            while not made and not self._is_over(now):
+                self._changed.wait(POLL_S)
+        if not made:
+            raise GroupBroken("a member was lost while the group was connected")
+        if isinstance(made[0], Exception):
+            raise GroupBroken(str(made[0]))
+        return made[0]
+
+    # -- the ranks of this replica -------------------------------------------------------------------------------------
+
     def run_within(self, collective: str, *calls: tuple[Any, ...]) -> None:
         """Run collectives of the ranks of this replica, one for each of ``calls``, which are the arguments. Another
         rank may come late because it needs a result from its partner in another replica, whose own ranks wait for a
@@ -225,6 +364,168 @@ class Replicas(Connections):
         with self.presence:
             works = [self.local.start(collective, *arguments) for arguments in calls]
             self.local.wait(works, meanwhile=lambda: self.meet_within_step() if self._is_over(self._now) else None)
+
+    def max_of_ranks(self, *values: int, meets: bool = True, waits: bool = True) -> list[int]:
+        """Return the maximum of each value over the ranks of this replica. All must call this.
+
+        ``meets``: see ``run_within``; a newcomer does not. Without that and ``waits``, this rank only gives its values.
+        """
+        if self.local is None:
+            return list(values)
+        found = torch.tensor(values, dtype=torch.int64)
+        if meets:
+            self.run_within("allreduce", ([found], _MAXIMUM))
+        else:
+            work = self.local.start("allreduce", [found], _MAXIMUM)
+            if not waits:
+                return list(values)
+            self.local.wait([work])
+        return list(found.tolist())
+
+    def for_all_ranks(self, *facts: bool) -> list[bool]:
+        """Return which facts are true on all ranks of this new replica. All must call this. A rank where none is true
+        knows the answer, and does not wait for the others."""
+        are_false = self.max_of_ranks(*(not fact for fact in facts), meets=False, waits=any(facts))
+        return [not is_false for is_false in are_false]
+
+    # -- the link for a pre-copy ---------------------------------------------------------------------------------------
+
+    @property
+    def link(self) -> GlooGroup | None:
+        """A group of this process and one of another replica, for a pre-copy. It outlives epochs, but not that replica.
+        One thread owns it, and must call ``end_link``."""
+        link = self._link
+        return link[0] if link is not None else None
+
+    def end_link(self, link: GlooGroup) -> None:
+        """Close a link, which its owner does not use any more."""
+
+        def free() -> None:
+            link.leave()
+            link.free()
+
+        link.cut()
+        with self._changed:
+            if self.link is link:
+                self._link = None
+        self.start_thread(free, "lmres-free")
+
+    def _cut_link(self, unless_in: Epoch | None = None) -> None:
+        """Make the owner of the link end it, unless the other replica is in this epoch."""
+        link = self._link
+        if link is not None and (unless_in is None or unless_in.index(link[1]) is None):
+            link[0].cut()
+
+    def _open_link(self, now: Reconfiguration, pair: tuple[int, int]) -> GlooGroup:
+        """Connect two members of a reconfiguration, given by their index. Raises GroupBroken."""
+        rank = pair.index(now.control.rank)
+        link = self._connect(now, "link", GlooGroup, rank, 2)
+        with self._changed:
+            self._link = link, now.epoch.members[pair[1 - rank]].life
+        return link
+
+    # -- connecting the epochs, beside the training --------------------------------------------------------------------
+
+    def _is_over(self, reconfiguration: Reconfiguration) -> bool:
+        """Return whether a member has left this epoch."""
+        return reconfiguration.control.is_broken or has_lost(reconfiguration.epoch, self._newest.epoch)
+
+    def _leave(self, reconfiguration: Reconfiguration) -> None:
+        reconfiguration.leave()
+        self.start_thread(reconfiguration.free, "lmres-free")
+
+    def _follow(self) -> None:
+        while True:
+            epoch = self._epochs.next(self._seen)
+            with self._changed:
+                self._seen, self._is_last = epoch.number, epoch.is_last
+                self._changed.notify_all()
+            self._cut_link(unless_in=epoch)
+            if self._leaving.is_set() or (epoch.is_last and self._until_s < math.inf):
+                return
+            if epoch.index(self.me.life) is None:
+                self._has_left = self.slot in epoch.finished
+                if self._has_left:  # this rank may still save its results, which needs no other replica
+                    self._met.cut()
+                    return
+                self._end_unfit()
+            if len(epoch.members) >= self.least or epoch.is_last:
+                self.start_thread(functools.partial(self._prepare, epoch), "lmres-prepare")
+
+    def _end_unfit(self) -> NoReturn:
+        log.error("the other replicas continue without this one (slot %d), so this process ends", self.slot)
+        os._exit(NOT_FIT)
+
+    def _prepare(self, epoch: Epoch) -> None:
+        """Connect an epoch beside the training. If a member was lost, end the collectives that wait for it."""
+        index = epoch.index(self.me.life)
+        assert index is not None
+        with self._changed:
+            if self._leaving.is_set():
+                return
+            store, entries = (self._open_store(f"{epoch.number}/{name}/") for name in (self.rank, "entry"))
+            self._stores = [*(each for each in self._stores if not each.is_closed), store, entries]
+        store.set_timeout(timedelta(seconds=CONNECT_S))
+        entries.set_timeout(timedelta(seconds=2 * CONNECT_S))  # the other ranks of a replica may connect later
+        try:
+            control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_S)
+        except RuntimeError as error:
+            self._try_again(epoch, store, error)
+            store.close()
+            entries.close()
+            return
+        store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
+        ranks = sum(len(member.pulses) for member in epoch.members)
+        entry = Entry(entries, ranks, self._changed, self._training_step, self.enters_every)
+        reconfiguration = Reconfiguration(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
+        with self._changed:
+            if self._newest.epoch.number > epoch.number:
+                self._leave(reconfiguration)
+                return
+            old, self._newest, met = self._newest, reconfiguration, self._met
+            self._changed.notify_all()
+        if old is not met:  # so the program will never enter it
+            self._leave(old)
+        if has_lost(met.epoch, epoch):
+            met.cut()
+        if self.local is not None or self._holds is not Holds.TRAINED:
+            self.start_thread(functools.partial(self._stand_in, met), "lmres-stand-in")
+        try:
+            entry.agree()
+        except RuntimeError as error:
+            self._try_again(epoch, store, error)
+
+    def _remove_unconnected(self, epoch: Epoch, store: RunStore) -> None:
+        """Go on without the members that do not answer, if an epoch could not be entered. If all do, go on without a
+        newcomer: the others were connected before.
+
+        Of two replicas that do not reach each other, the first that asks here stays. One that reaches few others needs
+        longer for that."""
+        if self._holds is not Holds.TRAINED or self._newest.epoch.number > epoch.number:
+            return
+        try:
+            silent = [
+                member
+                for i, member in enumerate(epoch.members)
+                if not (store.check([f"control/0/{i}"]) and is_alive(member.heartbeat(self.rank)))
+            ]
+        except RuntimeError as error:  # nobody is to blame if the store fails
+            log.debug("epoch %d: the store does not tell which members are there: %s", epoch.number, error)
+            return
+        if all(member.life != self.me.life for member in silent):
+            for member in silent or newcomers(epoch, self._met.epoch)[:1]:
+                self._epochs.remove(member, "the others can not connect with it")
+
+    def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError) -> None:
+        """Ask for a new epoch, because this one could not be entered."""
+        if self._leaving.is_set():
+            return
+        if not isinstance(error, dist.DistNetworkError):  # else the store is to blame
+            self._remove_unconnected(epoch, store)
+        time.sleep(RETRY_S)
+        if epoch.number == self._seen:
+            log.warning("the replicas can not connect (epoch %d): %s; they try again", epoch.number, error)
+            self._epochs.renew(epoch.number)
 
     # -- a change of the epoch -----------------------------------------------------------------------------------------
 
@@ -235,30 +536,48 @@ class Replicas(Connections):
             self.step, met, newest = step, self._met, self._newest
         entry = newest.entry if newest is not met else None
         is_due = entry is not None and entry.is_after(step)
-        if entry is not None and entry.was_missed(step):  # else a newcomer would wait there for ever
+        if entry is not None and entry.forget_if_missed(step):  # else a newcomer would wait there for ever
             self.start_thread(lambda: self._epochs.renew(newest.epoch.number), "lmres-renew")
         with self.presence:
             self.can_give, self._owes_step = is_due and self._met is met, False
             if self.can_give:
                 self.meet()
             self._leave_if_asked(have_met=self.can_give)
-            while self._are_too_few(step):
+            while self._vote_on_waiting(step):
                 log.info("waiting for other replicas; training needs %d", self.least)
                 self.can_give = True
                 self._cut_link()  # a pre-copy needs steps
                 self.meet()
             self.contributors.slots = self.slots
 
-    def _are_too_few(self, step: int) -> bool:
+    def _leave_if_asked(self, *, have_met: bool) -> None:
+        """Leave the training if this replica's agent has asked for that. The agent then stops this process.
+
+        ``have_met``: all replicas have just met after the same step, so none needs a result from here. Otherwise they
+        meet once more before."""
+        met = self._met
+        if self._now is not met or met.control.rank not in leavers(met.epoch, met.present):
+            return
+        if not have_met:
+            self._epochs.renew(met.epoch.number)
+            return
+        self._cut_link()
+        log.info("this replica leaves the training between two steps, because its node is drained")
+        with self._changed:
+            self._leaving.set()
+        if self.local is not None:  # the whole replica leaves as soon as one of its ranks does
+            with contextlib.suppress(GroupBroken):
+                self.local.wait([self.local.start("barrier")], time.monotonic() + CONNECT_S)
+        self._epochs.leave(has_finished=False)
+        threading.Event().wait()
+
+    def _vote_on_waiting(self, step: int) -> bool:
         """Return whether training must wait for a new replica. The ranks of this one agree on that, because one may
         know of a death before another."""
         if self.least == 1 or step % self.enters_every:
             return False
         are_few = self._now.takes_part and len(self.slots) < self.least
-        is_waiting = torch.tensor(int(are_few and not self._is_last and not self._owes_step))
-        if self.local is not None:
-            self.run_within("allreduce", ([is_waiting], _MAXIMUM))
-        return bool(is_waiting)
+        return any(self.max_of_ranks(are_few and not self._is_last and not self._owes_step))
 
     def _stand_in(self, met: Reconfiguration) -> None:
         """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
@@ -289,15 +608,15 @@ class Replicas(Connections):
             self._met = self._newest
         self._met.takes_part = False
         with contextlib.suppress(GroupBroken):
-            self._standings(self._met.control, Holds.AWAY)
+            self._exchange_progress(self._met.control, Holds.AWAY)
 
     def _training_step(self) -> int | None:
-        return None if self._is_meeting or self._holds is not Holds.TRAINED else self.step
+        return None if self._is_reconfiguring or self._holds is not Holds.TRAINED else self.step
 
     def meet(self, after: int = 0) -> Any:
         """Enter the newest epoch: hand on finished units and receive those that this process lacks. A newcomer gets
         what another member hands on. ``after``: an epoch that is too old."""
-        self._is_meeting = True
+        self._is_reconfiguring = True
         after = max(after, self._met.epoch.number)
         while True:
             if self._met.takes_part:
@@ -332,7 +651,7 @@ class Replicas(Connections):
                     log.info("replica %d takes part again after step %d", slot, self.step)
         if self._met.takes_part:
             self._holds, self._epochs.is_new = Holds.TRAINED, False
-        self._is_meeting = False
+        self._is_reconfiguring = False
         return result.received
 
     def meet_within_step(self) -> None:
@@ -376,51 +695,53 @@ class Replicas(Connections):
     def _exchange(self, now: Reconfiguration) -> ReconfigurationResult:
         """Do what the members agree on."""
         control = now.control
-        self.on_meeting(now.epoch.number)
-        if self._holds is not Holds.TRAINED and self.link is not None:  # of a meeting that another rank has missed
+        self.on_reconfiguration(now.epoch.number)
+        if (
+            self._holds is not Holds.TRAINED and self.link is not None
+        ):  # of a reconfiguration that another rank has missed
             self.end_link(self.link)
-        standings = self._standings(control, self._holds)
-        if now.epoch.is_last and all(standing.holds < Holds.STORED for standing in standings):
+        progress = self._exchange_progress(control, self._holds)
+        if now.epoch.is_last and all(each.holds < Holds.STORED for each in progress):
             self._end_with_others()
             raise GroupBroken("the other replicas have not finished")
-        if is_divided(standings):
+        if is_divided(progress):
             if self.log_bytes >= 0:
                 raise StateLost("the other replicas begin the program again, so this one does too")
             raise GroupBroken("a member has to begin its program again")
-        agreed = agree(standings)
+        agreed = agree(progress)
         for order in agreed.hand_overs:
             units = self.units[order.group]
-            if order.giver == control.rank:
+            if order.sender == control.rank:
                 for receiver in order.receivers:
                     with self._serving(now, receiver):
                         transport.send(control, receiver, list(units.result), self.secret)
             elif control.rank in order.receivers:
-                results = transport.receive(control, order.giver, self.secret)
+                results = transport.receive(control, order.sender, self.secret)
                 for written, result in zip(units.writes, results, strict=True):
                     overwrite(written, result)
                 units.end()
                 units.keep()
         now.present, self._owes_step = agreed.present, agreed.owes_step
         now.takes_part = control.rank in agreed.present
-        if control.rank == agreed.giver:
-            self._give(now, agreed, standings)
+        if control.rank == agreed.sender:
+            self._give(now, agreed, progress)
         if control.rank in (*agreed.receivers, *agreed.far):
-            assert agreed.giver is not None
+            assert agreed.sender is not None
             if control.rank == agreed.linked:
-                self._open_link(now, (agreed.giver, control.rank))
+                self._open_link(now, (agreed.sender, control.rank))
             if control.rank in agreed.with_digests:
-                transport.send(control, agreed.giver, self.digests, self.secret)
+                transport.send(control, agreed.sender, self.digests, self.secret)
             what = "the rest of the state" if control.rank in agreed.with_digests else "the state"
             what = "" if control.rank in agreed.far else what
-            received = transport.receive(control, agreed.giver, self.secret, self.memory, what=what)
-            place = standings[agreed.giver] if control.rank in agreed.receivers else None
+            received = transport.receive(control, agreed.sender, self.secret, self.memory, what=what)
+            place = progress[agreed.sender] if control.rank in agreed.receivers else None
             return ReconfigurationResult(has_joined=True, received=received, place=place)
-        place = standings[control.rank] if self._holds is Holds.STORED and now.takes_part else None
+        place = progress[control.rank] if self._holds is Holds.STORED and now.takes_part else None
         return ReconfigurationResult(has_joined=now.takes_part, place=place)
 
-    def _give(self, now: Reconfiguration, agreed: Agreement, standings: Sequence[MemberProgress]) -> None:
+    def _give(self, now: Reconfiguration, agreed: Agreement, progress: Sequence[MemberProgress]) -> None:
         """Send the newcomers what they need. The states come last: they take long, and all else has a time limit."""
-        control, found = now.control, list(standings)
+        control, found = now.control, list(progress)
         if agreed.linked is not None:
             assert self.on_link is not None
             self.on_link(self._open_link(now, (control.rank, agreed.linked)))
@@ -459,7 +780,7 @@ class Replicas(Connections):
             return PreCopy.NONE
         return PreCopy.READY if self.link is None else PreCopy.SENDING
 
-    def _standings(self, control: GlooGroup, holds: Holds) -> tuple[MemberProgress, ...]:
+    def _exchange_progress(self, control: GlooGroup, holds: Holds) -> tuple[MemberProgress, ...]:
         mine = MemberProgress(
             holds=holds,
             can_give=self.can_give,

@@ -164,23 +164,23 @@ def _wait(group: GlooGroup, work: Any, end_s: float) -> None:
         raise TooSlow(f"a part of the state has not arrived within {end_s - began_s:.1f} s") from error
 
 
-def pack(parcel: object) -> Packed:
+def pack(payload: object) -> Packed:
     """Pickle an object without its tensors."""
     file = io.BytesIO()
     packer = _Packer(file)
     with quiet():
-        packer.dump(parcel)
+        packer.dump(payload)
     return Packed(file.getvalue(), packer.places, packer.pieces)
 
 
-def send(group: GlooGroup, receiver: int, parcel: object, secret: Secret | None = None) -> None:
-    """Send ``parcel`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
+def send(group: GlooGroup, receiver: int, payload: object, secret: Secret | None = None) -> None:
+    """Send ``payload`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
     Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
 
     def transfer(direction: str, tensor: torch.Tensor) -> None:
         _wait(group, group.start(direction, [tensor], receiver, 0), time.monotonic() + PART_S)
 
-    packed = parcel if isinstance(parcel, Packed) else pack(parcel)
+    packed = payload if isinstance(payload, Packed) else pack(payload)
     with quiet():
         blocks = list(_blocks(packed.pieces))
         sizes = [sum(piece.numel() for piece in block) for block in blocks]
@@ -194,7 +194,7 @@ def send(group: GlooGroup, receiver: int, parcel: object, secret: Secret | None 
 
 
 class IncomingObject:
-    """What the member with index ``giver`` sends, while its tensors arrive. They are on the CPU, in ``memory`` if they
+    """What the member with index ``sender`` sends, while its tensors arrive. They are on the CPU, in ``memory`` if they
     fit there. All calls raise GroupBroken, and TooSlow after ``within_s`` or if a part does not come.
 
     Raises NotTrusted if the sender does not know the secret: gloo accepts any connection, and unpickling runs what was
@@ -203,14 +203,14 @@ class IncomingObject:
     def __init__(
         self,
         group: GlooGroup,
-        giver: int,
+        sender: int,
         secret: Secret | None = None,
         memory: torch.Tensor | None = None,
         within_s: float = math.inf,
     ) -> None:
-        self._group, self._giver, self._end_s = group, giver, time.monotonic() + within_s
+        self._group, self._sender, self._end_s = group, sender, time.monotonic() + within_s
         size = torch.zeros(1, dtype=torch.int64)
-        _wait(group, group.start("recv", [size], giver, 0), self._end_s)
+        _wait(group, group.start("recv", [size], sender, 0), self._end_s)
         head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8)))
         digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
         if not hmac.compare_digest(digest, _digest(secret, head)):
@@ -234,7 +234,7 @@ class IncomingObject:
         ahead = 1 if tensors is None else PARTS_AHEAD
         while self._parts:
             for part in itertools.islice(self._parts, len(self._works), max(ahead, len(self._works))):
-                self._works.append(self._group.start("recv", [part], self._giver, 0))
+                self._works.append(self._group.start("recv", [part], self._sender, 0))
             if self._parts[0].data_ptr() >= end:
                 return
             self._wait(self._works.popleft())
@@ -244,7 +244,7 @@ class IncomingObject:
             self._transfer("send", torch.zeros(1))
 
     def _transfer(self, direction: str, tensor: torch.Tensor) -> torch.Tensor:
-        self._wait(self._group.start(direction, [tensor], self._giver, 0))
+        self._wait(self._group.start(direction, [tensor], self._sender, 0))
         return tensor
 
     def _wait(self, work: Any) -> None:
@@ -254,7 +254,7 @@ class IncomingObject:
 
 def receive(
     group: GlooGroup,
-    giver: int,
+    sender: int,
     secret: Secret | None = None,
     memory: torch.Tensor | None = None,
     *,
@@ -262,7 +262,7 @@ def receive(
     what: str = "",
 ) -> Any:
     """Return what another member sends, once it is complete. ``what`` names it in the log. See ``IncomingObject``."""
-    incoming = IncomingObject(group, giver, secret, memory, within_s)
+    incoming = IncomingObject(group, sender, secret, memory, within_s)
     began_s = time.monotonic()
     incoming.wait()
     if what:

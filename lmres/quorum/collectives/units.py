@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 
-from lmres.quorum.collectives.gloo import GroupBroken
-
-if TYPE_CHECKING:
-    from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.nccl import NcclUse
 
 log = logging.getLogger("lmres")
 
@@ -55,10 +54,61 @@ class Contributors:
         self._units += 1
 
 
+class Presence:
+    """Tells whether the program is inside a call that may need the other replicas. Several of its threads may be.
+
+    The program enters it with ``with``, and waits there while another thread stands in for it."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._inside = 0
+        self._is_replaced = False
+
+    def __enter__(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._is_replaced)
+            self._inside += 1
+
+    def __exit__(self, *error: object) -> None:
+        with self._changed:
+            self._inside -= 1
+
+    @contextmanager
+    def replaced(self) -> Iterator[bool]:
+        """Keep the program outside. Gives False if that is not possible now."""
+        with self._changed:
+            is_possible = not self._inside and not self._is_replaced
+            self._is_replaced = self._is_replaced or is_possible
+        try:
+            yield is_possible
+        finally:
+            if is_possible:
+                with self._changed:
+                    self._is_replaced = False
+                    self._changed.notify_all()
+
+
+class UnitOwner(Protocol):
+    """What units need of this process among its replicas (see ``Replicas``)."""
+
+    local: GlooGroup | None
+    nccl: NcclUse | None
+    presence: Presence
+    contributors: Contributors
+    can_give: bool
+
+    @property
+    def slots(self) -> tuple[int, ...]:
+        """The slots of the replicas that take part now."""
+
+    def meet_within_step(self) -> None:
+        """Enter a newer epoch, because the last one is over."""
+
+
 class Units:
     """The units of one process group of the program. ``writes``: the tensors that the present unit fills."""
 
-    def __init__(self, replicas: Replicas, group: int) -> None:
+    def __init__(self, replicas: UnitOwner, group: int) -> None:
         self.replicas = replicas
         self.group = group
         self.begun = 0

@@ -31,9 +31,8 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.client.populate import forget
 from lmres.gemini.memory import host_room
 from lmres.quorum.collectives import transport
-from lmres.quorum.collectives.connections import POLL_S
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.replicas import POLL_S, Replicas
 from lmres.quorum.epoch import PreCopy
 from lmres.quorum.healing.digests import digests, large_tensors
 from lmres.quorum.healing.updates import (
@@ -163,7 +162,7 @@ class PreCopySender:
                 number = self._engine.optimizers.use(optimizer, self._engine.steps)
                 self._waiting.put_nowait(transport.pack(self._source.update(number, optimizer)).copied(memory))
 
-    def at_meeting(self, epoch: int) -> None:
+    def at_reconfiguration(self, epoch: int) -> None:
         """Report that this replica enters an epoch. Call it within ``guarded``."""
         self._waiting.put_nowait(Meets(epoch))
 
@@ -186,7 +185,7 @@ class PreCopySender:
 
 class PreCopyReceiver:
     """A newcomer's side of the pre-copy. All ranks of its replica must make the same calls. They get one pre-copy at
-    most. ``tensors``: those whose digests the next meeting compares."""
+    most. ``tensors``: those whose digests the next reconfiguration compares."""
 
     def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
@@ -201,7 +200,7 @@ class PreCopyReceiver:
     def is_running(self) -> bool:
         return self._link is not None
 
-    def before_meeting(self) -> None:
+    def before_reconfiguration(self) -> None:
         """Decide what to ask of the others. Call it once the optimizers have their state."""
         replicas, optimizers = self._replicas, self._engine.optimizers
         if not self._has_decided:
@@ -218,8 +217,8 @@ class PreCopyReceiver:
             self.tensors = large_tensors(self._engine.keeper.snapshot())
             replicas.digests = digests(self.tensors)
 
-    def after_meeting(self, *, has_state: bool) -> None:
-        """Follow the link that the meeting has made, if all ranks have one."""
+    def after_reconfiguration(self, *, has_state: bool) -> None:
+        """Follow the link that the reconfiguration has made, if all ranks have one."""
         replicas = self._replicas
         if has_state or replicas.precopy is not PreCopy.READY:
             self._end(PreCopy.NONE)

@@ -29,9 +29,8 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, marks_left, read_marks
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.client.mapped import Restored
-from lmres.quorum.collectives.connections import NOT_FIT
 from lmres.quorum.collectives.gradients import ddp_modules
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.transport import allocate
 from lmres.quorum.epoch import NEAR_STEPS, Holds, PreCopy, StateLost
@@ -246,7 +245,7 @@ class HealReceiver(Replay):
                 self._engine.keeper.keep_variables()
                 self._vault.begin_log()
                 if image is None:  # else it takes part already
-                    self._replicas.has_lost_state()
+                    self._replicas.note_lost_state()
             self._append(as_bytes(log))
             state = _as_restored(step, image, self._length) if image is not None else None
         if received is not None and state is None:  # the program may have loaded a checkpoint of this very step
@@ -311,9 +310,9 @@ class HealReceiver(Replay):
             time.sleep(PAUSE_S)
         else:
             replicas.memory = self._allocate() if replicas.memory is None else replicas.memory
-            self._precopy.before_meeting()
+            self._precopy.before_reconfiguration()
         self._ask(functools.partial(replicas.catch_up, engine.steps, self._length, needs_step=needs_step))
-        self._precopy.after_meeting(has_state=self._has_state)
+        self._precopy.after_reconfiguration(has_state=self._has_state)
         is_refused = replicas.precopy is PreCopy.READY and not self._precopy.is_running and not self._has_state
         if is_refused and engine.resume_step - engine.steps <= NEAR_STEPS:
             time.sleep(BUSY_S)

@@ -1,4 +1,4 @@
-"""Hand the log and the state of an unchanged program to new replicas (``follower.py``)."""
+"""Hand the log and the state of an unchanged program to new replicas (``receiver.py``)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lmres.quorum.healing.precopy import PreCopySender
 
 
 class ForNewcomer(NamedTuple):
-    """``mark``: the giver's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
+    """``mark``: the sender's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
     is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
     counters, in the first answer. ``equal``: the tensors that the image lacks, because the newcomer has them."""
 
@@ -37,9 +37,10 @@ class ForNewcomer(NamedTuple):
 
 def give(engine: ResumeEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
-    giver = HealSender(engine, replicas, before)
-    replicas.state, replicas.on_link, replicas.on_meeting = giver.state, giver.begin_precopy, giver.at_meeting
-    engine.on_boundary, engine.on_change, engine.is_followed = giver.at_boundary, giver.before_change, True
+    sender = HealSender(engine, replicas, before)
+    replicas.state, replicas.on_link = sender.state, sender.begin_precopy
+    replicas.on_reconfiguration = sender.at_reconfiguration
+    engine.on_boundary, engine.on_change, engine.is_followed = sender.at_boundary, sender.before_change, True
 
 
 class HealSender:
@@ -50,7 +51,7 @@ class HealSender:
         self._arguments: tuple[Any, Any] = ((), {})
         self._sender: PreCopySender | None = None
         self._digested: tuple[ProgramSnapshot, dict[str, str]] | None = None
-        """The state in the present meeting, with its digests."""
+        """The state in the present reconfiguration, with its digests."""
 
     def at_boundary(self, step: int, arguments: tuple[Any, Any]) -> None:
         self._arguments, self._replicas.first_results = arguments, None
@@ -72,17 +73,17 @@ class HealSender:
     def begin_precopy(self, link: GlooGroup) -> None:
         self._sender = PreCopySender(self._engine, self._replicas, link)
 
-    def at_meeting(self, epoch: int) -> None:
+    def at_reconfiguration(self, epoch: int) -> None:
         self._digested = None
         sender = self._sender
         if sender is not None:
             with sender.guarded():
-                sender.at_meeting(epoch)
+                sender.at_reconfiguration(epoch)
                 if sender.is_complete and self._replicas.can_give:  # while the newcomer makes its last optimizer step
                     self.digests()
 
     def digests(self) -> dict[str, str]:
-        """Return those of the state in the present meeting."""
+        """Return those of the state in the present reconfiguration."""
         if self._digested is None:
             snapshot = self._snapshot()
             self._digested = snapshot, digests(large_tensors(snapshot))

@@ -20,7 +20,7 @@ from typing import NoReturn
 from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
 from lmres.quorum.epoch import (
     Epoch,
-    Replica,
+    EpochMember,
     asked_to_leave,
     is_outdated,
     joined,
@@ -57,7 +57,7 @@ class Membership:
         self,
         store: Store,
         key: str,
-        me: Replica,
+        me: EpochMember,
         *,
         rank: int,
         timeout_s: float,
@@ -81,7 +81,7 @@ class Membership:
         self.is_new = False
         """Whether this replica does not take part in the training yet."""
         self._watch: HeartbeatWatch | None = None
-        self._watched: Replica | None = None
+        self._watched: EpochMember | None = None
         self._changed = threading.Condition()
         self._newest: Epoch | None = None
         self._known: Epoch | None = None
@@ -99,14 +99,14 @@ class Membership:
             if any(member.life == self._me.life for member in members):  # by another rank of this replica
                 return None
             holder = next((member for member in members if member.slot == self._me.slot), None)
-            if holder is not None and not self._takes_over and is_alive(holder.pulse(self._rank)):
+            if holder is not None and not self._takes_over and is_alive(holder.heartbeat(self._rank)):
                 raise ConfigError(
                     f"slot {holder.slot} belongs to a replica that runs: give each replica another number at the end of"
                     " its replica_id"
                 )
             for other in members:
                 sizes = len(self._me.pulses), len(other.pulses)
-                if other is not holder and sizes[0] != sizes[1] and is_alive(other.pulse(self._rank)):
+                if other is not holder and sizes[0] != sizes[1] and is_alive(other.heartbeat(self._rank)):
                     raise ConfigError(
                         f"number of processes: {sizes[0]} in this replica, but {sizes[1]} in replica {other.slot}."
                         " Start all replicas with the same --nproc-per-node"
@@ -131,9 +131,7 @@ class Membership:
     def leave(self, *, has_finished: bool) -> None:
         """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
         Else the others continue without it."""
-        self._over.set()
-        if self._watch is not None:
-            self._watch.close()
+        self._stop_watching()
         with contextlib.suppress(StoreError):
             self._commit(lambda newest: newest and without(newest, self._me.life, has_finished=has_finished))
             epoch, revision = self._read(self._store) if self._deletes else (None, 0)
@@ -141,8 +139,18 @@ class Membership:
                 unchanged = (Compare(key=self._key, mod_revision=revision),)
                 txn = Txn(compares=unchanged, success=(DeletePrefix(prefix=self._deletes),))
                 self._store.transact(txn, timeout_ms=_REQUEST_MS)
+        self.close()
+
+    def close(self) -> None:
+        """Stop following the epochs, without a word to the members."""
+        self._stop_watching()
         self._followed.close()
         self._store.close()
+
+    def _stop_watching(self) -> None:
+        self._over.set()
+        if self._watch is not None:
+            self._watch.close()
 
     def newest(self) -> Epoch | None:
         """Return the newest epoch in the store."""
@@ -159,7 +167,7 @@ class Membership:
         """Commit a new epoch with the same members, unless there is one already. Waits for the store."""
         self._commit_surely(lambda newest: newest and renewed(newest, number))
 
-    def remove(self, replica: Replica, reason: str) -> None:
+    def remove(self, replica: EpochMember, reason: str) -> None:
         """Continue without a replica. Waits for the store."""
         log.warning("replica %d is lost: %s. The others continue without it", replica.slot, reason)
         me = self._me.life
@@ -259,7 +267,7 @@ class Membership:
         self._watch, self._watched = None, neighbour
         if neighbour is not None:
             on_death = partial(self.remove, neighbour)
-            self._watch = HeartbeatWatch(neighbour.pulse(self._rank), self._timeout_s, on_death, self._patience_s)
+            self._watch = HeartbeatWatch(neighbour.heartbeat(self._rank), self._timeout_s, on_death, self._patience_s)
             if self._over.is_set():  # ``leave`` has not seen this watch
                 self._watch.close()
 

@@ -1,12 +1,12 @@
 """Which replica trains which samples, so that each sample is used exactly once in a pass over the dataset.
 
-All replicas deal from the same pool, as at a card table: with three members, the first gets the samples 0, 3, 6 … of
+All replicas draw from the same pool, as at a card table: with three members, the first gets the samples 0, 3, 6 … of
 the pool. A sample leaves the pool when a step has used it. With the gradients of each step the replicas sum up a
 *tally*: who took part, and with how many samples. It has the same fate as the gradients. So if a replica dies, and the
-others finish the step without it, its samples are missing in the tally, stay in the pool, and are dealt again.
+others finish the step without it, its samples are missing in the tally, stay in the pool, and are assigned again.
 
-A new replica gets the pool with the training state. It is dealt no samples until a tally names it, because the others
-have begun their step without knowing of it.
+A new replica gets the pool with the training state. It is assigned no samples until a tally names it, because the
+others have begun their step without knowing of it.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 class Pool:
     """The samples that no complete step has used, by their place in the order of this pass.
 
-    These are ``returned``, then all from ``first`` to ``size``. ``members``: the slots to which they are dealt; none if
-    the first step has not begun.
+    These are ``returned``, then all from ``first`` to ``size``. ``members``: the slots to which they are assigned; none
+    if the first step has not begun.
     """
 
     size: int
@@ -37,7 +37,7 @@ class Pool:
         return self.first + i - len(self.returned)
 
 
-def dealt(pool: Pool, slot: int, count: int) -> int | None:
+def assigned(pool: Pool, slot: int, count: int) -> int | None:
     """Return the next sample of a replica that has taken ``count`` in this step, None if there is none for it."""
     if slot not in pool.members:
         return None

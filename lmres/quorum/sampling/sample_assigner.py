@@ -1,4 +1,5 @@
-"""Deals samples to this process, and counts with the gradients which samples have been used (see ``dealing.py``)."""
+"""Assigns samples to this process, and counts with the gradients which samples have been used (see
+``assignment.py``)."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ import torch.distributed as dist
 from lmres.errors import ConfigError
 from lmres.quorum.collectives.reductions import LaterWork, Reduction
 from lmres.quorum.manager import Manager
-from lmres.quorum.sampling.assignment import Pool, after_step, dealt
+from lmres.quorum.sampling.assignment import Pool, after_step, assigned
 
 MAX_SLOTS = 1024
 _IDLE_SAMPLES = 2
@@ -38,7 +39,7 @@ class SampleAssigner:
         self._tally = torch.zeros(MAX_SLOTS, dtype=torch.int64)
         self._counted: LaterWork | None = None
         manager.register_state_dict_fn("sampler", self._load, self._state)
-        manager.dealer = self
+        manager.assigner = self
 
     def _load(self, state: tuple[tuple[int, int], Pool]) -> None:
         self._pass, self._pool = state
@@ -75,16 +76,16 @@ class SampleAssigner:
         if not self._pool.members:
             self._call_roll()
         if not self._drawn:
-            self.is_idle = dealt(self._pool, self._manager.replicas.slot, 0) is None
+            self.is_idle = assigned(self._pool, self._manager.replicas.slot, 0) is None
         if self.is_idle:
             place = 0 if self._drawn < _IDLE_SAMPLES else None
         else:
-            place = dealt(self._pool, self._manager.replicas.slot, self._drawn)
+            place = assigned(self._pool, self._manager.replicas.slot, self._drawn)
         self._drawn += place is not None
         return place
 
     def _begin_step(self) -> None:
-        """Let new replicas join before the samples of a step are dealt."""
+        """Let new replicas join before the samples of a step are assigned."""
         if self._manager.current_step() != self._step:
             self._manager.start_quorum()
             self._step = self._manager.current_step()

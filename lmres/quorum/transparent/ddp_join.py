@@ -64,7 +64,7 @@ class JoinBlock:
         return {"begun_at": list(self._begun_at)}
 
     def load_state_dict(self, state: dict[str, list[int]]) -> None:
-        """Raises ValueError if this rank's data has ended at other steps than that of the state's giver."""
+        """Raises ValueError if this rank's data has ended at other steps than that of the state's sender."""
         start = self._engine.started_at or 0  # the program may have loaded a checkpoint of its own
         if any(step > start for step in set(state["begun_at"]) ^ set(self._begun_at)):
             raise ValueError(UNEVEN)

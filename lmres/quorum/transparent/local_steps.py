@@ -20,8 +20,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions, local_part
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.outer_step import outer_step
 
 Algorithm: TypeAlias = Literal["ddp", "local_sgd", "diloco"]
 OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
@@ -79,12 +81,10 @@ class LocalSteps:
         model that the program has dropped at another time on each rank."""
         models = self._models()
         notes = [[age in models, age in models and self._is_common(models[age])] for age in range(MAX_MODELS)]
-        options = dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.MIN
-        (agreed,) = self._reduced([torch.tensor(notes, dtype=torch.int32)], options)
-        if self._replicas.local is not None:
-            self._replicas.run_within("allreduce", ([agreed], options))
-        return {age: model for age, model in models.items() if agreed[age].tolist() == [1, 0]}
+        (agreed,) = self._reduced([torch.tensor(notes, dtype=torch.int32)], reducing(dist.ReduceOp.MIN))
+        denied = self._replicas.max_of_ranks(*(not note for note in agreed.flatten().tolist()))
+        is_dropped, has_changed = denied[::2], denied[1::2]
+        return {age: model for age, model in models.items() if has_changed[age] and not is_dropped[age]}
 
     def _is_common(self, model: torch.nn.Module) -> bool:
         """Return whether this model is still what all replicas have in common."""
@@ -131,10 +131,13 @@ class LocalSteps:
                 self._outer[parameter] = mean.clone(), torch.zeros_like(mean)
                 continue
             common, momentum = self._outer[parameter]
-            gradient = common - mean
-            momentum.mul_(OUTER_MOMENTUM).add_(gradient)
-            common.sub_(gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
-            mean.copy_(common)
+            outer_step([mean], [common], functools.partial(_nesterov, mean, common - mean, momentum))
+
+
+def _nesterov(parameter: torch.Tensor, gradient: torch.Tensor, momentum: torch.Tensor) -> bool:
+    momentum.mul_(OUTER_MOMENTUM).add_(gradient)
+    parameter.sub_(gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
+    return True
 
 
 def _tensors(kind: str, models: Mapping[int, torch.nn.Module]) -> dict[str, torch.Tensor]:

@@ -21,11 +21,11 @@ from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import LmresError, StateError
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.healing.loop_start import LoopStart
 from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
 from lmres.quorum.healing.sender import give
@@ -89,7 +89,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         slot=rank // ranks,
         rank=rank % ranks,
         ranks=ranks,
-        meeting=RunStore(store.clone(), start) if ranks > 1 else None,
+        local_store=RunStore(store.clone(), start) if ranks > 1 else None,
     )
     membership, replicas = join_replicas(
         place,
@@ -134,11 +134,11 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     elif not is_new:
         before.append(Equality(engine, replicas, program).at_boundary)
     give(engine, replicas, *before)
-    follower = HealReceiver(engine, replicas, membership, vault, begun, loop_start, stored)
+    receiver = HealReceiver(engine, replicas, membership, vault, begun, loop_start, stored)
     if is_new:
-        follower.follow()
+        receiver.follow()
     else:
-        follower.begin_together()
+        receiver.begin_together()
     replicas.least = settings.least
     replicas.nccl = NcclUse() if settings.backend == "nccl" else None
     ProgramGroup.replicas = replicas

@@ -21,7 +21,7 @@ END_S = 5.0
 
 @pytest.fixture(autouse=True)
 def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Iterator[None]:
-    """Do what the end of a process does: end its pulse, its waits for epochs and its groups, whose threads poll."""
+    """Do what the end of a process does: end its heartbeat, its waits for epochs and its groups, whose threads poll."""
     before, threads = leaks.running(), set(threading.enumerate())
     pulses, memberships, replicas, groups, left_behind = [], [], [], weakref.WeakSet(), []
 
@@ -52,8 +52,8 @@ def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Itera
         for thread in set(threading.enumerate()) - threads:
             if "enter" in thread.name:
                 thread.join(END_S)
-    for pulse in pulses:
-        pulse.close()
+    for heartbeat in pulses:
+        heartbeat.close()
     for group in list(groups):
         group.leave()
         group.free()

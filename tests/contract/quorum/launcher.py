@@ -29,10 +29,10 @@ from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.resume.variables import frames
 from lmres.drill.cluster import free_port
 from lmres.quorum.collectives import nccl, transport
-from lmres.quorum.collectives.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.healing.loop_start import LoopStart
 from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
 from lmres.quorum.healing.sender import give
@@ -52,7 +52,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     """Run ``program`` as a worker does. ``is_new``: the others have begun without this replica."""
     frames._users[__file__] = False
     store = TcpStore(("127.0.0.1", port), client_id=uuid.uuid4().hex)
-    place = RankPlace(slot=slot, rank=0, ranks=1, meeting=None)
+    place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     membership, replicas = join_replicas(place, store, "/lmres/test/", "127.0.0.1", size=slots, timeout_s=30.0)
     memory = LogMemory()
     report = SimpleNamespace(off=print, restored=print, returned=print, captured=print, armed=print, pause_at=lambda: 0)
@@ -64,21 +64,21 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
     loop_start = LoopStart(engine, shared, slot, replicas.first_results)
     give(engine, replicas, loop_start.at_boundary)
-    follower = HealReceiver(engine, replicas, membership, memory, Begun(shared), loop_start)
+    receiver = HealReceiver(engine, replicas, membership, memory, Begun(shared), loop_start)
     received: list[StorageWeakRef] = []
-    allocate = follower._allocate
+    allocate = receiver._allocate
 
     def allocate_and_note() -> torch.Tensor:
         state = allocate()
         received.append(StorageWeakRef(state.untyped_storage()))
         return state
 
-    follower._allocate = allocate_and_note
+    receiver._allocate = allocate_and_note
     transport.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
     if is_new:
-        follower.follow()
+        receiver.follow()
     else:
-        follower.begin_together()
+        receiver.begin_together()
     replicas.least = int(os.environ.get("LEAST", "1"))
     ProgramGroup.replicas = replicas
     if os.environ.get("BACKEND") == "nccl":  # torch must not refuse it on a host without a GPU

@@ -14,9 +14,10 @@ from pathlib import Path
 
 import torch
 
-from lmres.quorum.collectives import connections, gloo
-from lmres.quorum.collectives.endpoint import RankPlace, join_replicas, leave
+from lmres.quorum.collectives import gloo
+from lmres.quorum.collectives import replicas as replicas_module
 from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import Holds
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
@@ -33,7 +34,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
         assert listener is not None
         server = start_server(listener, log_path=folder / "store.log")
     store = TcpStore((addresses[STORE], PORT), client_id=uuid.uuid4().hex)
-    place = RankPlace(slot=slot, rank=0, ranks=1, meeting=None)
+    place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     size = len(addresses)
     members, here = join_replicas(place, store, "/lmres/test/", addresses[slot], size=size, timeout_s=2.0)
     here.enter(members.join().number, Holds.ALIKE, least=size)
@@ -55,7 +56,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
 
 
 def main(folder: Path, hosts: list[str]) -> None:
-    gloo._LINK_S = connections.CONNECT_S = 2.0
+    gloo._LINK_S = replicas_module.CONNECT_S = 2.0
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     pids = []
     for slot, host in enumerate(hosts):

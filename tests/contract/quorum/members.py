@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from collections.abc import Callable
@@ -11,11 +12,10 @@ from typing import Any, TypeVar
 import torch
 
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.presence import Presence
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Contributors, Units
-from lmres.quorum.epoch import Replica
+from lmres.quorum.collectives.units import Contributors, Presence, Units
+from lmres.quorum.epoch import EpochMember
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from tests.memory_store import MemoryStore
@@ -53,6 +53,7 @@ def replicas_in(lane: Any, local: GlooGroup | None = None) -> Any:
         connected=lambda units: lane,
     )
     replicas.new_group = lambda: Units(replicas, 0)
+    replicas.max_of_ranks = functools.partial(Replicas.max_of_ranks, replicas)
     if local is not None:
         replicas.run_within = lambda name, *calls: local.wait([local.start(name, *each) for each in calls])
     return replicas
@@ -63,7 +64,7 @@ class Members:
 
     def __init__(self, ranks: int = 1) -> None:
         self.ranks = ranks
-        self.store, self.pulse = MemoryStore(), Heartbeat("127.0.0.1")
+        self.store, self.heartbeat = MemoryStore(), Heartbeat("127.0.0.1")
         self._created: list[tuple[Membership, Replicas]] = []
 
     def __enter__(self) -> Members:
@@ -74,11 +75,11 @@ class Members:
             replicas.stop()
         for members, _ in self._created:
             members.leave(has_finished=False)
-        self.pulse.close()
+        self.heartbeat.close()
 
     def create(self, slot: int, rank: int = 0) -> tuple[Membership, Replicas]:
         """Return what a process has of its replicas. Waits for the other ranks of this one."""
-        me = Replica(slot=slot, life=str(slot), pulses=(self.pulse.address,) * self.ranks)
+        me = EpochMember(slot=slot, life=str(slot), pulses=(self.heartbeat.address,) * self.ranks)
         members = Membership(self.store.clone(), "/epoch", me, rank=rank, timeout_s=30.0)
         local = self.group(f"local/{slot}", rank) if self.ranks > 1 else None
         replicas = Replicas(

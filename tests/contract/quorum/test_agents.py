@@ -13,7 +13,7 @@ from lmres.errors import ConfigError, StoreError, StoreLost, StoreRefused, Store
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.agent import agents
 from lmres.quorum.agent.agents import AgentList
-from lmres.quorum.epoch import Epoch, Replica, ReplicaLoss
+from lmres.quorum.epoch import Epoch, EpochMember, ReplicaLoss
 from lmres.rendezvous.agent.registration import make_config
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import RunConfig
@@ -32,14 +32,14 @@ def config(node_id: str, least: int = 1) -> RunConfig:
 
 
 def listed(pulse: str, *names: str) -> Epoch:
-    members = (Replica(slot=slot, life=name, pulses=(pulse,), node_id=name) for slot, name in enumerate(names))
+    members = (EpochMember(slot=slot, life=name, pulses=(pulse,), node_id=name) for slot, name in enumerate(names))
     return Epoch(number=1, members=tuple(members), config=config(names[0]))
 
 
 def admit(epoch: Epoch, mine: RunConfig, pulse: str = "127.0.0.1 2", timeout_s: float = 0.1, **more: Any) -> Epoch:
     store = MemoryStore()
     store.transact(Txn(success=(Put(key=KEY, value=encode(epoch)),)), timeout_ms=1_000)
-    me = Replica(slot=-1, life="new", pulses=(pulse,), node_id=mine.written_by)
+    me = EpochMember(slot=-1, life="new", pulses=(pulse,), node_id=mine.written_by)
     here = AgentList(store, KEY, me, rank=0, timeout_s=timeout_s)
     try:
         return here.admit(mine, **more)

@@ -21,6 +21,7 @@ from lmres.errors import ConfigError
 from lmres.quorum.checkpointing.http_transport import HTTPTransport
 from lmres.quorum.checkpointing.pg_transport import PGTransport
 from lmres.quorum.manager import WorldSizeMode
+from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.process_group import ManagedProcessGroup
 from tests import leaks
 from tests.e2e.cluster import free_port
@@ -231,3 +232,19 @@ def test_the_form_of_torchfts_sampler(place: dict[str, int]) -> None:
     finally:
         dist.destroy_process_group()
     assert (sampler.global_rank, sampler.global_world_size, list(sampler)) == (5, 6, [5, 11])
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_shutdown_ends_the_heartbeat_and_the_groups(monkeypatch: pytest.MonkeyPatch, has_begun: bool) -> None:
+    monkeypatch.setenv("LMRES_QUORUM_ENDPOINT", f"127.0.0.1:{free_port()}")
+    manager = quorum.Manager(rank=0, world_size=1)
+    if has_begun:
+        manager.start_quorum()
+        manager.allreduce(torch.ones(1)).wait()
+    address, now = manager.replicas.me.heartbeat(0), manager.replicas._now
+    wait_until("the heartbeat", lambda: is_alive(address))
+    manager.shutdown()
+    assert not is_alive(address)
+    assert [group._group for group in (now.control, *now.groups.values())] == [None] * (1 + has_begun)
+    with pytest.raises(RuntimeError, match="shut down"):
+        manager.start_quorum()

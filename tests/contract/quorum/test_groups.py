@@ -26,13 +26,14 @@ import torch.distributed as dist
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
-from lmres.quorum.collectives import connections, gloo, transport
+from lmres.quorum.collectives import gloo, transport
+from lmres.quorum.collectives import replicas as replicas_module
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Epoch, Holds, Replica
+from lmres.quorum.epoch import Epoch, EpochMember, Holds
 from lmres.quorum.healing.sender import give
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
@@ -226,12 +227,12 @@ def test_a_failing_store_does_not_hold_up_the_training() -> None:
 
 def test_the_last_member_deletes_the_records_of_a_run() -> None:
     """Else the next run with this name would take itself for a late part of the last one, if the store is etcd."""
-    store, pulse = MemoryStore(), Heartbeat("127.0.0.1")
+    store, heartbeat = MemoryStore(), Heartbeat("127.0.0.1")
     members = [
         Membership(
             store.clone(),
             "/run/epoch",
-            Replica(slot=slot, life=f"{slot}", pulses=(pulse.address,)),
+            EpochMember(slot=slot, life=f"{slot}", pulses=(heartbeat.address,)),
             rank=0,
             timeout_s=30.0,
             deletes="/run/",
@@ -248,8 +249,8 @@ def test_the_last_member_deletes_the_records_of_a_run() -> None:
 
 
 def test_the_keys_of_old_epochs_are_deleted() -> None:
-    store, pulse = MemoryStore(), Heartbeat("127.0.0.1")
-    me = Replica(slot=0, life="a", pulses=(pulse.address,))
+    store, heartbeat = MemoryStore(), Heartbeat("127.0.0.1")
+    me = EpochMember(slot=0, life="a", pulses=(heartbeat.address,))
     member = Membership(store.clone(), "/epoch", me, rank=0, timeout_s=30.0, groups="/groups/")
     number = member.join().number
     for _ in range(2 * KEPT_EPOCHS):
@@ -265,8 +266,8 @@ def test_members_join_and_a_dead_one_is_removed() -> None:
     store = MemoryStore()
     pulses = [Heartbeat("127.0.0.1") for _ in range(3)]
     members = []
-    for slot, pulse in enumerate(pulses):
-        me = Replica(slot=slot, life=uuid.uuid4().hex, pulses=(pulse.address,))
+    for slot, heartbeat in enumerate(pulses):
+        me = EpochMember(slot=slot, life=uuid.uuid4().hex, pulses=(heartbeat.address,))
         members.append(Membership(store.clone(), "/epoch", me, rank=0, timeout_s=30.0))
         members[-1].join()
     assert members[0].next(after=2).slots == (0, 1, 2)
@@ -307,15 +308,15 @@ def test_members_wait_for_what_comes_after_the_newest_change() -> None:
     """etcd forgets old changes, and then answers at once to a wait for what has come after one of them."""
     store = Noted()
     newest = store.transact(Txn(success=(Put(key="/other", value=""),)), timeout_ms=1_000).revision
-    me = Replica(slot=0, life="a", pulses=("127.0.0.1 1",))
+    me = EpochMember(slot=0, life="a", pulses=("127.0.0.1 1",))
     member = Membership(store.clone(), "/epoch", me, rank=0, timeout_s=30.0)
     assert wait_until("it waits", lambda: Noted.waits) == [newest]
     member.leave(has_finished=True)
 
 
 def test_a_process_is_alive_while_a_call_holds_the_interpreter() -> None:
-    pulse = Heartbeat("127.0.0.1")
-    host, _, port = pulse.address.partition(" ")
+    heartbeat = Heartbeat("127.0.0.1")
+    host, _, port = heartbeat.address.partition(" ")
     with socket.create_connection((host, int(port)), 30) as watcher:
         for _ in range(3):
             assert watcher.recv(64)
@@ -323,14 +324,14 @@ def test_a_process_is_alive_while_a_call_holds_the_interpreter() -> None:
             results = (ctypes.PyDLL(None).poll(watched, 1, 20_000) for _ in range(100))
             first = next(result for result in results if result >= 0)  # a signal interrupts it
             assert first == 1, "nothing arrived while no Python code could run"
-    pulse.close()
+    heartbeat.close()
 
 
 class Epochs:
     """Two epochs: this replica alone, and with another that never connects."""
 
-    def __init__(self, me: Replica) -> None:
-        other = Replica(slot=1, life="other", pulses=("127.0.0.1 1",))
+    def __init__(self, me: EpochMember) -> None:
+        other = EpochMember(slot=1, life="other", pulses=("127.0.0.1 1",))
         self.epochs = [Epoch(number=1, members=(me,)), Epoch(number=2, members=(me, other))]
 
     def next(self, after: int) -> Epoch:
@@ -341,13 +342,13 @@ class Epochs:
     def renew(self, number: int) -> None:
         """Do nothing."""
 
-    def remove(self, replica: Replica, reason: str) -> None:
+    def remove(self, replica: EpochMember, reason: str) -> None:
         """Do nothing."""
 
 
 def test_the_results_of_the_set_up_end_with_the_first_step() -> None:
     """Else a program that can not be protected would write the results of all its collectives to the store."""
-    store, me = MemoryStore(), Replica(slot=0, life="me", pulses=("127.0.0.1 1",))
+    store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
     here = Replicas(me, 1, Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"))
     here.first_results = FirstResults(RunStore(store, "/program/"), 0, 1, is_new=False)
     engine = ResumeEngine(resume_step=0, on_step=print, on_problem=print)
@@ -372,8 +373,8 @@ class Frozen(RunStore):
 
 def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python ends a process with SIGABRT if a thread comes back from C++ at that time."""
-    monkeypatch.setattr(connections, "CONNECT_S", 0.3)
-    store, me = MemoryStore(), Replica(slot=0, life="me", pulses=("127.0.0.1 1",))
+    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.3)
+    store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
 
     def freeze() -> None:
         with pytest.raises(RuntimeError):

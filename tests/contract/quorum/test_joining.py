@@ -19,7 +19,8 @@ import torch.distributed as dist
 
 from lmres.adapters.resume.journal import Mark, ResumeJournal
 from lmres.drill.cluster import wait_until
-from lmres.quorum.collectives import connections, transport
+from lmres.quorum.collectives import replicas as replicas_module
+from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -90,7 +91,7 @@ def test_a_newcomer_that_does_not_get_the_state_is_removed(
 
 def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example because a firewall lets only some ports through. After a death the others would wait for it."""
-    monkeypatch.setattr(connections, "CONNECT_S", 0.5)
+    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.5)
     with Members() as both:
         (members, here), (others, _) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
@@ -108,11 +109,11 @@ def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_e
                 has_ended.wait()
             super().agree()
 
-    monkeypatch.setattr(connections, "CONNECT_S", 0.5)
+    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.5)
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
-        monkeypatch.setattr(connections, "Entry", Hanging)
+        monkeypatch.setattr(replicas_module, "Entry", Hanging)
         join(others, newcomer)
         assert has_ended.wait(30)
         wait_until("the others go on without it", lambda: members.next(0).slots == (0,))
@@ -193,7 +194,8 @@ def test_a_member_that_can_not_give_its_state_goes_on(has_ended: threading.Event
 
 
 def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
-    """A rank that has just got the state proposes a step, and the others agree to any while they are in a meeting."""
+    """A rank that has just got the state proposes a step, and the others agree to any while they are in a
+    reconfiguration."""
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
@@ -235,7 +237,7 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
             may_agree.wait()
             super().agree()
 
-    monkeypatch.setattr(connections, "Entry", SlowEntry)
+    monkeypatch.setattr(replicas_module, "Entry", SlowEntry)
     found, reached = dict[int, Replicas](), [0, 0]
 
     def work(slot: int, rank: int) -> int:
@@ -306,27 +308,27 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
     """The replica that trained is lost while this one repeats its loop, and the state in a vault is older."""
     engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), resume_step=450, steps=500, roots=())
     here: Any = SimpleNamespace(log_bytes=9, take_part=print)
-    follower = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
-    follower._has_state = True
+    receiver = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
+    receiver._has_state = True
     with pytest.raises(SystemExit):
-        assert follower.is_over
+        assert receiver.is_over
     assert has_ended.is_set()
 
 
 def test_a_newcomer_reads_each_part_of_the_log_once() -> None:
     memory, anything = LogMemory(), SimpleNamespace(note=print)
-    follower = HealReceiver(anything, anything, anything, memory, anything, None)  # type: ignore[arg-type]
+    receiver = HealReceiver(anything, anything, anything, memory, anything, None)  # type: ignore[arg-type]
     for first, present in ((0, 3), (3, 3), (3, 5)):
         log = ResumeJournal(bytearray(1 << 10))
         for step in range(first, present):
             log.mark(step, 100 + step, 0)
             log.scalar(step, 7)
         part = torch.frombuffer(log.memory, dtype=torch.uint8)[: log.length]
-        follower._learn(ForNewcomer(Mark(present, 100 + present, 0, 0, 0), part, None, []))
+        receiver._learn(ForNewcomer(Mark(present, 100 + present, 0, 0, 0), part, None, []))
         memory.log[:1] = b"?"  # to read it again would fail
-        assert [mark.fingerprint - 100 for mark in follower.marks] == list(range(present + 1))
-        follower.pass_mark(present - 1)
-        assert follower.scalar(7) == present - 1
+        assert [mark.fingerprint - 100 for mark in receiver.marks] == list(range(present + 1))
+        receiver.pass_mark(present - 1)
+        assert receiver.scalar(7) == present - 1
 
 
 def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:

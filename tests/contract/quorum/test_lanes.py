@@ -16,16 +16,15 @@ import torch.distributed as dist
 
 from lmres.drill.cluster import wait_until
 from lmres.quorum import manager
-from lmres.quorum.collectives import connections
-from lmres.quorum.collectives.connections import NOT_FIT
-from lmres.quorum.collectives.endpoint import leave
+from lmres.quorum.collectives import replicas as replicas_module
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
-from lmres.quorum.epoch import Epoch, Holds, Replica
+from lmres.quorum.endpoint import leave
+from lmres.quorum.epoch import Epoch, EpochMember, Holds
 from lmres.quorum.manager import Manager
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
@@ -121,7 +120,7 @@ def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: p
 
 def test_gradients_are_not_mixed_if_the_members_meet_before_all_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """A thread meets the others during a long backward, or a collective within the backward does (SyncBatchNorm)."""
-    monkeypatch.setattr(connections, "GROUP_S", 2.0)  # the end waits for connections that were given up
+    monkeypatch.setattr(replicas_module, "GROUP_S", 2.0)  # the end waits for connections that were given up
 
     def work(slot: int, rank: int) -> list[float]:
         members, here = both.create(slot, rank)
@@ -225,8 +224,8 @@ def test_all_replicas_know_the_same_contributors() -> None:
 
 def test_a_rank_may_still_save_when_the_others_of_its_replica_have_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "_exit", sys.exit)
-    store, pulse = MemoryStore(), Heartbeat("127.0.0.1")
-    me = Replica(slot=0, life="me", pulses=(pulse.address, pulse.address))
+    store, heartbeat = MemoryStore(), Heartbeat("127.0.0.1")
+    me = EpochMember(slot=0, life="me", pulses=(heartbeat.address, heartbeat.address))
     members = [Membership(store.clone(), "/epoch", me, rank=rank, timeout_s=30.0) for rank in range(2)]
     ranks = [
         Replicas(me, 1, members[rank], lambda prefix: RunStore(store.clone(), f"/groups/{prefix}"), rank=rank)

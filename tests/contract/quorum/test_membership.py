@@ -15,7 +15,7 @@ import pytest
 
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
-from lmres.quorum.epoch import Epoch, Replica, joined
+from lmres.quorum.epoch import Epoch, EpochMember, joined
 from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatWatch
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.codec import encode
@@ -26,7 +26,7 @@ from tests.messages import mentions
 HOST = "127.0.0.1"
 
 
-def member(store: MemoryStore, me: Replica, rank: int = 0, **settings: Any) -> Membership:
+def member(store: MemoryStore, me: EpochMember, rank: int = 0, **settings: Any) -> Membership:
     return Membership(store.clone(), "/epoch", me, rank=rank, timeout_s=30.0, **settings)
 
 
@@ -36,10 +36,10 @@ def write(store: MemoryStore, epoch: Epoch) -> None:
 
 def test_a_replica_with_fewer_processes_is_refused() -> None:
     """For example because one GPU of its host is gone. Some ranks of the others would have no partner there."""
-    store, pulse = MemoryStore(), Heartbeat(HOST)
-    whole = member(store, Replica(slot=0, life="whole", pulses=(pulse.address, pulse.address)), rank=1)
+    store, heartbeat = MemoryStore(), Heartbeat(HOST)
+    whole = member(store, EpochMember(slot=0, life="whole", pulses=(heartbeat.address, heartbeat.address)), rank=1)
     whole.join()
-    small = member(store, Replica(slot=1, life="small", pulses=(pulse.address,)))
+    small = member(store, EpochMember(slot=1, life="small", pulses=(heartbeat.address,)))
     with pytest.raises(ConfigError, match=r"\b1\b.*\b2\b.*replica 0"):
         small.join()
     for each in (small, whole):
@@ -47,10 +47,10 @@ def test_a_replica_with_fewer_processes_is_refused() -> None:
 
 
 def test_a_dead_replica_with_fewer_processes_is_removed() -> None:
-    store, pulse, dead = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
+    store, heartbeat, dead = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
     dead.close()
-    write(store, joined(None, Replica(slot=1, life="dead", pulses=(dead.address,))))
-    whole = member(store, Replica(slot=0, life="whole", pulses=(pulse.address, pulse.address)), rank=1)
+    write(store, joined(None, EpochMember(slot=1, life="dead", pulses=(dead.address,))))
+    whole = member(store, EpochMember(slot=0, life="whole", pulses=(heartbeat.address, heartbeat.address)), rank=1)
     whole.join()
     wait_until("only the living replica is left", lambda: whole.next(0).slots == (0,))
     whole.leave(has_finished=True)
@@ -58,11 +58,11 @@ def test_a_dead_replica_with_fewer_processes_is_removed() -> None:
 
 def test_a_new_replica_at_the_address_of_the_last_one_is_watched() -> None:
     """With ``ports``, it may get the same port."""
-    store, pulse, other = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
-    here = member(store, Replica(slot=0, life="here", pulses=(pulse.address,)))
+    store, heartbeat, other = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
+    here = member(store, EpochMember(slot=0, life="here", pulses=(heartbeat.address,)))
     epoch = here.join()
     for life in ("before", "new"):
-        epoch = joined(epoch, Replica(slot=1, life=life, pulses=(other.address,)))
+        epoch = joined(epoch, EpochMember(slot=1, life=life, pulses=(other.address,)))
         write(store, epoch)
         here.next(epoch.number - 1)
     other.close()
@@ -73,8 +73,8 @@ def test_a_new_replica_at_the_address_of_the_last_one_is_watched() -> None:
 def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """After others have written there, several members restore what they know, and some know only an older epoch."""
     monkeypatch.setattr(Membership, "_follow", lambda self, store: None)
-    store, pulse = MemoryStore(), Heartbeat(HOST)
-    first, second = (member(store, Replica(slot=s, life=f"{s}", pulses=(pulse.address,))) for s in range(2))
+    store, heartbeat = MemoryStore(), Heartbeat(HOST)
+    first, second = (member(store, EpochMember(slot=s, life=f"{s}", pulses=(heartbeat.address,))) for s in range(2))
     older = first.join()
     newest = second.join()
     write(store, replace(older, number=newest.number))
@@ -88,8 +88,8 @@ def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatc
 
 def test_a_late_answer_of_the_store_causes_no_new_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """This process joins while its thread still waits for an answer with the epoch before."""
-    store, pulse = MemoryStore(), Heartbeat(HOST)
-    write(store, joined(None, Replica(slot=1, life="other", pulses=(pulse.address,))))
+    store, heartbeat = MemoryStore(), Heartbeat(HOST)
+    write(store, joined(None, EpochMember(slot=1, life="other", pulses=(heartbeat.address,))))
     late, has_read, has_joined = store.clone(), threading.Event(), threading.Event()
 
     def transact(txn: Txn, *, timeout_ms: int) -> TxnResult:
@@ -100,7 +100,9 @@ def test_a_late_answer_of_the_store_causes_no_new_epoch(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(late, "transact", transact)
     monkeypatch.setattr(store, "clone", lambda: late)
-    here = Membership(store, "/epoch", Replica(slot=0, life="here", pulses=(pulse.address,)), rank=0, timeout_s=30.0)
+    here = Membership(
+        store, "/epoch", EpochMember(slot=0, life="here", pulses=(heartbeat.address,)), rank=0, timeout_s=30.0
+    )
     assert has_read.wait(30)
     epoch = here.join()
     has_joined.set()
@@ -118,11 +120,11 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
         return connect(*args)
 
     monkeypatch.setattr(socket, "create_connection", fail_once)
-    pulse, reasons = Heartbeat(HOST), queue.Queue[str]()
-    watch = HeartbeatWatch(pulse.address, 30.0, reasons.put)
+    heartbeat, reasons = Heartbeat(HOST), queue.Queue[str]()
+    watch = HeartbeatWatch(heartbeat.address, 30.0, reasons.put)
     wait_until("a connection", lambda: watch._connection is not None)
     assert reasons.empty()
-    pulse.close()
+    heartbeat.close()
     assert mentions(reasons.get(timeout=30), "process", "ended")
 
 
@@ -133,8 +135,10 @@ def test_a_newcomer_removes_a_silent_member_only_after_the_others_could_have_rem
     with socket.create_server((HOST, 0)) as silent:
         pulses = (f"{HOST} {silent.getsockname()[1]}",)
         store = MemoryStore()
-        write(store, joined(None, Replica(slot=1, life="silent", pulses=pulses)))
-        here = Membership(store.clone(), "/epoch", Replica(slot=0, life="here", pulses=pulses), rank=0, timeout_s=0.1)
+        write(store, joined(None, EpochMember(slot=1, life="silent", pulses=pulses)))
+        here = Membership(
+            store.clone(), "/epoch", EpochMember(slot=0, life="here", pulses=pulses), rank=0, timeout_s=0.1
+        )
         here.is_new = True
         number = here.join().number
         connections = [silent.accept() for _ in range(3)]
@@ -160,11 +164,17 @@ class Lossy(MemoryStore):
 
 def test_a_standby_takes_a_place_although_a_request_is_lost() -> None:
     """The host that it replaces may have had the member of etcd that the standby used."""
-    store, pulse = Lossy(), Heartbeat(HOST)
+    store, heartbeat = Lossy(), Heartbeat(HOST)
     active = Membership(
-        store.clone(), "/epoch", Replica(slot=-1, life="active", pulses=(pulse.address,)), rank=0, timeout_s=30.0
+        store.clone(),
+        "/epoch",
+        EpochMember(slot=-1, life="active", pulses=(heartbeat.address,)),
+        rank=0,
+        timeout_s=30.0,
     )
-    standby = Membership(store, "/epoch", Replica(slot=-1, life="s", pulses=(pulse.address,)), rank=0, timeout_s=30.0)
+    standby = Membership(
+        store, "/epoch", EpochMember(slot=-1, life="s", pulses=(heartbeat.address,)), rank=0, timeout_s=30.0
+    )
     active.join()
     store.lost = 1
     assert standby.join().slots == (0, 1)
@@ -180,9 +190,14 @@ def test_a_standby_takes_a_place_although_a_request_is_lost() -> None:
 def test_a_process_without_an_agent_ends_if_the_store_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """So does a standby: its agent has not started the run of a replica yet."""
     monkeypatch.setattr(os, "_exit", sys.exit)
-    store, pulse = Lossy(), Heartbeat(HOST)
+    store, heartbeat = Lossy(), Heartbeat(HOST)
     here = Membership(
-        store, "/epoch", Replica(slot=0, life="a", pulses=(pulse.address,)), rank=0, timeout_s=30.0, lost_after_s=0.1
+        store,
+        "/epoch",
+        EpochMember(slot=0, life="a", pulses=(heartbeat.address,)),
+        rank=0,
+        timeout_s=30.0,
+        lost_after_s=0.1,
     )
     number = here.join().number
     store.lost = 1_000_000
@@ -217,8 +232,8 @@ def test_a_process_without_an_agent_ends_if_there_is_another_store(monkeypatch: 
         codes.put(code)
 
     monkeypatch.setattr(os, "_exit", end)
-    store, pulse = Replaced(), Heartbeat(HOST)
-    me = Replica(slot=0, life="a", pulses=(pulse.address,))
+    store, heartbeat = Replaced(), Heartbeat(HOST)
+    me = EpochMember(slot=0, life="a", pulses=(heartbeat.address,))
     here = Membership(store, "/epoch", me, rank=0, timeout_s=30.0, groups="/groups/", lost_after_s=60.0)
     number = here.join().number
     here.next(number - 1)

@@ -101,7 +101,7 @@ def test_all_workers_of_a_host_share_its_free_memory(monkeypatch: pytest.MonkeyP
 
 
 def test_a_rank_that_must_meet_does_not_wait_for_the_vote_of_the_others() -> None:
-    """The other rank may get its next message only after that meeting."""
+    """The other rank may get its next message only after that reconfiguration."""
     has_voted = threading.Event()
 
     def work(slot: int, rank: int) -> list[bool]:
@@ -179,7 +179,7 @@ def test_optimizers_that_may_join_parameters_are_not_repeated() -> None:
     assert not any(is_repeatable(kind(nn.Linear(2, 2).parameters())) for kind in (Own, torch.optim.LBFGS))
 
 
-def test_the_first_tensors_of_a_parcel_can_be_used_while_the_others_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_tensors_of_a_payload_can_be_used_while_the_others_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "SMALL_BYTES", 64)
     monkeypatch.setattr(transport, "LARGE_BYTES", 1000)
     sent = [torch.randn(size) for size in (700, 0, 3, 5000, 250, 9000)]
@@ -204,7 +204,7 @@ def test_the_first_tensors_of_a_parcel_can_be_used_while_the_others_arrive(monke
     assert on_all(2, work)[1] == [True] * len(sent)
 
 
-def test_a_receiver_does_not_wait_for_ever_for_the_rest_of_a_parcel(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_receiver_does_not_wait_for_ever_for_the_rest_of_a_payload(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "PART_S", 0.1)
 
     def work(group: GlooGroup) -> None:
@@ -217,7 +217,7 @@ def test_a_receiver_does_not_wait_for_ever_for_the_rest_of_a_parcel(monkeypatch:
     on_all(2, work)
 
 
-def test_a_giver_does_not_wait_for_ever_for_the_digests_of_a_newcomer() -> None:
+def test_a_sender_does_not_wait_for_ever_for_the_digests_of_a_newcomer() -> None:
     def work(group: GlooGroup) -> None:
         if group.rank == 0:
             with pytest.raises(transport.TooSlow):

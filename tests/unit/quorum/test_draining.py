@@ -8,7 +8,7 @@ import pytest
 
 from lmres.observer.replicas import _drained
 from lmres.policy.schema import Policy, Quorum
-from lmres.quorum.epoch import Epoch, Replica, relieved
+from lmres.quorum.epoch import Epoch, EpochMember, relieved
 from lmres.rendezvous.protocol.planner.vacancies import sickness
 from tests.golden.story import Story
 from tests.messages import mentions
@@ -47,7 +47,7 @@ def test_only_its_own_faults_make_a_node_sick(status: int, is_sick: bool) -> Non
 
 
 def test_one_standby_replaces_only_one_sick_node() -> None:
-    members = tuple(Replica(slot=slot, life=name, pulses=("",), node_id=name) for slot, name in enumerate("abs"))
+    members = tuple(EpochMember(slot=slot, life=name, pulses=("",), node_id=name) for slot, name in enumerate("abs"))
     epoch = relieved(Epoch(number=1, members=members), "a", "sick", 2)
     assert epoch is not None and epoch.drained == {"a": "sick"}
     assert relieved(epoch, "b", "sick", 2) is None

@@ -10,11 +10,11 @@ from lmres.errors import RecordError
 from lmres.quorum.epoch import (
     Agreement,
     Epoch,
+    EpochMember,
     HandOver,
     Holds,
     MemberProgress,
     PreCopy,
-    Replica,
     StateLost,
     agree,
     asked_to_leave,
@@ -34,15 +34,15 @@ from lmres.quorum.epoch import (
 from lmres.rendezvous.protocol.codec import decode, encode
 
 
-def replica(slot: int, life: str = "") -> Replica:
-    return Replica(slot=slot, life=life or f"life {slot}", pulses=(f"127.0.0.1 {slot + 1}",))
+def replica(slot: int, life: str = "") -> EpochMember:
+    return EpochMember(slot=slot, life=life or f"life {slot}", pulses=(f"127.0.0.1 {slot + 1}",))
 
 
 def epoch(*slots: int, number: int = 1) -> Epoch:
     return Epoch(number=number, members=tuple(replica(slot) for slot in slots))
 
 
-def standing(*finished: int, holds: Holds = Holds.TRAINED, can_give: bool = False) -> MemberProgress:
+def progress_of(*finished: int, holds: Holds = Holds.TRAINED, can_give: bool = False) -> MemberProgress:
     return MemberProgress(holds=holds, can_give=can_give, step=7, finished=finished)
 
 
@@ -158,34 +158,34 @@ def test_members_must_be_in_order() -> None:
         epoch(1, 0)
 
 
-# -- a meeting ---------------------------------------------------------------------------------------------------------
+# -- a reconfiguration -------------------------------------------------------------------------------------------------
 
 
 def test_who_has_a_result_hands_it_on() -> None:
-    agreed = agree([standing(4, 9), standing(5, 9), standing(4, 9)])
-    assert agreed == Agreement(hand_overs=(HandOver(group=0, giver=1, receivers=(0, 2)),), present=(0, 1, 2))
+    agreed = agree([progress_of(4, 9), progress_of(5, 9), progress_of(4, 9)])
+    assert agreed == Agreement(hand_overs=(HandOver(group=0, sender=1, receivers=(0, 2)),), present=(0, 1, 2))
 
 
 def test_programs_that_differ_are_refused() -> None:
     with pytest.raises(ValueError, match=r"group 0.*finished"):
-        agree([standing(4), standing(6)])
+        agree([progress_of(4), progress_of(6)])
 
 
 def test_a_newcomer_gets_the_state_of_a_member_that_can_give_it() -> None:
-    newcomer = standing(0, holds=Holds.NOTHING)
-    agreed = agree([newcomer, standing(5), standing(5, can_give=True)])
-    assert (agreed.present, agreed.giver, agreed.receivers) == ((0, 1, 2), 2, (0,))
+    newcomer = progress_of(0, holds=Holds.NOTHING)
+    agreed = agree([newcomer, progress_of(5), progress_of(5, can_give=True)])
+    assert (agreed.present, agreed.sender, agreed.receivers) == ((0, 1, 2), 2, (0,))
 
 
 def test_a_newcomer_waits_while_no_member_can_give_its_state() -> None:
-    agreed = agree([standing(5), standing(0, holds=Holds.INITIAL), standing(5)])
-    assert (agreed.present, agreed.giver, agreed.receivers) == ((0, 2), None, ())
+    agreed = agree([progress_of(5), progress_of(0, holds=Holds.INITIAL), progress_of(5)])
+    assert (agreed.present, agreed.sender, agreed.receivers) == ((0, 2), None, ())
 
 
 def test_a_newcomer_that_repeats_its_loop_gets_nothing_now() -> None:
     away = MemberProgress(holds=Holds.AWAY, can_give=True, step=3, finished=(0,), log_bytes=9)
-    agreed = agree([standing(5, can_give=True), away, standing(0, holds=Holds.NOTHING)])
-    assert (agreed.present, agreed.giver, agreed.receivers, agreed.far) == ((0, 2), 0, (2,), ())
+    agreed = agree([progress_of(5, can_give=True), away, progress_of(0, holds=Holds.NOTHING)])
+    assert (agreed.present, agreed.sender, agreed.receivers, agreed.far) == ((0, 2), 0, (2,), ())
 
 
 TRAINS = MemberProgress(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
@@ -195,13 +195,13 @@ ASKS = MemberProgress(holds=Holds.NOTHING, can_give=True, step=500, finished=(0,
 def test_one_near_newcomer_gets_a_precopy_from_a_member_that_sends_none() -> None:
     busy = replace(TRAINS, precopy=PreCopy.SENDING)
     agreed = agree([busy, TRAINS, replace(ASKS, step=1), ASKS, ASKS])
-    assert agreed == Agreement(hand_overs=(), present=(0, 1), giver=1, far=(2, 3, 4), linked=3)
-    assert agree([busy, ASKS]) == Agreement(hand_overs=(), present=(0,), giver=0, far=(1,))
+    assert agreed == Agreement(hand_overs=(), present=(0, 1), sender=1, far=(2, 3, 4), linked=3)
+    assert agree([busy, ASKS]) == Agreement(hand_overs=(), present=(0,), sender=0, far=(1,))
 
 
 def test_members_that_wait_anyway_send_their_state_at_once() -> None:
     agreed = agree([replace(TRAINS, precopy=PreCopy.NONE), ASKS])
-    assert agreed == Agreement(hand_overs=(), present=(0, 1), giver=0, receivers=(1,))
+    assert agreed == Agreement(hand_overs=(), present=(0, 1), sender=0, receivers=(1,))
 
 
 def test_tensors_are_compared_only_if_the_newcomer_has_no_step_to_repeat() -> None:
@@ -209,26 +209,26 @@ def test_tensors_are_compared_only_if_the_newcomer_has_no_step_to_repeat() -> No
     agreed = agree([TRAINS, filled, replace(filled, step=499), replace(ASKS, precopy=PreCopy.NONE)])
     assert (agreed.receivers, agreed.with_digests) == ((1, 2, 3), (1,))
     assert not agree([replace(TRAINS, holds=Holds.STORED, precopy=PreCopy.NONE), filled]).with_digests
-    assert agree([TRAINS, replace(TRAINS, precopy=PreCopy.SENDING), filled]).giver == 1, "it has its digests already"
+    assert agree([TRAINS, replace(TRAINS, precopy=PreCopy.SENDING), filled]).sender == 1, "it has its digests already"
 
 
 def test_a_member_without_the_newest_result_does_not_give_its_state() -> None:
-    assert agree([standing(4, can_give=True), standing(5), standing(0, holds=Holds.NOTHING)]).giver is None
+    assert agree([progress_of(4, can_give=True), progress_of(5), progress_of(0, holds=Holds.NOTHING)]).sender is None
 
 
 def test_all_begin_with_the_state_of_the_first() -> None:
-    first = standing(3, holds=Holds.INITIAL, can_give=True)
-    assert agree([first, first, first]) == Agreement(hand_overs=(), present=(0, 1, 2), giver=0, receivers=(1, 2))
+    first = progress_of(3, holds=Holds.INITIAL, can_give=True)
+    assert agree([first, first, first]) == Agreement(hand_overs=(), present=(0, 1, 2), sender=0, receivers=(1, 2))
 
 
 def test_replicas_that_begin_alike_may_have_loaded_different_checkpoints() -> None:
     first, newest = (MemberProgress(holds=Holds.ALIKE, can_give=True, step=step, finished=(0,)) for step in (20, 30))
-    assert agree([first, newest, first]) == Agreement(hand_overs=(), present=(0, 1, 2), giver=1, receivers=(0, 2))
+    assert agree([first, newest, first]) == Agreement(hand_overs=(), present=(0, 1, 2), sender=1, receivers=(0, 2))
 
 
 def test_a_lost_state_is_an_error() -> None:
     with pytest.raises(StateLost):
-        agree([standing(0, holds=Holds.NOTHING)])
+        agree([progress_of(0, holds=Holds.NOTHING)])
 
 
 # -- many interrupted units --------------------------------------------------------------------------------------------
@@ -271,10 +271,10 @@ def play(seed: int, meet: Callable[[Sequence[MemberProgress]], Agreement]) -> bo
             )
             for order in agreed.hand_overs:
                 for receiver in order.receivers:
-                    results[slots[receiver]].append(results[slots[order.giver]][-1])
+                    results[slots[receiver]].append(results[slots[order.sender]][-1])
             for receiver in agreed.receivers:
-                assert agreed.giver is not None
-                results[slots[receiver]] = list(results[slots[agreed.giver]])
+                assert agreed.sender is not None
+                results[slots[receiver]] = list(results[slots[agreed.sender]])
                 newcomers.discard(slots[receiver])
             present = [slots[i] for i in agreed.present]
             if all(len(results[slot]) > unit for slot in present):
@@ -293,9 +293,9 @@ def test_the_results_of_all_replicas_are_equal() -> None:
 def test_the_game_finds_replicas_that_only_repeat_what_failed() -> None:
     """The obvious rule, that a replica repeats what it lacks, mixes results."""
 
-    def naive(standings: Sequence[MemberProgress]) -> Agreement:
-        agreed = agree(standings)
-        return Agreement(hand_overs=(), present=agreed.present, giver=agreed.giver, receivers=agreed.receivers)
+    def naive(progress: Sequence[MemberProgress]) -> Agreement:
+        agreed = agree(progress)
+        return Agreement(hand_overs=(), present=agreed.present, sender=agreed.sender, receivers=agreed.receivers)
 
     assert not all(play(seed, naive) for seed in range(20))
 
@@ -304,7 +304,7 @@ def test_a_replica_that_needs_a_step_of_its_own_gets_only_the_log() -> None:
     trained = MemberProgress(holds=Holds.TRAINED, can_give=True, step=20, finished=(7,))
     newcomer = MemberProgress(holds=Holds.NOTHING, can_give=True, step=20, finished=(0,), log_bytes=9, needs_step=True)
     agreed = agree([trained, newcomer])
-    assert (agreed.giver, agreed.far, agreed.receivers, agreed.present) == (0, (1,), (), (0,))
+    assert (agreed.sender, agreed.far, agreed.receivers, agreed.present) == (0, (1,), (), (0,))
     assert agreed.owes_step
     assert not agree([trained, replace(newcomer, step=19)]).owes_step
     assert not agree([trained, replace(newcomer, holds=Holds.STORED)]).owes_step, "its loop has not begun yet"

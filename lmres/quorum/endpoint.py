@@ -18,7 +18,7 @@ from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Replica
+from lmres.quorum.epoch import EpochMember
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.connect import StoreConnection, connect
@@ -43,13 +43,13 @@ _TIMEOUT_S = 60.0
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankPlace:
     """Where this process is. ``slot``: the slot of its replica, -1 for any. ``rank`` and ``ranks``: its place in the
-    replica, and how many processes the replica has. ``meeting``: a store for these alone, new to this start of them;
-    None if there is only one."""
+    replica, and how many processes the replica has. ``local_store``: a store for these alone, new to this start of
+    them; None if there is only one."""
 
     slot: int
     rank: int
     ranks: int
-    meeting: dist.Store | None
+    local_store: dist.Store | None
 
 
 def join_replicas(
@@ -74,12 +74,12 @@ def join_replicas(
     ``lost_after_s``: see ``Membership``.
     """
     gloo.local_address = address
-    life, pulse, local = uuid.uuid4().hex, Heartbeat(address, ports).address, None
-    pulses: tuple[str, ...] = (pulse,)
-    if place.meeting is not None:
-        life, pulses = _introduce(place, place.meeting, life, pulse)
-        local = GlooGroup(dist.PrefixStore("local", place.meeting), place.rank, place.ranks)
-    me = Replica(slot=place.slot, life=life, pulses=pulses)
+    life, heartbeat, local = uuid.uuid4().hex, Heartbeat(address, ports), None
+    pulses: tuple[str, ...] = (heartbeat.address,)
+    if place.local_store is not None:
+        life, pulses = _introduce(place, place.local_store, life, heartbeat.address)
+        local = GlooGroup(dist.PrefixStore("local", place.local_store), place.rank, place.ranks)
+    me = EpochMember(slot=place.slot, life=life, pulses=pulses)
     groups = f"{root}groups/"
     membership = Membership(
         store.clone(),
@@ -97,7 +97,14 @@ def join_replicas(
         return RunStore(store.clone(), groups + prefix)
 
     return membership, Replicas(
-        me, size, membership, open_store, rank=place.rank, local=local, secret=read_secret(secret_file)
+        me,
+        size,
+        membership,
+        open_store,
+        rank=place.rank,
+        local=local,
+        secret=read_secret(secret_file),
+        heartbeat=heartbeat,
     )
 
 
@@ -151,10 +158,10 @@ def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = Fals
     replicas.stop()
 
 
-def _introduce(place: RankPlace, store: dist.Store, life: str, pulse: str) -> tuple[str, tuple[str, ...]]:
-    """Return the life and the pulses of all ranks of this replica, which they tell each other."""
+def _introduce(place: RankPlace, store: dist.Store, life: str, heartbeat: str) -> tuple[str, tuple[str, ...]]:
+    """Return the life and the heartbeats of all ranks of this replica, which they tell each other."""
     store.set_timeout(timedelta(seconds=_TIMEOUT_S))
-    store.set(f"pulse/{place.rank}", pulse)
+    store.set(f"pulse/{place.rank}", heartbeat)
     if place.rank == 0:
         store.set("life", life)
     return store.get("life").decode(), tuple(store.get(f"pulse/{rank}").decode() for rank in range(place.ranks))
