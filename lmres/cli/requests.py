@@ -17,7 +17,7 @@ from lmres.observer.rehearsal import RehearsalResult, refused, rehearse
 from lmres.observer.replicas import find_replicas
 from lmres.observer.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
 from lmres.policy.messages import shown
-from lmres.rendezvous.protocol.rehearsal import NOT_IN_QUORUM
+from lmres.rendezvous.protocol.planner.rehearsal import NOT_IN_QUORUM
 
 MAX_REASON_CHARS = 300
 MAX_WAIT_S = 86_400.0

@@ -1,4 +1,4 @@
-"""Ask a run for a rehearsal (``lmres.rendezvous.protocol.rehearsal``), and wait for the workers' reports."""
+"""Ask a run for a rehearsal (``lmres.rendezvous.protocol.planner.rehearsal``), and wait for the workers' reports."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.run import RunSnapshot, recoveries, run_policy, run_state
 from lmres.policy.messages import shown
-from lmres.rendezvous.protocol import rehearsal
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import run_is_over
 from lmres.rendezvous.protocol.levels import lowest
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner import rehearsal
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Declined, Rehearsal
 from lmres.rendezvous.protocol.view import View

@@ -13,26 +13,22 @@ import logging
 import os
 import sys
 import zlib
-from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any, NoReturn
 
 from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.elastic.rendezvous import (
     RendezvousHandler,
     RendezvousInfo,
-    RendezvousParameters,
     RendezvousStoreInfo,
 )
 
-from lmres.errors import ConfigError, ExitCode, LmresError
-from lmres.policy.load import load_policy, unavailable
-from lmres.policy.schema import Policy, diff_policies, policy_to_dict
+from lmres.errors import ExitCode, LmresError
+from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
+from lmres.rendezvous.agent.context import Extensions
 from lmres.rendezvous.agent.node import AgentNode
-from lmres.rendezvous.agent.reporting.log_output import report_dropped, setup_logging, when_dropped
-from lmres.rendezvous.options import AgentOptions, parse_options
-from lmres.rendezvous.plugin import BACKEND
+from lmres.rendezvous.agent.reporting.log_output import report_dropped, when_dropped
+from lmres.rendezvous.options import BACKEND, AgentOptions
 from lmres.rendezvous.protocol.rounds import End
 
 log = logging.getLogger("lmres")
@@ -44,40 +40,15 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     _generation = 0
     """That of the newest group."""
 
-    def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
+    def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self._options = options
         self._policy = policy
+        self._extensions = extensions
         self._node: AgentNode | None = None
         self._agent: Any | None = None
-        self._pending: AgentNode | None = AgentNode(options, policy)
+        self._pending: AgentNode | None = AgentNode(options, policy, extensions)
         when_dropped(self._lines_dropped)
         torch_agent.install_signal_handlers(self._on_signal)
-
-    @classmethod
-    def from_parameters(cls, parameters: RendezvousParameters) -> LmresHandler:
-        """Create the handler from torch's parameters. Raises ConfigError for a wrong option or policy."""
-        options = parse_options(
-            endpoint=parameters.endpoint,
-            run_id=parameters.run_id,
-            min_nodes=parameters.min_nodes,
-            max_nodes=parameters.max_nodes,
-            local_addr=parameters.local_addr,
-            config=parameters.config,
-        )
-        policy = None
-        if options.policy_path is not None:
-            policy = load_policy(Path(options.policy_path))
-            problem = unavailable(policy)
-            if problem is not None:
-                raise ConfigError(f"{options.policy_path}: {problem}")
-        setup_logging(policy.observe.log_level if policy is not None else "info")
-        if policy is not None:
-            warn_of_idle_settings(policy)
-        kind = cls
-        if policy is not None and policy.mode == "quorum":
-            # The package with this handler is built on this one.
-            kind = resolve_name("lmres.quorum.agent.handler:QuorumHandler")
-        return kind(options, policy)
 
     def get_backend(self) -> str:
         return BACKEND
@@ -194,25 +165,3 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def _name(self) -> str:
         spec = getattr(getattr(self._agent, "_worker_group", None), "spec", None)
         return spec.get_entrypoint_name() if spec is not None else "training"
-
-
-_NOT_IN_QUORUM = (
-    "checkpoint.replicas",
-    "detection.corruption.",
-    "detection.straggler.action",
-    "recovery.on_no_standby",
-    "workers.resume",
-)
-
-
-def warn_of_idle_settings(policy: Policy) -> None:
-    """Log a warning about settings that have no effect in this version."""
-    mine, default = policy_to_dict(policy), policy_to_dict(Policy())
-    changed = diff_policies(mine, default)
-    of_other_mode = _NOT_IN_QUORUM if policy.mode == "quorum" else ("quorum.",)
-    idle = [line for line in changed if line.startswith(of_other_mode)]
-    if policy.workers.preload and not policy.workers.warm:
-        idle.append("workers.preload")
-    if idle:
-        names = ", ".join(line.split(":")[0] for line in idle)
-        log.warning("these settings of the policy have no effect in this version: %s", names)

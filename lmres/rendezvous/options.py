@@ -25,6 +25,7 @@ from lmres.errors import ConfigError
 from lmres.policy.messages import nearest_name, shown
 from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
 
+BACKEND = "lm_resiliency"
 NO_STORE_TYPE: Final = {
     "file": "the file store was removed; use tcp, which needs no other service and also works on one host "
     "(--rdzv-endpoint=127.0.0.1:29400)",

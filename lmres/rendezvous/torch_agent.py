@@ -30,7 +30,7 @@ from torch.distributed.elastic.utils.store import _NUM_MEMBERS
 
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.preemption import WARNINGS
+from lmres.rendezvous.protocol.planner.preemption import WARNINGS
 from lmres.rendezvous.workers.process import handled_by_torch
 from lmres.rendezvous.workers.warm_fit import Launch
 

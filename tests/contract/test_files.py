@@ -21,7 +21,7 @@ from lmres.gemini.protocol.inventory import MAX_COPIES, Holdings, Key, to_report
 from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.protocol.restore import RestoreChoice, choose
 from lmres.policy.schema import parse_policy
-from lmres.rendezvous.agent.reporting.event_log import EventLog
+from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.protocol.vault_orders import VaultScene, setting_aside
 from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered

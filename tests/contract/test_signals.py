@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from torch.distributed.elastic.multiprocessing import SignalException, api
 
+from lmres.assembly import EXTENSIONS
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import parse_options
@@ -96,7 +97,7 @@ def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None
             local_addr=None,
             config={"state_dir": str(tmp_path / "state"), "timeout": "10"},
         )
-        handler = LmresHandler(options, None)
+        handler = LmresHandler(options, None, EXTENSIONS)
         events = handler._pending.events
 
         def send() -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.reporting.event_log import EventLog
+from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.worker_group import MAX_ALIKE, WorkerGroup
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import LastOutput, Member

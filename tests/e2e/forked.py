@@ -39,7 +39,7 @@ from tests.e2e.forked_workers import TOKEN_LENGTH, begin, end_with_parent, split
 PROGRAM = "exec(__import__('tests.e2e.forked', fromlist=['serve']).serve({}))"
 """That of the helper. Its module ``__main__`` has no other names, so it can become that of a worker."""
 IMPORTS = ("numpy", "torch", "torch.distributed.run", "torch.nn.parallel", "torch.optim",
-           "torch.profiler._cupti_monitor", "lmres.rendezvous.handler",
+           "torch.profiler._cupti_monitor", "lmres.assembly",
            "lmres.adapters.bootstrap.attach")  # fmt: skip
 COMPILER = "torch._dynamo"
 """Optimizers import it. Programs with other frameworks set variables before that, so they import it themselves."""

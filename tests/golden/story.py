@@ -14,8 +14,8 @@ from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.preemption import unsaved
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.preemption import unsaved
 from lmres.rendezvous.protocol.records import (
     Banned,
     Done,

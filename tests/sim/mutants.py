@@ -13,12 +13,12 @@ from unittest import mock
 
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.watermark import GroupVerdict
-from lmres.rendezvous.protocol import hang_reports, pausing, peer_loss, preemption, preemption_state
+from lmres.rendezvous.protocol import pausing, peer_loss, preemption_state
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import Joining
 from lmres.rendezvous.protocol.leases import LeaseTable, SeenLease
-from lmres.rendezvous.protocol.planner import blame, fallback, planning, vacancies
+from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, planning, preemption, vacancies
 from lmres.rendezvous.protocol.planner import decide as deciding
 from lmres.rendezvous.protocol.planner import resume as resuming
 from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready

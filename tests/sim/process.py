@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from lmres.gemini.protocol.inventory import Holdings, Key
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.protocol.preemption import Notice, heard
+from lmres.rendezvous.protocol.planner.preemption import Notice, heard
 from lmres.rendezvous.protocol.records import Banned, Evidence, Lease, Member, Parted, Paused, RunConfig, Saved
 from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Leave, Outcome, Save
 from lmres.scout.evidence import Weight, classify_exception, classify_exit

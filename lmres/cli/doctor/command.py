@@ -12,8 +12,8 @@ from dataclasses import asdict
 
 from lmres.cli.command import Command, CommandOutput
 from lmres.cli.doctor import health, host, launch, scheduler
-from lmres.cli.doctor import run as checks_run
 from lmres.cli.doctor.finding import CheckResult
+from lmres.cli.doctor.run import check_run, store_answers
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
 
 
@@ -67,7 +67,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "torchrun": launch.check_torchrun,
             "max_restarts": lambda: launch.check_max_restarts(arguments.max_restarts),
             "policy": lambda: launch.check_policy(arguments.policy),
-            "endpoint": lambda: host.check_endpoint(endpoint, lambda: checks_run.store_answers(arguments)),
+            "endpoint": lambda: host.check_endpoint(endpoint, lambda: store_answers(arguments)),
             "host_name": host.check_host_name,
             "memory": host.check_memory,
             "shared_memory": host.check_shared_memory,
@@ -75,7 +75,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "process_control": host.check_process_control,
             "scheduler": lambda: scheduler.check_scheduler(arguments.policy),
             "health": lambda: health.check_health(arguments.policy),
-            "run": lambda: checks_run.check_run(run, arguments.policy),
+            "run": lambda: check_run(run, arguments.policy),
         }
     )
     failed = any(finding.status == "fail" for finding in findings.values())

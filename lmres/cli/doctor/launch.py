@@ -16,7 +16,7 @@ from lmres.cli.doctor.finding import CheckResult
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy, unavailable
 from lmres.policy.schema import policy_digest
-from lmres.rendezvous.plugin import BACKEND
+from lmres.rendezvous.options import BACKEND
 
 MIN_TORCH = (2, 10)
 _GROUP = "torchrun.handlers"

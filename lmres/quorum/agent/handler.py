@@ -2,7 +2,7 @@
 
 The agents share the places: the first ``MIN`` of them train, the others are standbys. Each ``quorum.replica_nodes`` of
 them are one replica. It is a run of its own, named ``RUN.SLOT``, with all of the recovery of mode restart. The workers
-of all replicas meet by themselves (``worker.py``).
+of all replicas meet by themselves (``transparent/worker.py``).
 
 With ``world: dynamic`` there are no standbys. The program uses ``lmres.quorum`` and sees only its own replica.
 
@@ -36,7 +36,7 @@ from lmres.quorum.membership.membership import Membership
 from lmres.quorum.transparent.worker import FIRST_INTERVAL, ReplicaSettings
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import connect
-from lmres.rendezvous.agent.context import ReplicaPart
+from lmres.rendezvous.agent.context import Extensions, ReplicaPart
 from lmres.rendezvous.agent.node import AgentNode
 from lmres.rendezvous.agent.registration import make_config
 from lmres.rendezvous.handler import LmresHandler
@@ -65,8 +65,8 @@ class QuorumHandler(LmresHandler):
     """Whether they have done so, and may be stopped."""
     _why_ended = "the agent ended"
 
-    def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
-        super().__init__(options, policy)
+    def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
+        super().__init__(options, policy, extensions)
         self._life = ""
         self._leaving = threading.Lock()
 
@@ -151,10 +151,10 @@ class QuorumHandler(LmresHandler):
         )
         size, role, node.events.destination = torch_agent.worker_settings(torch_agent.calling_agent())
         config = make_config(options, policy, node_id=node.node_id, local_world_size=size, role=role)
-        # Before the pulse starts: it may get the port of a dead agent, which would then seem to live.
+        # Before the heartbeat starts: it may get the port of a dead agent, which would then seem to live.
         EarlierJob(found.store, options.run_id, config, self._replicas).wait(options.read_timeout_s)
-        pulse = Heartbeat(found.address, options.ports).address
-        me = EpochMember(slot=-1, life=self._life, pulses=(pulse,), node_id=node.node_id)
+        heartbeat = Heartbeat(found.address, options.ports).address
+        me = EpochMember(slot=-1, life=self._life, pulses=(heartbeat,), node_id=node.node_id)
         keys = Keys(run=options.run_key)
         self._root = keys.quorum
         self._agents = AgentList(
@@ -187,7 +187,7 @@ class QuorumHandler(LmresHandler):
         node.start_metrics(self._store.address)
         self._place = self._await_place(self._others, node)
         slot, world = self._slot, options.min_nodes if quorum.world == "fixed" else None
-        node.replica = ReplicaPart(
+        part = ReplicaPart(
             run_id=options.run_id,
             number=slot,
             nodes=quorum.replica_nodes,
@@ -195,7 +195,7 @@ class QuorumHandler(LmresHandler):
             first_interval_steps=FIRST_INTERVAL,
         )
         node.events.common = {**node.events.common, "replica": slot}
-        node.options, node.policy = _run_of(slot, options, quorum), _policy_within(policy)
+        node.join_replica(part, _run_of(slot, options, quorum), _policy_within(policy))
         if quorum.replica_nodes == 1:
             self._report_lost(slot, "its agent does not answer", is_next=True)
             self._agents.begin_anew(self._keys_of(slot), loss_key(self._root, slot))
@@ -324,7 +324,7 @@ class QuorumHandler(LmresHandler):
             self._node, self._place = None, -1
             self._is_asked = self._has_left = False
         destination = self._newest_node.events.destination
-        self._pending = AgentNode(self._options, self._policy)
+        self._pending = AgentNode(self._options, self._policy, self._extensions)
         self._pending.events.destination = destination
 
     def _await_others(self, node: AgentNode) -> None:

@@ -5,14 +5,42 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.reporting.event_log import EventLog
+from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.records import Member, RunConfig
+from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.rendezvous.workers.guardian import Guardian
+from lmres.store.api import Store
 from lmres.system.listen import ANY, Ports
+
+
+class MetricsSink(Protocol):
+    """Computes and offers the metrics of one agent. Any thread may call it."""
+
+    def add_event(self, event: Mapping[str, Any]) -> None: ...
+
+    def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class StartMetrics(Protocol):
+    def __call__(self, *, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> MetricsSink: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Extensions:
+    """What an agent needs from the packages that are built on this one. ``lmres.assembly`` provides it.
+
+    ``watch_other_mode(store, run_id, config)`` returns a check for a job in ``mode: quorum`` with the same run id. The
+    check raises ConfigError if that job lives, deletes its records if it is dead, and returns whether the id is free.
+    """
+
+    start_metrics: StartMetrics
+    watch_other_mode: Callable[[Store, str, RunConfig], Callable[[], bool]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

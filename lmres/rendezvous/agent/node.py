@@ -1,7 +1,6 @@
 """An agent as torch's main thread uses it: wait for a group, ask whether to continue, end.
 
-``runtime.py`` has the other threads. They pass their results and errors to the main thread through ``_outcome`` and
-``_error``.
+The other threads belong to its ``Runtime``, from which the main thread reads their results.
 """
 
 from __future__ import annotations
@@ -9,27 +8,24 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import subprocess
-from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
-from lmres.adapters.bootstrap import protect
-from lmres.errors import ConfigError, ExitCode, LmresError
-from lmres.rendezvous import torch_agent
-from lmres.rendezvous.agent.driver import LEAVE_S
-from lmres.rendezvous.agent.runtime import Runtime
-from lmres.rendezvous.agent.state_dir import write_private_json
+from lmres.errors import ConfigError, ExitCode, StoreError
+from lmres.policy.schema import Policy
+from lmres.rendezvous.agent.context import Extensions, MetricsSink, ReplicaPart
+from lmres.rendezvous.agent.event_log import EventLog
+from lmres.rendezvous.agent.runtime import AT_EXIT, CONTINUES, Runtime, run_each
+from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
 from lmres.rendezvous.agent.worker_group import now_ms
+from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.preemption import heard
-from lmres.rendezvous.protocol.rounds import End, Leave, Outcome, StopWorkers
+from lmres.rendezvous.protocol.rounds import End, Inputs, Leave, Outcome, StopWorkers
+from lmres.rendezvous.workers.warm_fit import Launch
+from lmres.system.addresses import default_node_id
 
 log = logging.getLogger("lmres")
-
-CLOSE_S = 8.0
-_CONTINUES = "continues"
-"""In place of torch's state, if the agent does not end with its node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,159 +39,178 @@ class FormedGroup:
     master_port: int
 
 
-class AgentNode(Runtime):
+class AgentNode:
     """One agent. Its public methods are called by torch's main thread."""
+
+    def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
+        self.options = options
+        self._run_id = options.run_id  # in quorum mode, ``options`` later names the run of a replica
+        self.policy = policy if policy is not None else Policy()
+        self._attach = policy is not None
+        self.node_id = options.node_id or default_node_id()
+        folder = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
+        self._folder = StateDir(Path(folder))
+        self.state_dir = self._folder.path
+        context = options.restart_context_path
+        self.context_path = Path(context) if context is not None else self.state_dir / "restart_context.json"
+        self.events = EventLog(
+            self.state_dir / "events.jsonl",
+            run_id=options.run_id,
+            node_id=self.node_id,
+            renew_folder=self._folder.renew,
+        )
+        self.worker_env: dict[str, str] = {}
+        """More variables for the workers."""
+        self.replica: ReplicaPart | None = None
+        """In quorum mode, the replica to which this node belongs."""
+        self.is_closed = False
+        self._extensions = extensions
+        self._metrics: MetricsSink | None = None
+        self._runtime = self._new_runtime()
+
+    def _new_runtime(self) -> Runtime:
+        return Runtime(
+            self.options,
+            self.policy,
+            attach=self._attach,
+            node_id=self.node_id,
+            state_dir=self.state_dir,
+            events=self.events,
+            replica=self.replica,
+            extensions=self._extensions,
+            on_round=self._count_round,
+        )
+
+    def join_replica(self, replica: ReplicaPart, options: AgentOptions, policy: Policy) -> None:
+        """Before ``start``, in quorum mode: take part in the run of this replica, with its options and policy."""
+        self.replica, self.options, self.policy = replica, options, policy
+        self._runtime = self._new_runtime()
+
+    @property
+    def generation(self) -> int:
+        """The generation of the newest workers, 0 before the first."""
+        return self._runtime.generation
+
+    @property
+    def sickness(self) -> str:
+        """In quorum mode, why a standby should replace this node now."""
+        return self._runtime.sickness
+
+    def start(self, *, local_world_size: int, role: str, event_handler: str, launch: Launch | None) -> None:
+        """Connect to the store and start the threads. Raises ConfigError or StoreLost.
+
+        ``launch``: how torch will start the first worker, if that can be predicted. The fork server prepares for it.
+        """
+        self.events.destination = event_handler
+        os.environ["LMRES_RUN_ID"] = self._run_id  # also marks the store process and the guardian
+        self._local_world_size = local_world_size
+        address = self._runtime.connect()
+        log.info("this agent is %s; its events are in %s", self.node_id, self.state_dir / "events.jsonl")
+        self.start_metrics(address)
+        self._runtime.start(
+            local_world_size=local_world_size, role=role, launch=launch, at_exit=lambda: self.close(AT_EXIT)
+        )
+
+    def start_metrics(self, address: str) -> None:
+        """Offer metrics, if the policy or the environment asks for them. ``address``: that of this host."""
+        port = self.policy.observe.prometheus_port
+        is_wanted = port or any(name.startswith("OTEL_EXPORTER_OTLP_") for name in os.environ)
+        if self._metrics is None and is_wanted:
+            self._metrics = self._extensions.start_metrics(
+                run_id=self.options.run_id,
+                node_id=self.node_id,
+                port=port,
+                address=address,
+                ports=self.options.ports,
+            )
+            self.events.listener = self._metrics.add_event
+
+    def _count_round(self, outcome: Outcome, inputs: Inputs) -> None:
+        if self._metrics is not None:
+            self._metrics.add_round(outcome, inputs, self.replica.number if self.replica else outcome.slot)
 
     def next_group(self, restarts_left: int | None) -> FormedGroup | End:
         """Block until this node is in a formed group, or must end."""
         self._blame_unseen_restart()
-        with self._changed:
-            self._restarts_left = restarts_left
-            self._port.reserve(self._agent.me.address)
-            self._waiting = True
-            self._poke()
+        with self._runtime.ready(restarts_left) as wait:
             while True:
-                ended = self._over()
+                ended = self._runtime.ending()
                 if ended is not None:
                     return ended
                 group = self._formed_group()
                 if group is not None:
                     self._enter(group)
                     return group
-                self._changed.wait(1.0)
+                wait(1.0)
 
     def verdict(self) -> bool | End:
         """Return what torch must do now. torch asks at each of its polls.
 
         False: continue. True: call ``next_group`` again, since the old workers are gone. ``End``: end the agent.
         """
-        if self._crew.unkillable:
+        if self._runtime.workers.unkillable:
             return self._unkillable_end()
-        ended = self._over()
+        ended = self._runtime.ending()
         if ended is not None and ended.exit_code != 0:
-            self._crew.stop()
-            if self._crew.alive:
+            self._runtime.workers.stop()
+            if self._runtime.workers.alive:
                 return False
-            self._crew.open_gate()  # the workers are gone, so torch has nothing to stop
+            self._runtime.workers.open_gate()  # the workers are gone, so torch has nothing to stop
             return ended
-        outcome = self._outcome
-        if outcome is None or ended is not None or not self._must_stop(outcome) or self._crew.alive:
+        outcome = self._runtime.outcome
+        if outcome is None or ended is not None or not self._must_stop(outcome) or self._runtime.workers.alive:
             return False
         if outcome.standing == "ended":  # the run is over, but this agent still writes its state
             return False
-        self._crew.open_gate()
+        self._runtime.workers.open_gate()
         # The charged node returns False: torch then sees the failure itself and uses up a restart.
-        return not (outcome.charged and self._crew.has_failure)
+        return not (outcome.charged and self._runtime.workers.has_failure)
 
     def stop_workers(self) -> bool:
         """Stop the workers, and return whether they are gone, so that torch can call ``next_rendezvous``."""
-        self._crew.stop()
-        if self._crew.alive:
+        self._runtime.workers.stop()
+        if self._runtime.workers.alive:
             return False
-        self._crew.open_gate()
+        self._runtime.workers.open_gate()
         return True
+
+    def leave_on_signal(self, name: str) -> bool:
+        """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
+        return self._runtime.hear_signal(name)
+
+    def fail(self, error: BaseException) -> None:
+        """Stop the workers and end this agent with the error. Any thread may call it."""
+        self._runtime.fail(error)
+
+    def report_store_lost(self, error: StoreError) -> None:
+        self._runtime.report_store_lost(error)
 
     def step_down(self, reason: str) -> None:
         """Leave the run, although this process continues. It may create another node then."""
-        self._leave = Leave(reason=reason, planned=True)
-        self.close(_CONTINUES)
+        self.close(CONTINUES, Leave(reason=reason, planned=True))
         self._folder.release()
+
+    def close(self, torch_state: str, leave: Leave | None = None) -> None:
+        """Leave the run and end everything that this agent started. Idempotent, takes a limited time, never raises."""
+        if self.is_closed or not self._runtime.is_started:
+            return
+        self.is_closed = True
+        self._runtime.close(torch_state, leave)
+        run_each(lambda: self._metrics.close() if self._metrics is not None else None, self.events.close)
+
+    # -- helpers -------------------------------------------------------------------------------------------------------
 
     def _must_stop(self, outcome: Outcome) -> bool:
         order = outcome.order(StopWorkers)
-        return order is not None and order.generation == self._crew.generation
-
-    def leave_on_signal(self, name: str) -> bool:
-        """Return True if this agent saves its state first and then ends by itself, False if it must end now.
-
-        It is called in a signal handler, so it takes no lock.
-        """
-        if not hasattr(self, "_store"):  # it still waits for the store, and nothing would act on a notice
-            return False
-        notice = heard(self._notice, name, now_ms(), round(self.policy.recovery.leave_within_s * 1000))
-        self._notice = notice or self._notice
-        if notice is None and self._leave is None:
-            self._leave = Leave(reason=f"{name} received again", planned=True)
-        self._poke()
-        return notice is not None
-
-    def close(self, torch_state: str) -> None:
-        """Leave the run and end everything that this agent started. Idempotent, takes a limited time, never raises."""
-        if self._closed or not hasattr(self, "_control"):
-            return
-        self._closed = True
-        self._at_exit = torch_state == "exit"
-        steps: tuple[Callable[[], object], ...] = (
-            lambda: self._upkeep.stop() if self._upkeep is not None else None,
-            lambda: self._finish_unwatched(torch_state),
-            lambda: self._request_leave(torch_state),
-            self._crew.stop,
-            self._join_control,
-            lambda: self._crew.join_stop(self.policy.workers.stop_grace_s + CLOSE_S),
-            lambda: self._report_left() if torch_state != _CONTINUES else None,
-            self._crew.close,
-            self._detectors.close,
-            self._neighbours.close,
-            self._close_vault,
-            self._guardian.close,
-            self._watch.stop,
-            self._watch_store.close,
-            self._leave_store,
-            self._port.free,
-            self._reap_server,
-            lambda: self._metrics.close() if self._metrics is not None else None,
-            self.events.close,
-        )
-        for step in steps:
-            try:
-                step()
-            except Exception:
-                log.exception("an error while this agent was ending; the remaining steps follow")
-
-    def _request_leave(self, torch_state: str) -> None:
-        over = self._outcome is not None and self._outcome.end is not None and self._outcome.end.run_over
-        if self._leave is None:
-            notice = self._notice.reason if self._notice is not None else ""
-            reason = notice or ("the run is over" if over else f"the agent ended ({torch_state})")
-            self._leave = Leave(reason=reason, planned=over or bool(notice))
-        self._closing.set()
-        self._poke()
-
-    def _join_control(self) -> None:
-        if self._control.is_alive():  # ``start`` starts it last, so it may not run yet
-            self._control.join(LEAVE_S + 2.0)
-
-    def _close_vault(self) -> None:
-        if self._safe is not None:
-            self._safe.close(hurry=self._notice is not None and self._notice.is_over(now_ms()))
-
-    def _report_left(self) -> None:
-        me, leave = self._agent.me, self._leave
-        reason = leave.reason if leave is not None else ""
-        self.events.emit("agent_left", self._agent.view.generation, address=me.address, reason=reason)
-        if self._at_exit:
-            torch_agent.ignore_signals()  # a second signal would interrupt the interpreter while it exits
-
-    # -- helpers of the main thread ------------------------------------------------------------------------------------
-
-    def _over(self) -> End | None:
-        """Return how this agent must end, because of an error or by the plan; None while it continues."""
-        if self._error is not None:
-            if self._notice is not None:
-                return End(exit_code=int(ExitCode.TRAINING_FAILED), reason=f"{self._notice.reason}; {self._error}")
-            if isinstance(self._error, LmresError):
-                return End(exit_code=int(self._error.exit_code), reason=str(self._error))
-            reason = f"a thread of lmres failed and this agent can not continue: {self._error!r}; submit the job again"
-            return End(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason)
-        return self._outcome.end if self._outcome is not None else None
+        return order is not None and order.generation == self._runtime.workers.generation
 
     def _formed_group(self) -> FormedGroup | None:
         """Return the newest group if it has formed, includes this node, and has no workers here yet."""
-        outcome = self._outcome
+        outcome = self._runtime.outcome
         if outcome is None or outcome.formed is None or outcome.plan is None or outcome.slot is None:
             return None
         formed = outcome.formed
-        if formed.generation <= self._crew.generation or formed.generation != outcome.plan.generation:
+        if formed.generation <= self._runtime.workers.generation or formed.generation != outcome.plan.generation:
             return None
         return FormedGroup(
             generation=formed.generation,
@@ -207,30 +222,13 @@ class AgentNode(Runtime):
 
     def _enter(self, group: FormedGroup) -> None:
         """Prepare everything for the workers of this generation, which torch starts next."""
-        outcome = self._outcome
+        outcome = self._runtime.outcome
         assert outcome is not None and outcome.plan is not None
         self._folder.renew()
         self._write_context(outcome.plan, group)
         env = self._worker_env(outcome.plan, group)
         os.environ.update(env)
-        hands_off = outcome.plan.fallback.hands_off
-        if self._safe is not None:
-            assert self._scene is not None
-            self._safe.begin(self._scene)
-            if outcome.plan.recovery_step or not hands_off:
-                env[protect.VARIABLE] = self._safe.settings(outcome.plan).encode()
-        if not hands_off:
-            env |= self._detectors.worker_env()
-        elif not outcome.plan.recovery_step:  # otherwise the workers report it when they have restored their state
-            reason = outcome.plan.fallback.reason or "protection may be the cause of the last failures"
-            self.events.emit("protection_off", group.generation, adapter="all", parts=["checkpoint"], reason=reason)
-        env |= self.worker_env
-        self._narrator.formed(group.generation)
-        plan = outcome.plan
-        restored = (plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
-        self._crew.begin(group.generation, self._local_world_size, env, restored=restored, origin=plan.origin)
-        self._detectors.begin(plan, group.slot)
-        self._waiting = False
+        self._runtime.begin(outcome.plan, group.slot, env, self.worker_env)
 
     def _worker_env(self, plan: Plan, group: FormedGroup) -> dict[str, str]:
         step = str(plan.recovery_step)
@@ -263,12 +261,12 @@ class AgentNode(Runtime):
 
         torch does so when the workers are functions instead of a command, because lmres does not start those.
         """
-        outcome, generation = self._outcome, self._crew.generation
+        outcome, generation = self._runtime.outcome, self._runtime.workers.generation
         if outcome is None or outcome.plan is None or generation == 0 or outcome.plan.generation != generation:
             return
         if outcome.order(StopWorkers) is not None or outcome.end is not None:
             return
-        me = self._agent.me
+        me = self._runtime.me
         cause = Cause(
             failure_class="process_crash",
             node_id=me.node_id,
@@ -278,39 +276,18 @@ class AgentNode(Runtime):
             rank=(outcome.slot or 0) * self._local_world_size,
             local_rank=0,
         )
-        self._crew.add_evidence(cause, "primary", now_ms())
-
-    def _finish_unwatched(self, torch_state: str) -> None:
-        """Report the success of workers that lmres did not start, and wait for the success of the other nodes."""
-        if torch_state != "succeeded" or self._crew.pids() or self._over() is not None:
-            return
-        self._crew.succeeded = self._crew.generation
-        self._poke()
-        with self._changed:
-            self._changed.wait_for(
-                lambda: self._error is not None or (self._outcome is not None and self._outcome.end is not None),
-                self.options.join_timeout_s,
-            )
+        self._runtime.workers.add_evidence(cause, "primary", now_ms())
 
     def _unkillable_end(self) -> End:
-        pids = ", ".join(map(str, self._crew.unkillable))
+        pids = ", ".join(map(str, self._runtime.workers.unkillable))
         reason = f"worker processes on this node can not be killed (pid {pids}), so the node is unfit"
-        me = self._agent.me
+        me = self._runtime.me
         cause = Cause(
             failure_class="node_unhealthy", node_id=me.node_id, incarnation=me.incarnation, host=me.host, detail=reason
         )
-        plan = self._outcome.plan if self._outcome is not None else None  # may be newer than the workers
+        plan = (
+            self._runtime.outcome.plan if self._runtime.outcome is not None else None
+        )  # may be newer than the workers
         generation = plan.generation if plan is not None else None
-        self._crew.add_evidence(cause, "primary", now_ms(), generation=generation, fit=False)
+        self._runtime.workers.add_evidence(cause, "primary", now_ms(), generation=generation, fit=False)
         return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)
-
-    def _leave_store(self) -> None:
-        """Sign off at the store, whose process ends when the last agent has done so."""
-        self._store.bye(timeout_ms=1_000)
-        self._store.close()
-
-    def _reap_server(self) -> None:
-        """Wait at most a second for the store process, which ends by itself when the last agent has left."""
-        if self._server is not None:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._server.wait(1.0)

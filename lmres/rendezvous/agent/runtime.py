@@ -4,7 +4,7 @@
 - The *watch* thread waits for changes in the store and wakes the control thread. It only saves time: without it, the
   control thread sees the changes with its next heartbeat.
 - The *pulse* thread shows the guardian that this process is not frozen.
-- The *neighbours* thread keeps connections to other agents. A connection that breaks is evidence.
+- The *peer monitor* keeps connections to other agents. A connection that breaks is evidence.
 - The monitor of the workers sees their exits and reports.
 
 If one of these threads fails, the workers are stopped and torch's main thread ends the agent (``node.py``).
@@ -16,79 +16,93 @@ import atexit
 import contextlib
 import functools
 import logging
-import os
 import queue
 import subprocess
 import threading
 import time
 import uuid
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any
 
+from lmres.adapters.bootstrap import protect
 from lmres.adapters.runtime.modules import pack, unpack
-from lmres.errors import LmresError, StoreError, StoreLost, StoreUnavailable
+from lmres.errors import ExitCode, LmresError, StoreError, StoreLost, StoreUnavailable
 from lmres.policy.schema import Policy
+from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import connect
-from lmres.rendezvous.agent.context import AgentContext, ReplicaPart
+from lmres.rendezvous.agent.context import AgentContext, Extensions, ReplicaPart
 from lmres.rendezvous.agent.detectors.detectors import Detectors
-from lmres.rendezvous.agent.driver import Driver
+from lmres.rendezvous.agent.driver import LEAVE_S, Driver
+from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.fencing import LeaseFence
 from lmres.rendezvous.agent.master_port import MasterPort
 from lmres.rendezvous.agent.peer_monitor import PeerMonitor
 from lmres.rendezvous.agent.registration import make_member, make_settings, process_is_dead
-from lmres.rendezvous.agent.reporting.event_log import EventLog
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
-from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir
 from lmres.rendezvous.agent.store_watch import StoreWatch
 from lmres.rendezvous.agent.vault_controller import VaultController
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.plan import Cause, plain_text
+from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
+from lmres.rendezvous.protocol.planner.preemption import WRITE_SHARE, Notice, heard
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import sickness
-from lmres.rendezvous.protocol.preemption import WRITE_SHARE, Notice
 from lmres.rendezvous.protocol.records import Declined, Lease, Member, ProgramImports
-from lmres.rendezvous.protocol.rounds import Inputs, Leave, Look, Order, Outcome, Pause, ShowSuccess, StopWorkers
+from lmres.rendezvous.protocol.rounds import End, Inputs, Leave, Look, Order, Outcome, Pause, ShowSuccess, StopWorkers
 from lmres.rendezvous.protocol.vault_orders import VaultScene, scene_of
 from lmres.rendezvous.workers.fork_server import ForkServer
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.warm_fit import Launch
 from lmres.store.client import StoreClient
-from lmres.system.addresses import default_node_id
 
 log = logging.getLogger("lmres")
 
 ETCD_REQUEST_MS = 500
 MIN_ROUND_S = 0.005
+CLOSE_S = 8.0
+CONTINUES = "continues"
+"""In place of torch's state, if the agent does not end with its node."""
+AT_EXIT = "exit"
+"""In place of torch's state, if the interpreter exits before torch has ended the agent."""
 
 
-class Runtime(ABC):
-    """The parts of one agent and the threads that drive them. ``AgentNode`` adds the calls of torch's main thread."""
+class Runtime:
+    """The parts of one agent and the threads that drive them. ``AgentNode`` owns it, and calls its public methods.
 
-    def __init__(self, options: AgentOptions, policy: Policy | None) -> None:
-        self.options = options
-        self._run_id = options.run_id  # in quorum mode, ``options`` later names the run of a replica
-        self.policy = policy if policy is not None else Policy()
-        self._attach = policy is not None
-        self.node_id = options.node_id or default_node_id()
-        folder = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
-        self._folder = StateDir(Path(folder))
-        self.state_dir = self._folder.path
-        context = options.restart_context_path
-        self.context_path = Path(context) if context is not None else self.state_dir / "restart_context.json"
-        self.events = EventLog(
-            self.state_dir / "events.jsonl",
-            run_id=options.run_id,
-            node_id=self.node_id,
-            renew_folder=self._folder.renew,
-        )
+    Call ``connect``, then ``start``. ``attach``: the user gave a policy. The control thread writes ``outcome``
+    and ``sickness``.
+    """
+
+    workers: WorkerGroup
+    """Exists after ``start``."""
+
+    def __init__(
+        self,
+        options: AgentOptions,
+        policy: Policy,
+        *,
+        attach: bool,
+        node_id: str,
+        state_dir: Path,
+        events: EventLog,
+        replica: ReplicaPart | None,
+        extensions: Extensions,
+        on_round: Callable[[Outcome, Inputs], None],
+    ) -> None:
+        self._options = options
+        self._policy = policy
+        self._attach = attach
+        self._node_id = node_id
+        self._state_dir = state_dir
+        self._events = events
+        self._replica = replica
+        self._extensions = extensions
+        self._on_round = on_round
         self._token = uuid.uuid4().hex
         self._forks: ForkServer | None = None
-        self._safe: VaultController | None = None
+        self._vault: VaultController | None = None
         self._parked = False
         self._imports_read = 0  # the newest revision
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -100,78 +114,64 @@ class Runtime(ABC):
         self._logged_notice: Notice | None = None
         self._declined: set[int] = set()
         self._waiting = False
-        self._port = MasterPort(self.options.ports)
+        self._port = MasterPort(self._options.ports)
         self._restarts_left: int | None = None
-        self._outcome: Outcome | None = None
+        self.outcome: Outcome | None = None
         self._scene: VaultScene | None = None  # of the outcome's plan
         self._error: BaseException | None = None
-        self._closed = False
-        self._at_exit = False
-        self.worker_env: dict[str, str] = {}
-        """More variables for the workers."""
-        self.replica: ReplicaPart | None = None
-        """In quorum mode, the replica to which this node belongs."""
         self.sickness = ""
         """In quorum mode, why a standby should replace this node now."""
-        self._metrics: Any = None
-        self._earlier_job: Any = None
+        self._check_other_mode: Callable[[], bool] | None = None
 
     @property
-    def is_closed(self) -> bool:
-        return self._closed
+    def me(self) -> Member:
+        return self._agent.me
+
+    @property
+    def is_started(self) -> bool:
+        return hasattr(self, "_control")
 
     @property
     def generation(self) -> int:
         """The generation of the newest workers, 0 before the first."""
-        return self._crew.generation if hasattr(self, "_crew") else 0
+        return self.workers.generation if hasattr(self, "workers") else 0
 
-    def start(
-        self,
-        *,
-        local_world_size: int,
-        role: str,
-        event_handler: str,
-        launch: Launch | None,
-    ) -> None:
-        """Connect to the store and start the threads. Raises ConfigError or StoreLost.
-
-        ``launch``: how torch will start the first worker, if that can be predicted. The fork server prepares for it.
-        """
-        self.events.destination = event_handler
-        os.environ["LMRES_RUN_ID"] = self._run_id  # also marks the store process and the guardian
-        self._local_world_size = local_world_size
-        incarnation = _new_incarnation()
-        connection = connect(
-            self.options,
-            client_id=incarnation,
-            state_dir=self.state_dir,
-            heartbeat_timeout_s=self.policy.heartbeat.timeout_s,
+    def connect(self) -> str:
+        """Connect to the store, and return the address of this host. Raises ConfigError or StoreLost."""
+        self._first_incarnation = _new_incarnation()
+        connection = self._connection = connect(
+            self._options,
+            client_id=self._first_incarnation,
+            state_dir=self._state_dir,
+            heartbeat_timeout_s=self._policy.heartbeat.timeout_s,
         )
         self._store = connection.store
         self._watch_store = connection.store.clone()
-        self._server: subprocess.Popen[bytes] | None = connection.server
-        self._upkeep = connection.upkeep
-        log.info("this agent is %s; its events are in %s", self.node_id, self.state_dir / "events.jsonl")
-        self.start_metrics(connection.address)
-        self._neighbours = PeerMonitor(
-            run=self.options.run_key,
+        return connection.address
+
+    def start(self, *, local_world_size: int, role: str, launch: Launch | None, at_exit: Callable[[], None]) -> None:
+        """Create the parts and start the threads. ``at_exit`` is called when the interpreter exits."""
+        self._local_world_size = local_world_size
+        connection = self._connection
+        self._peers = PeerMonitor(
+            run=self._options.run_key,
             address=connection.address,
             poke=self._poke,
             secret=connection.secret,
-            ports=self.options.ports,
+            ports=self._options.ports,
         )
         me = make_member(
-            self.options,
-            node_id=self.node_id,
-            incarnation=incarnation,
+            self._options,
+            node_id=self._node_id,
+            incarnation=self._first_incarnation,
             address=connection.address,
-            state_dir=self.state_dir,
-            pulse_port=self._neighbours.port,
+            state_dir=self._state_dir,
+            pulse_port=self._peers.port,
         )
         self._agent = Agent(
             settings=make_settings(
-                self.options,
-                self.policy if self._attach else None,
+                self._options,
+                self._policy if self._attach else None,
                 me=me,
                 local_world_size=local_world_size,
                 role=role,
@@ -179,60 +179,60 @@ class Runtime(ABC):
             new_incarnation=_new_incarnation,
             process_is_dead=process_is_dead,
         )
-        beat = self.policy.heartbeat
+        beat = self._policy.heartbeat
         self._watch = StoreWatch(self._watch_store, self._agent, wake=self._poke, retry_s=beat.interval_s)
         self._guardian = Guardian(token=self._token, timeout_s=beat.timeout_s, on_problem=log.warning)
         context = AgentContext(
-            run_id=self.options.run_id,
-            policy=self.policy,
+            run_id=self._options.run_id,
+            policy=self._policy,
             attach=self._attach,
             agent=self._agent,
-            events=self.events,
+            events=self._events,
             guardian=self._guardian,
-            state_dir=self.state_dir,
+            state_dir=self._state_dir,
             local_world_size=local_world_size,
             poke=self._poke,
-            secret_file=self.options.store.secret_file,
-            ports=self.options.ports,
-            replica=self.replica,
+            secret_file=self._options.store.secret_file,
+            ports=self._options.ports,
+            replica=self._replica,
         )
-        self._narrator = AgentReporter(context)
+        self._reporter = AgentReporter(context)
         self._driver = Driver(
             agent=self._agent,
             store=self._store,
             inputs=self._inputs,
             sleep=self._sleep,
-            endpoint=self.options.endpoint,
-            read_timeout_s=self.options.read_timeout_s,
+            endpoint=self._options.endpoint,
+            read_timeout_s=self._options.read_timeout_s,
             heartbeat_interval_s=beat.interval_s,
             heartbeat_timeout_s=beat.timeout_s,
-            first_request_ms=ETCD_REQUEST_MS if self.options.store.type == "etcd" else None,
-            lease=self._own_lease(connection.store) if self.policy.mode == "restart" else None,
+            first_request_ms=ETCD_REQUEST_MS if self._options.store.type == "etcd" else None,
+            lease=self._lease_fence(connection.store) if self._policy.mode == "restart" else None,
         )
-        if self._attach and self.policy.workers.warm:
+        if self._attach and self._policy.workers.warm:
             self._forks = ForkServer(
                 token_length=len(self._token),
-                preload=self.policy.workers.preload,
+                preload=self._policy.workers.preload,
                 on_spawn=self._guardian.register,
                 on_gone=self._guardian.unregister,
             )
             self._forks.expect(launch)
-        self._crew: WorkerGroup = WorkerGroup(
+        self.workers = WorkerGroup(
             context,
             token=self._token,
             forks=self._forks,
-            on_note=self._narrator.worker_note,
+            on_note=self._reporter.worker_note,
             on_error=self.fail,
-            on_out_of_memory=lambda: self._safe.squeeze() if self._safe is not None else None,
+            on_out_of_memory=lambda: self._vault.squeeze() if self._vault is not None else None,
         )
-        if Checkpointing.of(self.policy if self._attach else None).enabled:
-            self._safe = VaultController(context, on_event=self._on_vault_event, why_killed=self._crew.why_killed)
-            self._safe.start()
-        self._detectors = Detectors(context, self._crew)
+        if Checkpointing.of(self._policy if self._attach else None).enabled:
+            self._vault = VaultController(context, on_event=self._on_vault_event, why_killed=self.workers.why_killed)
+            self._vault.start()
+        self._detectors = Detectors(context, self.workers)
         self._guardian.start()
-        self._crew.start()
-        self._neighbours.start()
-        atexit.register(self.close, "exit")
+        self.workers.start()
+        self._peers.start()
+        atexit.register(at_exit)
         self._control = threading.Thread(target=self._run, name="lmres-control", daemon=True)
         watch = threading.Thread(target=self._guarded(self._watch.run), name="lmres-watch", daemon=True)
         pulse = threading.Thread(target=self._guarded(self._pulse), name="lmres-pulse", daemon=True)
@@ -241,30 +241,140 @@ class Runtime(ABC):
         for thread in (self._control, watch):
             thread.start()
 
-    def start_metrics(self, address: str) -> None:
-        """Offer metrics, if the policy or the environment asks for them. ``address``: that of this host."""
-        port = self.policy.observe.prometheus_port
-        is_wanted = port or any(name.startswith("OTEL_EXPORTER_OTLP_") for name in os.environ)
-        if self._metrics is None and is_wanted:
-            # The package with this class is built on this one.
-            self._metrics = resolve_name("lmres.observer.exporter:AgentMetrics")(
-                run_id=self.options.run_id,
-                node_id=self.node_id,
-                port=port,
-                address=address,
-                ports=self.options.ports,
-            )
-            self.events.listener = self._metrics.add_event
-
     def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Handle an event of the vault, in the vault's thread."""
-        self._narrator.vault_event(kind, fields)
+        self._reporter.vault_event(kind, fields)
         if kind == "corruption":
             self._detectors.report_corruption(fields)
 
-    @abstractmethod
-    def close(self, torch_state: str) -> None:
-        """End the agent. Called when the interpreter exits, if torch has not called it before."""
+    # -- torch's main thread ------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def ready(self, restarts_left: int | None) -> Iterator[Callable[[float], object]]:
+        """Report that this node is ready for a new group. Yields a function that waits for the next round, at most for
+        the given seconds. Inside the block, ``outcome`` changes only during that wait."""
+        with self._changed:
+            self._restarts_left = restarts_left
+            self._port.reserve(self._agent.me.address)
+            self._waiting = True
+            self._poke()
+            yield self._changed.wait
+
+    def begin(self, plan: Plan, slot: int, env: dict[str, str], last_env: Mapping[str, str]) -> None:
+        """Prepare all parts for the workers of this plan. They get ``env``, the parts' variables, then ``last_env``."""
+        hands_off = plan.fallback.hands_off
+        if self._vault is not None:
+            assert self._scene is not None
+            self._vault.begin(self._scene)
+            if plan.recovery_step or not hands_off:
+                env[protect.VARIABLE] = self._vault.settings(plan).encode()
+        if not hands_off:
+            env |= self._detectors.worker_env()
+        elif not plan.recovery_step:  # otherwise the workers report it when they have restored their state
+            reason = plan.fallback.reason or "protection may be the cause of the last failures"
+            self._events.emit("protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason)
+        env |= last_env
+        self._reporter.formed(plan.generation)
+        restored = (plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
+        self.workers.begin(plan.generation, self._local_world_size, env, restored=restored, origin=plan.origin)
+        self._detectors.begin(plan, slot)
+        self._waiting = False
+
+    def ending(self) -> End | None:
+        """Return how this agent must end, because of an error or by the plan; None while it continues."""
+        if self._error is not None:
+            if self._notice is not None:
+                return End(exit_code=int(ExitCode.TRAINING_FAILED), reason=f"{self._notice.reason}; {self._error}")
+            if isinstance(self._error, LmresError):
+                return End(exit_code=int(self._error.exit_code), reason=str(self._error))
+            reason = f"a thread of lmres failed and this agent can not continue: {self._error!r}; submit the job again"
+            return End(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason)
+        return self.outcome.end if self.outcome is not None else None
+
+    def hear_signal(self, name: str) -> bool:
+        """Return True if this agent saves its state first and then ends by itself, False if it must end now.
+
+        It is called in a signal handler, so it takes no lock.
+        """
+        if not hasattr(self, "_store"):  # it still waits for the store, and nothing would act on a notice
+            return False
+        notice = heard(self._notice, name, now_ms(), round(self._policy.recovery.leave_within_s * 1000))
+        self._notice = notice or self._notice
+        if notice is None and self._leave is None:
+            self._leave = Leave(reason=f"{name} received again", planned=True)
+        self._poke()
+        return notice is not None
+
+    def close(self, torch_state: str, leave: Leave | None) -> None:
+        """Leave the run and end all parts. Takes a limited time, never raises. ``leave``: why, if the caller knows."""
+        self._leave = leave or self._leave
+        supervisor = self._connection.upkeep
+        run_each(
+            lambda: supervisor.stop() if supervisor is not None else None,
+            lambda: self._finish_unwatched(torch_state),
+            lambda: self._request_leave(torch_state),
+            self.workers.stop,
+            self._join_control,
+            lambda: self.workers.join_stop(self._policy.workers.stop_grace_s + CLOSE_S),
+            lambda: self._report_left(torch_state) if torch_state != CONTINUES else None,
+            self.workers.close,
+            self._detectors.close,
+            self._peers.close,
+            self._close_vault,
+            self._guardian.close,
+            self._watch.stop,
+            self._watch_store.close,
+            self._leave_store,
+            self._port.free,
+            self._reap_server,
+        )
+
+    def _request_leave(self, torch_state: str) -> None:
+        over = self.outcome is not None and self.outcome.end is not None and self.outcome.end.run_over
+        if self._leave is None:
+            notice = self._notice.reason if self._notice is not None else ""
+            reason = notice or ("the run is over" if over else f"the agent ended ({torch_state})")
+            self._leave = Leave(reason=reason, planned=over or bool(notice))
+        self._closing.set()
+        self._poke()
+
+    def _join_control(self) -> None:
+        if self._control.is_alive():  # ``start`` starts it last, so it may not run yet
+            self._control.join(LEAVE_S + 2.0)
+
+    def _close_vault(self) -> None:
+        if self._vault is not None:
+            self._vault.close(hurry=self._notice is not None and self._notice.is_over(now_ms()))
+
+    def _report_left(self, torch_state: str) -> None:
+        me, leave = self._agent.me, self._leave
+        reason = leave.reason if leave is not None else ""
+        self._events.emit("agent_left", self._agent.view.generation, address=me.address, reason=reason)
+        if torch_state == AT_EXIT:
+            torch_agent.ignore_signals()  # a second signal would interrupt the interpreter while it exits
+
+    def _finish_unwatched(self, torch_state: str) -> None:
+        """Report the success of workers that lmres did not start, and wait for the success of the other nodes."""
+        if torch_state != "succeeded" or self.workers.pids() or self.ending() is not None:
+            return
+        self.workers.succeeded = self.workers.generation
+        self._poke()
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._error is not None or (self.outcome is not None and self.outcome.end is not None),
+                self._options.join_timeout_s,
+            )
+
+    def _leave_store(self) -> None:
+        """Sign off at the store, whose process ends when the last agent has done so."""
+        self._store.bye(timeout_ms=1_000)
+        self._store.close()
+
+    def _reap_server(self) -> None:
+        """Wait at most a second for the store process, which ends by itself when the last agent has left."""
+        if self._connection.server is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._connection.server.wait(1.0)
 
     # -- control thread -----------------------------------------------------------------------------------------------
 
@@ -276,8 +386,7 @@ class Runtime(ABC):
             while not self._left.is_set():
                 outcome, inputs = self._driver.round()
                 self._apply(outcome)
-                if self._metrics is not None:
-                    self._metrics.add_round(outcome, inputs, self.replica.number if self.replica else outcome.slot)
+                self._on_round(outcome, inputs)
                 if inputs.leave is not None:
                     break
                 if outcome.standing == "joining" and self._agent.joining.is_shut_out:
@@ -289,11 +398,11 @@ class Runtime(ABC):
 
     def _look_at_other_mode(self) -> None:
         """Raise ConfigError if a living job in ``mode: quorum`` has this run id. Delete the records of a dead one."""
-        if self._earlier_job is None:  # the package with this class is built on this one
-            kind = resolve_name("lmres.quorum.agent.earlier_job:EarlierJob")
-            self._earlier_job = kind(self._store, self.options.run_id, self._agent.settings.config)
+        if self._check_other_mode is None:
+            watch = self._extensions.watch_other_mode
+            self._check_other_mode = watch(self._store, self._options.run_id, self._agent.settings.config)
         with contextlib.suppress(StoreUnavailable):  # the next round deals with that
-            if self._earlier_job.look():
+            if self._check_other_mode():
                 self._poke()
 
     def _sleep(self, seconds: float) -> None:
@@ -305,33 +414,33 @@ class Runtime(ABC):
                 self._wake.get_nowait()
 
     def _inputs(self) -> Inputs:
-        crew, safe, detectors = self._crew, self._safe, self._detectors
+        workers, vault, detectors = self.workers, self._vault, self._detectors
         return Inputs(
             now_ms=now_ms(),
             waiting=self._waiting,
-            workers_generation=crew.generation,
-            workers_alive=crew.alive,
-            succeeded=crew.succeeded,
+            workers_generation=workers.generation,
+            workers_alive=workers.alive,
+            succeeded=workers.succeeded,
             restarts_left=self._restarts_left,
             master_port=self._port.number,
             lease=Lease(
                 incarnation="",
                 counter=0,
-                step=crew.step,
+                step=workers.step,
                 warm=self._local_world_size * self._forks.ready if self._forks is not None else None,
-                keeping=safe.keeping if safe is not None else None,
+                keeping=vault.keeping if vault is not None else None,
                 paces=detectors.paces,
                 clock_s=round(time.time(), 3),
             ),
             facts=(
-                *crew.facts,
-                *self._narrator.facts,
+                *workers.facts,
+                *self._reporter.facts,
                 *detectors.facts,
                 *self._program_imports(),
-                *self._neighbours.parted,
+                *self._peers.parted,
             ),
-            holdings=safe.holdings if safe is not None else None,
-            saved=safe.saved if safe is not None else None,
+            holdings=vault.holdings if vault is not None else None,
+            saved=vault.saved if vault is not None else None,
             notice=self._notice,
             leave=self._leave,
         )
@@ -340,37 +449,37 @@ class Runtime(ABC):
         """Pass the outcome of a round to all parts, then carry out its orders."""
         self._log_notice()
         self._report_declined()
-        if self._safe is not None:
+        if self._vault is not None:
             config = self._agent.view.config
             if config is not None and self._agent.ledger.registered:
-                self._safe.confirm(config.token)
+                self._vault.confirm(config.token)
             if outcome.plan is not None:
                 self._scene = scene_of(outcome.plan, outcome.slot, self._agent.view)
-                self._safe.follow(self._scene)
+                self._vault.follow(self._scene)
         self._detectors.follow(outcome)
-        self._neighbours.follow(self._agent.me, self._agent.view.live_members())
-        self._narrator.report(outcome, self._crew, self._safe.keeping if self._safe is not None else None)
+        self._peers.follow(self._agent.me, self._agent.view.live_members())
+        self._reporter.report(outcome, self.workers, self._vault.keeping if self._vault is not None else None)
         if self._forks is not None:
-            self._narrator.report_warm(outcome, self._crew, self._local_world_size * self._forks.ready)
+            self._reporter.report_warm(outcome, self.workers, self._local_world_size * self._forks.ready)
             self._warm_standby(self._forks, is_parked=outcome.standing == "standby" and outcome.plan is not None)
         for order in outcome.orders:
             self._carry_out(order)
-        if self.replica is not None:
+        if self._replica is not None:
             # Until the workers train again, this node's vault may have the only copy of the state.
-            trains = bool(self._crew.step) and not self._crew.stopping and not self._crew.has_failure
-            self.sickness = sickness(self._agent.view, self._agent.me, self.policy.recovery) if trains else ""
+            trains = bool(self.workers.step) and not self.workers.stopping and not self.workers.has_failure
+            self.sickness = sickness(self._agent.view, self._agent.me, self._policy.recovery) if trains else ""
         self._watch.follow(self._agent)
         with self._changed:
-            self._outcome = outcome
+            self.outcome = outcome
             self._changed.notify_all()
 
     def _program_imports(self) -> tuple[ProgramImports, ...]:
         """Return what the workers of slot 0 have reported, for the standbys."""
-        outcome, forks = self._outcome, self._forks
+        outcome, forks = self.outcome, self._forks
         if forks is None or outcome is None or outcome.slot != 0:
             return ()
         names = _packed(forks.learned)
-        return (ProgramImports(node_id=self.node_id, incarnation="", names=names),) if names else ()
+        return (ProgramImports(node_id=self._node_id, incarnation="", names=names),) if names else ()
 
     def _warm_standby(self, forks: ForkServer, *, is_parked: bool) -> None:
         """Keep the fork server of a standby up to date. There is no training that its imports could slow down."""
@@ -390,7 +499,7 @@ class Runtime(ABC):
         notice = self._notice
         if notice is not None and notice is not self._logged_notice:
             self._logged_notice = notice
-            self._crew.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
+            self.workers.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
             log.warning(
                 "%s: this agent ends within %d s, and saves what the policy says; another signal ends it at once",
                 notice.reason,
@@ -403,36 +512,36 @@ class Runtime(ABC):
         for stored, declined in view.under(Declined):
             if declined.number not in self._declined:
                 self._declined.add(declined.number)
-                if stored.revision > view.revision_of(Member, self.node_id):  # not from before this agent's time
+                if stored.revision > view.revision_of(Member, self._node_id):  # not from before this agent's time
                     log.warning("no rehearsal, training continues: %s", plain_text(declined.reason))
-                    self.events.emit("rehearsal_declined", view.generation, reason=declined.reason)
+                    self._events.emit("rehearsal_declined", view.generation, reason=declined.reason)
 
     def _carry_out(self, order: Order) -> None:
         match order:
             case StopWorkers():
-                self._crew.stop(generation=order.generation, at_once=order.at_once)
+                self.workers.stop(generation=order.generation, at_once=order.at_once)
             case ShowSuccess():
-                self._crew.show_success()
+                self.workers.show_success()
             case Pause():
-                self._crew.pause(order.step, generation=order.generation, ahead=order.ahead)
+                self.workers.pause(order.step, generation=order.generation, ahead=order.ahead)
             case Look():
                 self._detectors.look(order.generation)
-            case _ if self._safe is not None:
-                self._safe.carry_out(order)
+            case _ if self._vault is not None:
+                self._vault.carry_out(order)
 
-    def _own_lease(self, store: StoreClient) -> LeaseFence:
+    def _lease_fence(self, store: StoreClient) -> LeaseFence:
         return LeaseFence(
-            timeout_s=self.policy.heartbeat.timeout_s,
+            timeout_s=self._policy.heartbeat.timeout_s,
             is_cut_off=lambda timeout_ms: store.is_cut_off(timeout_ms=timeout_ms),
             on_end=self._stand_down,
         )
 
     def _stand_down(self, silent_s: float) -> None:
         """Stop the workers at once, because others may be about to start in their place."""
-        crew, me = self._crew, self._agent.me
-        if crew.stopping:
-            crew.stop(at_once=True)  # a worker may still be writing a checkpoint
-        if crew.stopping or not crew.alive:
+        workers, me = self.workers, self._agent.me
+        if workers.stopping:
+            workers.stop(at_once=True)  # a worker may still be writing a checkpoint
+        if workers.stopping or not workers.alive:
             return
         detail = f"this host could not reach the store for {silent_s:.1f} s, so it stopped its workers"
         log.warning("%s: other nodes may replace it now", detail)
@@ -440,39 +549,40 @@ class Runtime(ABC):
         cause = Cause(
             failure_class="store_lost", node_id=me.node_id, incarnation=me.incarnation, host=me.host, detail=detail
         )
-        crew.add_evidence(cause, "primary", now_ms())
-        crew.stop(at_once=True)
+        workers.add_evidence(cause, "primary", now_ms())
+        workers.stop(at_once=True)
 
     def fail(self, error: BaseException) -> None:
         """Stop the workers and hand the error that ended a thread to the main thread, which ends the agent."""
         if isinstance(error, StoreError) and not isinstance(error, StoreLost):
-            error = StoreLost(f"the store at {self.options.endpoint} can not be used any longer: {error}")
+            error = StoreLost(f"the store at {self._options.endpoint} can not be used any longer: {error}")
         if isinstance(error, StoreLost):
             log.error("%s; the workers are stopped", error)
             self.report_store_lost(error)
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; the workers are stopped", exc_info=error)
         self._left.set()
-        self._crew.stop()
+        if hasattr(self, "workers"):  # it may still wait for the store
+            self.workers.stop()
         with self._changed:
             self._error = self._error or error
             self._changed.notify_all()
 
     def report_store_lost(self, error: StoreError) -> None:
-        self.events.emit(
+        self._events.emit(
             "fault_detected",
             self.generation,
             failure_class="store_lost",
             suspects=[],
             verdict="attributed",
-            evidence=[{"reporter": self.node_id}],
+            evidence=[{"reporter": self._node_id}],
             detail=str(error),
         )
 
     # -- other threads ------------------------------------------------------------------------------------------------
 
     def _pulse(self) -> None:
-        interval_s = min(self.policy.heartbeat.interval_s, self.policy.heartbeat.timeout_s / 4)
+        interval_s = min(self._policy.heartbeat.interval_s, self._policy.heartbeat.timeout_s / 4)
         while not self._closing.wait(interval_s):
             self._guardian.pulse()
             silent_s = self._guardian.take_fenced()
@@ -480,7 +590,7 @@ class Runtime(ABC):
                 log.warning("this agent was frozen for %.1f s, so the guardian has killed its workers", silent_s)
 
     def _guarded(self, body: Callable[[], None]) -> Callable[[], None]:
-        """Return ``body`` with its errors passed to ``_fail``."""
+        """Return ``body`` with its errors passed to ``fail``."""
 
         def run() -> None:
             try:
@@ -489,6 +599,15 @@ class Runtime(ABC):
                 self.fail(error)
 
         return run
+
+
+def run_each(*steps: Callable[[], object]) -> None:
+    """Run the steps that end an agent. A step that fails does not keep the others from running."""
+    for step in steps:
+        try:
+            step()
+        except Exception:
+            log.exception("an error while this agent was ending; the remaining steps follow")
 
 
 @functools.lru_cache(maxsize=1)  # the list hardly ever changes

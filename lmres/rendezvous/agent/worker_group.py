@@ -22,7 +22,7 @@ from typing import Any
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.adapters.runtime.modules import unpack
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.detectors.pause import PauseCoordinator
+from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
 from lmres.rendezvous.workers import patch

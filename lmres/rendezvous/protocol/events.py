@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.codec import to_plain
-from lmres.rendezvous.protocol.hang_reports import alarmed, is_wanted, localized, sighted, unseen, witness
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
+from lmres.rendezvous.protocol.planner.hang_reports import alarmed, is_wanted, localized, sighted, unseen, witness
 from lmres.rendezvous.protocol.records import Done
 from lmres.rendezvous.protocol.rounds import Note
 from lmres.rendezvous.protocol.view import View

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.admission import config_difference, name_in_use, too_many
-from lmres.rendezvous.protocol.preemption import files_result, was_told_to_end
+from lmres.rendezvous.protocol.planner.preemption import files_result, was_told_to_end
 from lmres.rendezvous.protocol.records import Door, Member, Refused, RunConfig
 from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
 from lmres.rendezvous.protocol.store_cache import StoreCache

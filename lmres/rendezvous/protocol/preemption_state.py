@@ -12,7 +12,7 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
 from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.preemption import UNHURRIED_MS, Notices, unsaved
+from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, unsaved
 from lmres.rendezvous.protocol.records import Leaving, Paused
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
 from lmres.rendezvous.protocol.store_cache import StoreCache

@@ -14,8 +14,8 @@ from typing import Any, Literal, TypeAlias, TypeVar
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
-from lmres.rendezvous.protocol.preemption import Notice
 from lmres.rendezvous.protocol.records import Formed, Keys, Lease, Member, RunConfig, Saved
 from lmres.store.api import Txn, TxnResult
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from lmres.rendezvous.protocol.hang_reports import LOOK_MS, is_wanted, unseen
 from lmres.rendezvous.protocol.pausing import allowed_ms
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed, Wait
+from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS, is_wanted, unseen
+from lmres.rendezvous.protocol.planner.preemption import Phase
 from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
-from lmres.rendezvous.protocol.preemption import Phase
 from lmres.rendezvous.protocol.records import Done, Member, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.protocol.store_cache import StoreCache

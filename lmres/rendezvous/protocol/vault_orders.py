@@ -11,7 +11,7 @@ from lmres.gemini.protocol.messages import Assignment, Prepare, SetAside, VaultP
 from lmres.gemini.protocol.placement import PlacedHost, placement
 from lmres.gemini.protocol.restore import copies_of
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.preemption import sharing_of, writers_of
+from lmres.rendezvous.protocol.planner.preemption import sharing_of, writers_of
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.view import View
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from lmres import assembly
 from lmres.errors import ConfigError
 from lmres.policy.schema import Quorum, parse_policy
 from lmres.quorum.agent.handler import check_nodes
-from lmres.rendezvous import handler
 from lmres.rendezvous.options import AgentOptions, parse_options
 
 
@@ -27,8 +27,8 @@ def test_the_nodes_must_be_enough_for_the_policy() -> None:
 @pytest.mark.parametrize("mode", ["restart", "quorum"])
 def test_settings_without_effect_are_named(monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
     named: list[str] = []
-    monkeypatch.setattr(handler.log, "warning", lambda text, names: named.extend(names.split(", ")))
+    monkeypatch.setattr(assembly.log, "warning", lambda text, names: named.extend(names.split(", ")))
     more = "workers: {resume: exact}\nrecovery: {on_no_standby: fail}\ndetection: {straggler: {action: replace}}"
-    handler.warn_of_idle_settings(parse_policy(f"schema_version: 1\nmode: {mode}\n{more}", source="test"))
+    assembly.warn_of_idle_settings(parse_policy(f"schema_version: 1\nmode: {mode}\n{more}", source="test"))
     idle = ["detection.straggler.action", "recovery.on_no_standby", "workers.resume"]
     assert named == (idle if mode == "quorum" else [])

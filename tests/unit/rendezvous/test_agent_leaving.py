@@ -8,8 +8,8 @@ import pytest
 
 from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, UNHURRIED_MS, Notice
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.preemption import GATHER_MS, UNHURRIED_MS, Notice
 from lmres.rendezvous.protocol.records import Paused, Saved, StopRequest
 from lmres.rendezvous.protocol.rounds import Leave, Outcome, Save
 from lmres.store.tcp.engine import StoreEngine

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from lmres.rendezvous.protocol.hang_reports import LOOK_MS
 from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS
 from lmres.rendezvous.protocol.records import Evidence, HostHealth
 from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
 from lmres.store.tcp.engine import StoreEngine

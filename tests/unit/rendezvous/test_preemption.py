@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.rendezvous.protocol.preemption import SAME_SIGNAL_MS, UNHURRIED_MS, Notice, heard, phase_of
+from lmres.rendezvous.protocol.planner.preemption import SAME_SIGNAL_MS, UNHURRIED_MS, Notice, heard, phase_of
 
 GRACE_MS = 25_000
 

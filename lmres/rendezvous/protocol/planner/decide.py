@@ -22,16 +22,14 @@ from typing import TypeAlias
 
 from lmres.errors import ExitCode
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol import hang_reports, pausing, rehearsal
-from lmres.rendezvous.protocol import preemption as leaving
+from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import (
     ActiveNode,
     Fallback,
     Plan,
     Streak,
 )
-from lmres.rendezvous.protocol.planner import blame
-from lmres.rendezvous.protocol.planner import fallback as ladder
+from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, preemption, rehearsal
 from lmres.rendezvous.protocol.planner.planning import (
     Case,
     Settle,
@@ -105,7 +103,7 @@ class Observed:
     pause_overdue: bool = False
     step: int = 0
     abandoned: str = ""
-    leaving: leaving.Phase = "gather"
+    leaving: preemption.Phase = "gather"
     healthy_overdue: bool = False
 
 
@@ -193,7 +191,7 @@ def decide(
     if unclear:  # a live agent repairs its registration with its next heartbeat
         return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
     spare, others_wait = len(candidates(view, ())), policy.on_no_standby != "fail"
-    parting = leaving.farewell(view, head, spare=spare, phase=observed.leaving, others_wait=others_wait)
+    parting = preemption.farewell(view, head, spare=spare, phase=observed.leaving, others_wait=others_wait)
     if parting is not None:
         return _part(rules, head, parting)
     done = view.by_node(Done, head.generation)
@@ -343,7 +341,7 @@ def _start(rules: _Rules) -> Decision:
     return Commit(plan=named(resumed(plan, state)), settle="now")
 
 
-def _part(rules: _Rules, head: Plan, parting: leaving.Farewell) -> Decision:
+def _part(rules: _Rules, head: Plan, parting: preemption.Farewell) -> Decision:
     """Decide for nodes that leave without a replacement.
 
     No step is lost if all workers first pause at the same step and its state is kept.
@@ -364,7 +362,7 @@ def _part(rules: _Rules, head: Plan, parting: leaving.Farewell) -> Decision:
         )
     plan = stop_plan(head, parting.reason, ExitCode.TRAINING_FAILED, None, head.streak)
     if kept.directory is None:
-        return Commit(plan=named(replace(plan, reason=plan.reason + leaving.loss_notice(made))), settle="now")
+        return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
     waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None
     if waits is not None:
         return replace(waits, pause=pause)
@@ -401,7 +399,7 @@ def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume, made: int)
     directory, size = rules.checkpointing.directory, rules.config.local_world_size
     assert directory is not None
     homes = {n.slot * size + i: n.node_id for n in head.active for i in range(size)}
-    return leaving.with_files(
+    return preemption.with_files(
         plan,
         state,
         rules.known(head).held,
@@ -497,7 +495,7 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     if (
         first is not None
         and rung.is_counted
-        and ladder.has_no_progress(first.cause, streak, limit=policy.no_progress_limit)
+        and fallback.has_no_progress(first.cause, streak, limit=policy.no_progress_limit)
     ):
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         plan = stop_plan(head, reason, ExitCode.NO_PROGRESS, first.cause, streak, clear=clear)
@@ -526,14 +524,14 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
 
 def _next_rung(
     rules: _Rules, head: Plan, first: blame.FaultWitness | None, streak: Streak, state: Resume | None
-) -> ladder.Rung:
+) -> fallback.Rung:
     cause = first.cause if first is not None else None
-    if ladder.is_consequence(head, cause):
-        return ladder.same_rung(head)
+    if fallback.is_consequence(head, cause):
+        return fallback.same_rung(head)
     if state is None:
-        return ladder.Rung(fallback=Fallback(), streak=streak)
+        return fallback.Rung(fallback=Fallback(), streak=streak)
     limit, exact = rules.policy.no_progress_limit, rules.checkpointing.exact
-    return ladder.next_rung(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
+    return fallback.next_rung(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
 
 
 def _made(rules: _Rules, head: Plan, first: blame.FaultWitness | None) -> int:
@@ -645,7 +643,7 @@ def _end_instead(rules: _Rules, head: Plan, case: Case, made: int, *, has_failed
     cause = case.first.cause if case.first is not None else None
     is_new_job = (has_failed or not shrinks) and is_inherited(rules.view, head, made)
     exact = rules.checkpointing.exact
-    code = ladder.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
+    code = fallback.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
     if code is None:
         return None
     reason = case.fallback.reason

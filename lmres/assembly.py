@@ -1,0 +1,89 @@
+"""Put an agent together: read its options and its policy, choose the handler, and give it the parts from above.
+
+Quorum mode and the metrics are built on ``lmres.rendezvous``, which therefore can not import them. They are imported
+here, and only when an agent needs them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+
+from lmres.errors import ConfigError
+from lmres.policy.load import load_policy, unavailable
+from lmres.policy.schema import Policy, diff_policies, policy_to_dict
+from lmres.rendezvous.agent.context import Extensions, MetricsSink
+from lmres.rendezvous.agent.reporting.log_output import setup_logging
+from lmres.rendezvous.handler import LmresHandler
+from lmres.rendezvous.options import parse_options
+from lmres.rendezvous.protocol.records import RunConfig
+from lmres.store.api import Store
+from lmres.system.listen import Ports
+
+log = logging.getLogger("lmres")
+
+
+def make_handler(parameters: RendezvousParameters) -> LmresHandler:
+    """Create the handler from torch's parameters. Raises ConfigError for a wrong option or policy."""
+    options = parse_options(
+        endpoint=parameters.endpoint,
+        run_id=parameters.run_id,
+        min_nodes=parameters.min_nodes,
+        max_nodes=parameters.max_nodes,
+        local_addr=parameters.local_addr,
+        config=parameters.config,
+    )
+    policy = None
+    if options.policy_path is not None:
+        policy = load_policy(Path(options.policy_path))
+        problem = unavailable(policy)
+        if problem is not None:
+            raise ConfigError(f"{options.policy_path}: {problem}")
+    setup_logging(policy.observe.log_level if policy is not None else "info")
+    if policy is not None:
+        warn_of_idle_settings(policy)
+    if policy is not None and policy.mode == "quorum":
+        from lmres.quorum.agent.handler import QuorumHandler
+
+        return QuorumHandler(options, policy, EXTENSIONS)
+    return LmresHandler(options, policy, EXTENSIONS)
+
+
+def _start_metrics(*, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> MetricsSink:
+    from lmres.observer.exporter import AgentMetrics
+
+    return AgentMetrics(run_id=run_id, node_id=node_id, port=port, address=address, ports=ports)
+
+
+def _watch_other_mode(store: Store, run_id: str, config: RunConfig) -> Callable[[], bool]:
+    from lmres.quorum.agent.earlier_job import EarlierJob
+
+    return EarlierJob(store, run_id, config).look
+
+
+EXTENSIONS = Extensions(start_metrics=_start_metrics, watch_other_mode=_watch_other_mode)
+
+
+_NOT_IN_QUORUM = (
+    "checkpoint.replicas",
+    "detection.corruption.",
+    "detection.straggler.action",
+    "recovery.on_no_standby",
+    "workers.resume",
+)
+
+
+def warn_of_idle_settings(policy: Policy) -> None:
+    """Log a warning about settings that have no effect in this version."""
+    mine, default = policy_to_dict(policy), policy_to_dict(Policy())
+    changed = diff_policies(mine, default)
+    of_other_mode = _NOT_IN_QUORUM if policy.mode == "quorum" else ("quorum.",)
+    idle = [line for line in changed if line.startswith(of_other_mode)]
+    if policy.workers.preload and not policy.workers.warm:
+        idle.append("workers.preload")
+    if idle:
+        names = ", ".join(line.split(":")[0] for line in idle)
+        log.warning("these settings of the policy have no effect in this version: %s", names)
