@@ -34,7 +34,7 @@ from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Door, Evidence, Gone, Keys, Lease, Member, Ready, RunConfig
+from lmres.rendezvous.protocol.records import Evidence, Gone, Keys, Lease, Member, Ready, RegistrationFence, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Outcome
 from lmres.rendezvous.protocol.store_cache import OBSERVERS
 from lmres.rendezvous.protocol.view import View
@@ -114,8 +114,8 @@ class Real:
 
     @property
     def observes(self) -> bool:
-        ledger = self.agent.ledger
-        return not ledger.registered or ledger.observer_index() is not None
+        cache = self.agent.cache
+        return not cache.registered or cache.observer_index() is not None
 
 
 @dataclass(slots=True)
@@ -172,7 +172,7 @@ class World:
             name, incarnation = member.node_id, member.incarnation
             self.put(
                 (self.keys.of(Member, name), member),
-                (self.keys.of(Door), Door(node_id=name, incarnation=incarnation)),
+                (self.keys.of(RegistrationFence), RegistrationFence(node_id=name, incarnation=incarnation)),
                 (self.keys.lease(name), Lease(incarnation=incarnation, counter=1)),
             )
             self._joined += 1
@@ -239,8 +239,8 @@ def measure(agents: int, all_up_to: int) -> dict[str, Any]:
     began = time.process_time()
     world.run(reals, all_formed, 20 * JOIN_MS)
     world.formed = True
-    observers = [r for r in reals if r.agent.ledger.observer_index() is not None]
-    others = [r for r in reals if r.agent.ledger.observer_index() is None] or observers
+    observers = [r for r in reals if r.agent.cache.observer_index() is not None]
+    others = [r for r in reals if r.agent.cache.observer_index() is None] or observers
     found: dict[str, Any] = {"agents": agents, "real": real, "took_s": time.process_time() - began}
     found["form observer"] = statistics.mean(r.requests for r in observers)
     found["form other"] = statistics.mean(r.requests for r in others)

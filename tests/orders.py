@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.rendezvous.protocol.rounds import Freeze, Look, Outcome, Pause, Save, StopWorkers
+from lmres.rendezvous.protocol.rounds import Freeze, InspectWorkers, Outcome, Pause, Save, StopWorkers
 
 
 def freeze(outcome: Outcome) -> int | None:
@@ -13,7 +13,7 @@ def freeze(outcome: Outcome) -> int | None:
 
 def look(outcome: Outcome) -> int | None:
     """The generation whose workers are to be reported."""
-    order = outcome.order(Look)
+    order = outcome.order(InspectWorkers)
     return None if order is None else order.generation
 
 

@@ -104,7 +104,7 @@ class DrillNodes:
         is_warm = all(e.lease is not None and e.lease.warm != 0 for e in snapshot.leases.values())
         return is_warm and all(role.name in ("active", "standby") and not role.reason for role in roles.values())
 
-    # -- upkeep -------------------------------------------------------------------------------------------------------
+    # -- repairs ------------------------------------------------------------------------------------------------------
 
     def tend(self, *, has_recovered: bool) -> bool:
         """Repair what is due. Return False if the run has ended well. Raises RunFailed."""

@@ -6,9 +6,9 @@
 
 ``msgspec.to_builtins`` turns both into plain data, as ``lmres status --json`` prints them.
 
-The modules here turn records and events into values for people and programs. They print nothing. ``edge`` reads the
-records from a run's store and the events from files, and writes an operator's requests. Each agent computes its plans
-from the same records with the same functions, so the reasons shown are those of the agents.
+The modules here turn records and events into values for people and programs. They print nothing. ``client`` reads the
+records from a run's store, ``event_files`` reads the events, and ``requests`` writes an operator's requests. Each agent
+computes its plans from the same records with the same functions, so the reasons shown are those of the agents.
 
-``metrics`` is used inside an agent: it computes the agent's metrics, and ``edge.metrics`` serves them.
+``metrics`` is used inside an agent: it computes the agent's metrics, and ``exporter`` serves them.
 """

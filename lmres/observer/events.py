@@ -28,7 +28,7 @@ from lmres.policy.messages import nearest_name, shown
 from lmres.rendezvous.protocol.levels import NOT_REPORTED, depth
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.scout.evidence import WEIGHT_ORDER
-from lmres.scout.hangs.report import WorkerSight
+from lmres.scout.hangs.report import WorkerObservation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +46,7 @@ class AgentEvent:
     node_id: str
     generation: int
     fault: Observation | None = None
-    sights: tuple[tuple[str, WorkerSight], ...] = ()
+    sights: tuple[tuple[str, WorkerObservation], ...] = ()
     plan: Plan | None = None
     phases: NodePhases | None = None
     degraded: NodePhases | None = None
@@ -203,12 +203,12 @@ def _phases(events: Sequence[AgentEvent]) -> tuple[NodePhases, ...]:
     return tuple(found[node_id] for node_id in sorted(found))
 
 
-def _first_sights(faults: Iterable[AgentEvent]) -> list[tuple[str, WorkerSight]]:
+def _first_sights(faults: Iterable[AgentEvent]) -> list[tuple[str, WorkerObservation]]:
     """Return what each worker was doing, as the first event says."""
-    found: dict[int, tuple[str, WorkerSight]] = {}
+    found: dict[int, tuple[str, WorkerObservation]] = {}
     for e in faults:
-        for node_id, sight in e.sights:
-            found.setdefault(sight.rank, (node_id, sight))
+        for node_id, observation in e.sights:
+            found.setdefault(observation.rank, (node_id, observation))
     return list(found.values())
 
 

@@ -16,7 +16,7 @@ from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined
 from lmres.rendezvous.protocol.planner.decide import Commit, Finish, Wait
 from lmres.rendezvous.protocol.records import Evidence, Gone, LastOutput
 from lmres.rendezvous.protocol.view import View
-from lmres.scout.hangs.report import Sighting, WorkerSight
+from lmres.scout.hangs.report import HangReport, WorkerObservation
 
 PENDING = "pending"
 """The action of an incident without a plan."""
@@ -245,22 +245,24 @@ def started_again(pending: Incident, nodes: Iterable[str]) -> Incident:
     return replace(pending, action="replace", reason=f"the replica started again on {', '.join(nodes)}")
 
 
-def worker_activities(sights: Iterable[tuple[str, WorkerSight]]) -> tuple[WorkerActivity, ...]:
+def worker_activities(sights: Iterable[tuple[str, WorkerObservation]]) -> tuple[WorkerActivity, ...]:
     """Return what each worker was doing, by rank, from pairs of a node id and what its agent saw."""
-    return tuple(_activity(node_id, sight) for node_id, sight in sorted(sights, key=lambda pair: pair[1].rank))
+    return tuple(
+        _activity(node_id, observation) for node_id, observation in sorted(sights, key=lambda pair: pair[1].rank)
+    )
 
 
-def _activity(node_id: str, sight: WorkerSight) -> WorkerActivity:
-    mark = max((g.recent[-1] for g in sight.groups if g.recent), key=lambda mark: mark.step, default=None)
+def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
+    mark = max((g.recent[-1] for g in observation.groups if g.recent), key=lambda mark: mark.step, default=None)
     return WorkerActivity(
-        rank=sight.rank,
+        rank=observation.rank,
         node_id=node_id,
-        step=None if sight.blind else sight.step,
-        phase="" if sight.blind else sight.phase,
-        phase_s=None if sight.blind else min(sight.phase_ms, MAX_MS) / 1000,
-        state=sight.state,
+        step=None if observation.blind else observation.step,
+        phase="" if observation.blind else observation.phase,
+        phase_s=None if observation.blind else min(observation.phase_ms, MAX_MS) / 1000,
+        state=observation.state,
         last=f"{mark.op} number {mark.number} {mark.shape}".rstrip() if mark is not None else "",
-        stack=sight.stack,
+        stack=observation.stack,
     )
 
 
@@ -318,7 +320,7 @@ def _rank0_output(view: View, generation: int) -> tuple[str, ...]:
 
 def _workers(view: View, generation: int) -> tuple[WorkerActivity, ...]:
     """Return what each worker was doing. Empty if no alarm was raised."""
-    return worker_activities((s.node_id, w) for s in view.by_node(Sighting, generation).values() for w in s.workers)
+    return worker_activities((s.node_id, w) for s in view.by_node(HangReport, generation).values() for w in s.workers)
 
 
 def _evidence(view: View, group: Plan, cause: Cause | None, *, until: int) -> tuple[Observation, ...]:

@@ -1,6 +1,6 @@
 """The metrics of an agent: their definitions, and how their values follow from its events and rounds.
 
-``edge/metrics.py`` hands them to Prometheus and OpenTelemetry. Labels take only the values that are listed here. So the
+``exporter.py`` hands them to Prometheus and OpenTelemetry. Labels take only the values that are listed here. So the
 number of series is fixed, and every counter exists from the start: Prometheus does not see the first increase of a
 counter that appears later.
 """
@@ -12,11 +12,10 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Any, Literal, get_args
 
-from lmres.observer.goodput import StepLedger
 from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action
-from lmres.rendezvous.protocol.records import Keeping, Recovered, Unprotected
+from lmres.rendezvous.protocol.records import Recovered, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.rounds import Inputs, MemberProgress, Outcome
 from lmres.scout.evidence import FailureClass
 
@@ -109,6 +108,53 @@ METRICS = (
 )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trained:
+    """Steps completed since the last look, and the time they took."""
+
+    new_steps: int = 0
+    repeated_steps: int = 0
+    new_s: float = 0.0
+    repeated_s: float = 0.0
+
+
+@dataclass(slots=True)
+class StepTracker:
+    """Follows the step count of one node. ``reached``: the highest step that the run is known to have completed.
+
+    It separates the time that a node spends in new steps from the time that failures cost.
+
+    A step is new when it is completed for the first time in the run::
+
+        step      1  2  3  4  5  6  7   crash     5  6  7  8  9  10
+        time      |------ new -------|  recovery  |-rep.-|-- new --|
+        captured           4
+
+    The time up to the first step after a start belongs to the start or the recovery.
+    """
+
+    reached: int = 0
+    _generation: int = 0
+    _step: int = 0
+    _at_ms: int | None = None
+
+    def resume(self, generation: int, step: int) -> None:
+        """Note the first step that a worker has completed in a generation."""
+        if generation > self._generation:
+            self._generation, self._step, self._at_ms = generation, step - 1, None
+
+    def look(self, generation: int, step: int | None, now_ms: int) -> Trained:
+        """Return what was trained since the last look. Time without a completed step is not counted yet, because it is
+        lost if the workers fail before they complete it."""
+        if generation != self._generation or step is None or step <= self._step:
+            return Trained()
+        span_s = (now_ms - self._at_ms) / 1000 if self._at_ms is not None else 0.0
+        steps, new = step - self._step, max(0, step - max(self.reached, self._step))
+        self.reached, self._step, self._at_ms = max(self.reached, step), step, now_ms
+        new_s = span_s * new / steps
+        return Trained(new_steps=new, repeated_steps=steps - new, new_s=new_s, repeated_s=span_s - new_s)
+
+
 class Figures:
     """The values of one agent's metrics. A value that is not known is missing."""
 
@@ -123,8 +169,8 @@ class Figures:
         self._classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
         self._rehearsals: set[int] = set()
-        self._steps = StepLedger()
-        self._keeping: Keeping | None = None
+        self._steps = StepTracker()
+        self._keeping: VaultSummary | None = None
         self._kept: Values = {}
         self._answered_ms: int | None = None
         self._had_slot = False
@@ -217,7 +263,7 @@ def _plain(**values: float | None) -> Values:
     return {name: {(): float(value)} for name, value in values.items() if value is not None}
 
 
-def _kept(keeping: Keeping, step: int | None) -> Values:
+def _kept(keeping: VaultSummary, step: int | None) -> Values:
     """Return the metrics about the training state that a vault keeps. ``step``: the newest completed one."""
     newest = dict(zip(KEPT, (keeping.safe_step, keeping.verified_step, keeping.durable_step), strict=True))
     kept: dict[tuple[str, ...], float] = {(name,): at for name, at in newest.items() if at is not None}

@@ -21,7 +21,7 @@ from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Keeping, Member, Ready, Refused, Unprotected
+from lmres.rendezvous.protocol.records import Member, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
 MAX_LOCAL_WORLD_SIZE = 4096
@@ -72,7 +72,7 @@ class NodeStatus:
     heartbeat_moved: bool | None = None
     step: int | None = None
     warm_workers: int | None = None
-    state: Keeping | None = None
+    state: VaultSummary | None = None
     failure_domain: str
     strikes: int = 0
     restarts_left: int | None = None

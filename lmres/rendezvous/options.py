@@ -4,7 +4,7 @@ torchrun passes an endpoint, a run id, the node range and the ``--rdzv-conf`` ma
 are found here, before a socket is opened, and reported in one message. The rules:
 
 - An unknown key is an error that names the nearest valid key.
-- The endpoint stays as it was written. The edge resolves a host name later.
+- The endpoint stays as it was written. The agent resolves a host name later.
 - Run id and node id become parts of store keys, file names and log lines. So both have a maximum length and only safe
   characters: the run id is encoded (``run_key``), the node id is restricted.
 - torchrun itself always adds ``timeout`` (900 if the user gave none).
@@ -81,7 +81,7 @@ Parsed = TypeVar("Parsed")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentOptions:
-    """The options of one agent. ``None`` means that the edge finds the value (node id, folders, whether this host
+    """The options of one agent. ``None`` means that the agent finds the value (node id, folders, whether this host
     has the store)."""
 
     endpoint: str

@@ -22,7 +22,7 @@ from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.protocol.restore import RestoreChoice, choose
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.agent.event_log import EventLog
-from lmres.rendezvous.protocol.vault_orders import VaultScene, setting_aside
+from lmres.rendezvous.protocol.vault_orders import VaultPlan, setting_aside
 from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.contract.test_vault_controller import FIRST, SECOND, Agent
@@ -335,7 +335,7 @@ def test_a_state_that_stays_in_the_directory_gets_no_second_copy(is_aside: bool)
     copy = replace(make(step=7, origin=1, rank=0).image, place="durable", for_all=True, is_aside=is_aside)
     held = Holdings(node_id="n0", incarnation="i", generation=1, address="a", port=1, copies=(copy,))
     plan = replace(SECOND, action="stop", exit_code=1, set_aside=(7, 1), writers={"n0": (0,)})
-    scene = VaultScene(plan=plan, slot=0, holdings={"n0": held}, domains={})
+    scene = VaultPlan(plan=plan, slot=0, holdings={"n0": held}, domains={})
     found = setting_aside(scene, "n0", local_world_size=1, directories=("files", "other"))
     assert (found and found.directories) == (None if is_aside else ("other",))
 
@@ -349,11 +349,11 @@ def test_a_state_that_is_given_up_is_written_and_a_new_job_continues_from_it(
     if place == "broken":
         files.touch()
     agent = agent_of(stack, tmp_path, None if place == "none" else files)
-    worker = stack.enter_context(closing_worker(agent, VaultScene(plan=FIRST, slot=0, holdings={}, domains={})))
+    worker = stack.enter_context(closing_worker(agent, VaultPlan(plan=FIRST, slot=0, holdings={}, domains={})))
     capture(worker, 7)
     until(lambda: "safe" in agent.told, "step 7 is safe")
     plan = replace(SECOND, recovery_step=0, recovery_origin=0, set_aside=(7, 1))
-    scene = VaultScene(plan=plan, slot=0, holdings={"n0": report(agent, 1)}, domains={})
+    scene = VaultPlan(plan=plan, slot=0, holdings={"n0": report(agent, 1)}, domains={})
     worker = stack.enter_context(closing_worker(agent, scene))
     worker.log[:64] = bytes(64)
     capture(worker, 1)
@@ -376,7 +376,7 @@ def events_in(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for path in folder.glob("events.jsonl") for line in path.read_text().splitlines()]
 
 
-def closing_worker(agent: Agent, scene: VaultScene) -> closing[WorkerVault]:
+def closing_worker(agent: Agent, scene: VaultPlan) -> closing[WorkerVault]:
     worker = agent.begin(scene)
     worker.reserve(shared_bytes=SIZE, own_bytes=4096)
     return closing(worker)

@@ -136,18 +136,18 @@ def test_a_process_that_the_kernel_really_kills(group: Path, tmp_path: Path) -> 
 
 def test_the_workers_exit_becomes_evidence(group: Path, tmp_path: Path) -> None:
     harness = Harness()
-    crew = harness.crew
-    crew._oom = OomWatch(membership=membership(group, tmp_path))
-    crew.begin(1, 2, {})
+    worker_group = harness.worker_group
+    worker_group._oom = OomWatch(membership=membership(group, tmp_path))
+    worker_group.begin(1, 2, {})
     eater = harness.launch([sys.executable, "-S", "-c", EATER.format(procs=str(group / "cgroup.procs"))], 0)
-    eventually(lambda: crew.faults)
+    eventually(lambda: worker_group.faults)
     other = harness.launch([sys.executable, "-S", "-c", "import time; time.sleep(60)"], 1)
     other.kill()
-    eventually(lambda: len(crew.faults) == 2)
-    first, second = (fault.cause for fault in crew.faults)
+    eventually(lambda: len(worker_group.faults) == 2)
+    first, second = (fault.cause for fault in worker_group.faults)
     assert (first.pid, first.failure_class, first.exit_status) == (eater.pid, "out_of_memory", -9)
     assert "out of memory" in first.detail
     assert (second.pid, second.failure_class, second.detail) == (other.pid, "process_crash", "killed by SIGKILL")
-    crew.stop()
-    crew.join_stop(10)
-    crew.close()
+    worker_group.stop()
+    worker_group.join_stop(10)
+    worker_group.close()

@@ -1,4 +1,4 @@
-"""Workers that are asked to stand still, by real pages and channels: the crew asks, and learns where they stand."""
+"""Workers that are asked to stand still, by real pages and channels: their group asks, and learns where."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ def test_both_sides_of_the_page_mean_the_same_word() -> None:
 def harness() -> Iterator[Harness]:
     made = Harness()
     yield made
-    made.crew.stop()
-    made.crew.join_stop(10)
-    made.crew.close()
+    made.worker_group.stop()
+    made.worker_group.join_stop(10)
+    made.worker_group.close()
     assert made.errors == []
 
 
@@ -71,64 +71,64 @@ def start(harness: Harness, rank: int, **how: Any) -> Any:
 
 
 def started(harness: Harness, *steps_s: float, **how: Any) -> list[Any]:
-    harness.crew.begin(1, len(steps_s), {}, restored=how.pop("restored", None))
+    harness.worker_group.begin(1, len(steps_s), {}, restored=how.pop("restored", None))
     workers = [start(harness, rank, step_s=s, **how) for rank, s in enumerate(steps_s)]
     eventually(lambda: all(w.progress.step > 3 for w in workers))
     return workers
 
 
 def paused(harness: Harness, condition: Callable[[Paused], object] = lambda p: True) -> Paused:
-    eventually(lambda: harness.crew.paused is not None and condition(harness.crew.paused))
-    assert harness.crew.paused is not None
-    return harness.crew.paused
+    eventually(lambda: harness.worker_group.paused is not None and condition(harness.worker_group.paused))
+    assert harness.worker_group.paused is not None
+    return harness.worker_group.paused
 
 
 def test_two_workers_of_different_speed_stop_at_one_step(harness: Harness) -> None:
-    crew, workers = harness.crew, started(harness, 0.005, 0.02)
-    crew.pause(1, generation=crew.generation)
+    worker_group, workers = harness.worker_group, started(harness, 0.005, 0.02)
+    worker_group.pause(1, generation=worker_group.generation)
     told = paused(harness)
     assert told.step is None and told.generation == 1
     assert told.reach > max(w.progress.step for w in workers) - 1
     goal = told.reach + 5
-    crew.pause(goal, generation=crew.generation)
+    worker_group.pause(goal, generation=worker_group.generation)
     assert paused(harness, lambda p: p.step is not None).step == goal
     time.sleep(0.3)
     assert [w.progress.step for w in workers] == [goal, goal]
-    crew.pause(None, generation=crew.generation)
+    worker_group.pause(None, generation=worker_group.generation)
     eventually(lambda: all(w.progress.step > goal + 3 for w in workers))
-    assert crew.paused is None
+    assert worker_group.paused is None
 
 
 def test_none_passes_what_was_told_without_standing_still(harness: Harness) -> None:
-    crew, workers = harness.crew, started(harness, 0.001, 0.001)
+    worker_group, workers = harness.worker_group, started(harness, 0.001, 0.001)
     for _ in range(10):
-        crew.pause(1, generation=crew.generation)
+        worker_group.pause(1, generation=worker_group.generation)
         reach = paused(harness).reach
         time.sleep(0.05)
         assert max(w.progress.step for w in workers) <= reach
-        crew.pause(None, generation=crew.generation)
+        worker_group.pause(None, generation=worker_group.generation)
         time.sleep(0.02)
 
 
 def test_what_was_restored_is_done_already(harness: Harness) -> None:
     started(harness, 0.01, restored=(5_000, 1))
-    harness.crew.pause(1, generation=harness.crew.generation)
+    harness.worker_group.pause(1, generation=harness.worker_group.generation)
     assert paused(harness).reach == 5_001
 
 
 def test_a_step_that_can_not_be_saved_moves_the_goal(harness: Harness) -> None:
-    crew = harness.crew
+    worker_group = harness.worker_group
     started(harness, 0.005, not_before=200)
-    crew.pause(1, generation=crew.generation)
-    crew.pause(paused(harness).reach, generation=harness.crew.generation)
+    worker_group.pause(1, generation=worker_group.generation)
+    worker_group.pause(paused(harness).reach, generation=harness.worker_group.generation)
     assert paused(harness, lambda p: p.reach == 200).step is None
-    crew.pause(200, generation=crew.generation)
+    worker_group.pause(200, generation=worker_group.generation)
     assert paused(harness, lambda p: p.step is not None).step == 200
 
 
 def test_a_worker_that_is_not_protected_says_that_it_can_not(harness: Harness) -> None:
     started(harness, 0.01, 0.01, unprotected=2)
-    harness.crew.pause(1, generation=harness.crew.generation)
+    harness.worker_group.pause(1, generation=harness.worker_group.generation)
     assert "not protected" in paused(harness, lambda p: p.problem).problem
 
 
@@ -137,73 +137,73 @@ def test_one_whose_computing_is_not_compared_can(harness: Harness) -> None:
     eventually(
         lambda: [note.get("parts") for note in harness.notes if note["kind"] == "protection"] == [["replay"]] * 2
     )
-    harness.crew.pause(1, generation=harness.crew.generation)
-    harness.crew.pause(paused(harness).reach + 5, generation=harness.crew.generation)
+    harness.worker_group.pause(1, generation=harness.worker_group.generation)
+    harness.worker_group.pause(paused(harness).reach + 5, generation=harness.worker_group.generation)
     assert paused(harness, lambda p: p.step is not None).problem == ""
 
 
 def test_one_that_has_ended_can_not_either(harness: Harness) -> None:
-    harness.crew.begin(1, 2, {})
+    harness.worker_group.begin(1, 2, {})
     start(harness, 0)
     ended = start(harness, 1, steps=1)
     eventually(lambda: ended.exit_status() == 0)
-    harness.crew.pause(1, generation=harness.crew.generation)
+    harness.worker_group.pause(1, generation=harness.worker_group.generation)
     assert "has ended" in paused(harness, lambda p: p.problem).problem
 
 
 def test_a_worker_that_is_started_later_is_asked_too(harness: Harness) -> None:
-    crew = harness.crew
-    crew.begin(1, 1, {})
-    crew.pause(1, generation=crew.generation)
+    worker_group = harness.worker_group
+    worker_group.begin(1, 1, {})
+    worker_group.pause(1, generation=worker_group.generation)
     assert paused(harness).reach == 2
-    crew.pause(2, generation=crew.generation)
+    worker_group.pause(2, generation=worker_group.generation)
     start(harness, 0)
     assert paused(harness, lambda p: p.step is not None).step == 2
 
 
 def test_the_next_generation_is_not_asked(harness: Harness) -> None:
-    crew = harness.crew
+    worker_group = harness.worker_group
     started(harness, 0.01)
-    crew.pause(1, generation=crew.generation)
+    worker_group.pause(1, generation=worker_group.generation)
     paused(harness)
-    crew.stop()
-    eventually(lambda: not crew.alive)
+    worker_group.stop()
+    eventually(lambda: not worker_group.alive)
     (worker,) = started_again(harness)
-    assert crew.paused is None and worker.progress.step > 3
+    assert worker_group.paused is None and worker.progress.step > 3
 
 
 def started_again(harness: Harness) -> list[Any]:
-    harness.crew.begin(2, 1, {})
+    harness.worker_group.begin(2, 1, {})
     workers = [start(harness, 0)]
     eventually(lambda: all(w.progress.step > 3 for w in workers))
     return workers
 
 
 def test_one_that_goes_on_before_it_is_let_go_stands_no_more(harness: Harness) -> None:
-    crew, (worker,) = harness.crew, started(harness, 0.005, stand_s=1.0)
-    crew.pause(1, generation=crew.generation)
+    worker_group, (worker,) = harness.worker_group, started(harness, 0.005, stand_s=1.0)
+    worker_group.pause(1, generation=worker_group.generation)
     goal = paused(harness).reach + 5
-    crew.pause(goal, generation=crew.generation)
+    worker_group.pause(goal, generation=worker_group.generation)
     assert paused(harness, lambda p: p.step is not None).step == goal
     assert paused(harness, lambda p: p.step is None).step is None
     eventually(lambda: worker.progress.step > goal)
 
 
 def test_a_word_that_comes_when_the_workers_were_let_go_is_forgotten(harness: Harness) -> None:
-    crew, (worker,) = harness.crew, started(harness, 0.01)
-    crew.pause(1, generation=crew.generation)
-    crew._lock.acquire()
+    worker_group, (worker,) = harness.worker_group, started(harness, 0.01)
+    worker_group.pause(1, generation=worker_group.generation)
+    worker_group._lock.acquire()
     try:
         message = {"kind": "paused", "step": 9}
-        word = threading.Thread(target=lambda: crew._standstill.worker_answered(worker, message))
+        word = threading.Thread(target=lambda: worker_group._pause_coordinator.worker_answered(worker, message))
         word.start()
         time.sleep(0.1)
-        crew._standstill.paused = None  # as ``pause`` does, which has the lock
+        worker_group._pause_coordinator.paused = None  # as ``pause`` does, which has the lock
     finally:
-        crew._lock.release()
+        worker_group._lock.release()
     word.join()
-    assert crew.paused is None and harness.errors == []
-    crew.pause(None, generation=crew.generation)
+    assert worker_group.paused is None and harness.errors == []
+    worker_group.pause(None, generation=worker_group.generation)
 
 
 def test_a_page_that_is_gone_can_not_be_written() -> None:
@@ -216,15 +216,15 @@ def test_a_page_that_is_gone_can_not_be_written() -> None:
 
 
 def test_a_step_that_is_requested_ahead_is_reported_only_when_a_worker_is_there(harness: Harness) -> None:
-    crew, workers = harness.crew, started(harness, 0.005, 0.01)
-    crew.pause(90_000, generation=crew.generation, ahead=True)
-    assert crew.paused is None
-    crew.pause(1, generation=crew.generation)  # a drain comes first
+    worker_group, workers = harness.worker_group, started(harness, 0.005, 0.01)
+    worker_group.pause(90_000, generation=worker_group.generation, ahead=True)
+    assert worker_group.paused is None
+    worker_group.pause(1, generation=worker_group.generation)  # a drain comes first
     goal = paused(harness).reach + 20
     assert goal < 90_000
-    crew.pause(goal, generation=crew.generation, ahead=True)
+    worker_group.pause(goal, generation=worker_group.generation, ahead=True)
     assert paused(harness, lambda p: p.step is not None).step == goal
-    crew.pause(1, generation=crew.generation)
-    crew.pause(goal, generation=crew.generation)
-    assert (crew.paused.reach, crew.paused.step) == (goal, goal)
+    worker_group.pause(1, generation=worker_group.generation)
+    worker_group.pause(goal, generation=worker_group.generation)
+    assert (worker_group.paused.reach, worker_group.paused.step) == (goal, goal)
     assert [w.progress.step for w in workers] == [goal, goal]

@@ -25,7 +25,7 @@ from lmres.rendezvous.agent.vault_controller import VaultController
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.rounds import Save
-from lmres.rendezvous.protocol.vault_orders import VaultScene
+from lmres.rendezvous.protocol.vault_orders import VaultPlan
 from lmres.system import backoff
 from tests.contract.test_worker_group import context
 from tests.contract.vault_kit import BOUND_S, RUN, Node, capture, check_whole, until
@@ -73,24 +73,24 @@ class Agent:
             on_event=lambda kind, fields: self.told.append(kind),
         )
         self.safe.start()
-        until(lambda: self.safe._upkeep.vault, "the vault is there")
+        until(lambda: self.safe._supervisor.vault, "the vault is there")
 
     def pid(self) -> int:
         return self.vault().pid
 
     def vault(self) -> Vault:
-        return until(lambda: self.safe._upkeep.vault, "there is a vault")  # type: ignore[no-any-return]
+        return until(lambda: self.safe._supervisor.vault, "there is a vault")  # type: ignore[no-any-return]
 
     def kill_vault(self) -> None:
         os.kill(self.pid(), signal.SIGKILL)
         until(lambda: "gone" in self.told, "the agent hears of it")
 
-    def begin(self, scene: VaultScene) -> WorkerVault:
+    def begin(self, vault_plan: VaultPlan) -> WorkerVault:
         """A worker of the plan."""
-        self.safe.begin(scene)
+        self.safe.begin(vault_plan)
         self.settle()
         path = self.folder / SOCKET_NAME
-        return WorkerVault.connect(path, rank=0, generation=scene.plan.origin, run_id=RUN, timeout_s=BOUND_S)
+        return WorkerVault.connect(path, rank=0, generation=vault_plan.plan.origin, run_id=RUN, timeout_s=BOUND_S)
 
     def settle(self) -> None:
         """All orders so far are carried out."""
@@ -118,9 +118,9 @@ def other(tmp_path: Path) -> Iterator[Node]:
     node.close()
 
 
-def scene(plan: Plan, *holdings: Holdings) -> VaultScene:
+def vault_plan(plan: Plan, *holdings: Holdings) -> VaultPlan:
     names = [h.node_id for h in holdings]
-    return VaultScene(
+    return VaultPlan(
         plan=plan,
         slot=0,
         holdings={h.node_id: h for h in holdings},
@@ -152,7 +152,7 @@ def keep_step_1(other: Node) -> Holdings:
 
 
 def test_a_vault_killed_between_the_plan_and_the_workers_is_told_again(agent: Agent, other: Node) -> None:
-    now = scene(SECOND, keep_step_1(other))
+    now = vault_plan(SECOND, keep_step_1(other))
     agent.safe.follow(now)
     agent.settle()
     agent.kill_vault()
@@ -164,30 +164,30 @@ def test_a_vault_killed_between_the_plan_and_the_workers_is_told_again(agent: Ag
 
 
 def test_a_standby_that_comes_late_holds_copies(agent: Agent, other: Node) -> None:
-    worker = agent.begin(scene(FIRST))
+    worker = agent.begin(vault_plan(FIRST))
     assert agent.copies_wanted() == 1
-    agent.safe.follow(scene(FIRST, held_by(other)))
+    agent.safe.follow(vault_plan(FIRST, held_by(other)))
     assert agent.copies_wanted() == 2
     other.assign(1)
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture(worker, 1)
     until(lambda: [c for c in other.vault.freeze(1) if c.step == 1 and len(c.has) == 3], "the standby has a copy")
-    agent.safe.follow(scene(FIRST))
+    agent.safe.follow(vault_plan(FIRST))
     assert agent.copies_wanted() == 1, "it has gone"
     worker.close()
 
 
 def test_what_was_told_does_not_change_for_a_standby(agent: Agent, other: Node) -> None:
-    worker = agent.begin(scene(FIRST))
+    worker = agent.begin(vault_plan(FIRST))
     agent.safe.freeze(1)
-    agent.safe.follow(scene(FIRST, held_by(other)))
+    agent.safe.follow(vault_plan(FIRST, held_by(other)))
     assert agent.copies_wanted() == 1
     assert agent.vault().status()["frozen"]
     worker.close()
 
 
 def test_a_plan_that_does_not_come_leaves_the_state_protected(agent: Agent) -> None:
-    worker = agent.begin(scene(FIRST))
+    worker = agent.begin(vault_plan(FIRST))
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture(worker, 1)
     until(lambda: "safe" in agent.told, "step 1 is safe")
@@ -209,7 +209,7 @@ def test_a_plan_that_does_not_come_leaves_the_state_protected(agent: Agent) -> N
 
 
 def test_that_there_was_a_state_outlives_the_vault(agent: Agent) -> None:
-    worker = agent.begin(scene(FIRST))
+    worker = agent.begin(vault_plan(FIRST))
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture(worker, 1)
     until(lambda: "safe" in agent.told, "step 1 is safe")
@@ -233,7 +233,7 @@ def test_what_must_outlast_the_host_lies_in_files_below_the_agents_folder(
     policy = parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: kept}}\n", source="test")
     agent = Agent(tmp_path / "n0", policy)
     try:
-        worker = agent.begin(VaultScene(plan=FIRST, slot=0, holdings={}, domains={}))
+        worker = agent.begin(VaultPlan(plan=FIRST, slot=0, holdings={}, domains={}))
         worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
         capture(worker, 1)
         agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
@@ -246,7 +246,7 @@ def test_what_must_outlast_the_host_lies_in_files_below_the_agents_folder(
 
 
 def test_a_vault_that_dies_cannot_save_and_that_is_said(agent: Agent) -> None:
-    agent.begin(VaultScene(plan=FIRST, slot=0, holdings={}, domains={})).close()
+    agent.begin(VaultPlan(plan=FIRST, slot=0, holdings={}, domains={})).close()
     agent.kill_vault()
     agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
     assert until(lambda: agent.safe.saved, "it is said what became of it").problem
@@ -279,7 +279,7 @@ def test_a_vault_is_replaced_while_the_workers_go_on(
 ) -> None:
     """The others learn where the new one is, and hold copies for it as before."""
     monkeypatch.setattr(vault, "ANSWER_S", 0.3)
-    now = scene(FIRST, held_by(other))
+    now = vault_plan(FIRST, held_by(other))
     worker = agent.begin(now)
     other.assign(1)
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
@@ -302,7 +302,7 @@ def test_where_no_vault_can_be_had_it_is_said_once_and_tried_again(
     agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backoff, "DISTANCES_MS", (0,))
-    worker = agent.begin(scene(FIRST))
+    worker = agent.begin(vault_plan(FIRST))
     starts: list[int] = []
 
     def fail(*_: object, **__: object) -> Vault:
@@ -322,7 +322,7 @@ def test_where_no_vault_can_be_had_it_is_said_once_and_tried_again(
 
 
 def test_the_end_of_an_earlier_order_is_not_that_of_the_newest(agent: Agent) -> None:
-    agent.begin(scene(FIRST))
+    agent.begin(vault_plan(FIRST))
     agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
     newest = Save(step=2, origin=1, ranks=(0,))
     agent.safe.save(newest)
@@ -335,5 +335,5 @@ def test_a_full_disk_does_not_end_the_vault(agent: Agent, caplog: pytest.LogCapt
     (agent.folder / "vault.new").mkdir()  # as if it could not be written
     agent.safe.confirm("token")
     agent.settle()
-    assert agent.safe._upkeep.vault is not None and "problem" not in agent.told
+    assert agent.safe._supervisor.vault is not None and "problem" not in agent.told
     assert mentions(caplog.text, "vault", "empty")

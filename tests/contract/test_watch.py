@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from lmres.rendezvous.workers.stacks import read_stacks
-from lmres.scout.hangs.report import MAX_STACK_LINES, GroupSight
+from lmres.scout.hangs.report import MAX_STACK_LINES, GroupObservation
 from tests.contract.resume_kit import Nursery, Trial
 from tests.contract.watch_kit import Two, Worker
 from tests.contract.workers_kit import until
@@ -46,7 +46,7 @@ def nursery() -> Iterator[Nursery]:
     made.close()
 
 
-def group(worker: Worker, name: str = "0") -> GroupSight:
+def group(worker: Worker, name: str = "0") -> GroupObservation:
     return next(g for g in worker.view().groups if g.name == name)
 
 

@@ -53,26 +53,26 @@ class Harness:
         self.notes: list[dict[str, Any]] = []
         self.changed = threading.Event()
         self.guardian = Guardian(token="t" * 16, timeout_s=30, on_problem=lambda text: None)
-        self.crew = WorkerGroup(
+        self.worker_group = WorkerGroup(
             context(guardian=self.guardian, attach=False, policy=QUICK, poke=self.changed.set),
             token=f"token-{time.monotonic_ns()}",
             forks=None,
             on_note=lambda worker, message: self.notes.append(message),
             on_error=self.errors.append,
         )
-        self.crew.monitor.start()
+        self.worker_group.monitor.start()
 
     def launch(self, command: list[str], local_rank: int = 0) -> Any:
-        return self.crew.monitor.launch(command, {"RANK": str(local_rank)}, local_rank=local_rank)
+        return self.worker_group.monitor.launch(command, {"RANK": str(local_rank)}, local_rank=local_rank)
 
 
 @pytest.fixture
 def harness() -> Iterator[Harness]:
     made = Harness()
     yield made
-    made.crew.stop()
-    made.crew.join_stop(10)
-    made.crew.close()
+    made.worker_group.stop()
+    made.worker_group.join_stop(10)
+    made.worker_group.close()
     assert made.errors == []
 
 
@@ -84,90 +84,94 @@ def eventually(condition: Callable[[], object], bound_s: float = 20.0) -> None:
 
 
 def test_workers_that_torch_starts_after_the_stop_are_stopped_too(harness: Harness) -> None:
-    crew = harness.crew
-    crew.begin(1, 3, {})
+    worker_group = harness.worker_group
+    worker_group.begin(1, 3, {})
     first = harness.launch(SLEEPER, 0)
-    crew.stop(generation=1)
-    eventually(lambda: first.exit_status() is not None and not crew.alive)
+    worker_group.stop(generation=1)
+    eventually(lambda: first.exit_status() is not None and not worker_group.alive)
     late = [harness.launch(SLEEPER, rank) for rank in (1, 2)]
-    eventually(lambda: all(w.exit_status() is not None for w in late) and not crew.alive)
-    assert crew.faults == ()
+    eventually(lambda: all(w.exit_status() is not None for w in late) and not worker_group.alive)
+    assert worker_group.faults == ()
 
 
 def test_a_worker_that_starts_while_others_are_stopped_is_stopped_too(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    crew, is_ending, has_started = harness.crew, threading.Event(), threading.Event()
+    worker_group, is_ending, has_started = harness.worker_group, threading.Event(), threading.Event()
 
     def hold_up_the_stop(worker: object) -> None:
         if threading.current_thread().name == "lmres-stop":
             is_ending.set()
             has_started.wait(20)
 
-    monkeypatch.setattr(crew, "_keep_output", hold_up_the_stop)
-    crew.begin(1, 2, {})
+    monkeypatch.setattr(worker_group, "_keep_output", hold_up_the_stop)
+    worker_group.begin(1, 2, {})
     harness.launch(SLEEPER, 0)
-    crew.stop(generation=1)
+    worker_group.stop(generation=1)
     assert is_ending.wait(20)
     late = harness.launch(SLEEPER, 1)
     has_started.set()
-    eventually(lambda: late.exit_status() is not None and not crew.alive)
+    eventually(lambda: late.exit_status() is not None and not worker_group.alive)
 
 
 def test_a_stop_before_any_start_counts(harness: Harness) -> None:
-    crew = harness.crew
-    crew.begin(1, 1, {})
-    crew.stop()
+    worker_group = harness.worker_group
+    worker_group.begin(1, 1, {})
+    worker_group.stop()
     late = harness.launch(SLEEPER)
-    eventually(lambda: late.exit_status() is not None and not crew.alive)
+    eventually(lambda: late.exit_status() is not None and not worker_group.alive)
 
 
 def test_a_stop_for_an_older_generation_spares_the_new_workers(harness: Harness) -> None:
-    crew = harness.crew
-    crew.begin(2, 1, {})
+    worker_group = harness.worker_group
+    worker_group.begin(2, 1, {})
     worker = harness.launch(SLEEPER)
-    crew.stop(generation=1)
+    worker_group.stop(generation=1)
     time.sleep(0.2)
     assert worker.exit_status() is None
 
 
 def test_exits_are_held_and_become_evidence(harness: Harness) -> None:
-    crew = harness.crew
-    crew.begin(1, 2, {})
+    worker_group = harness.worker_group
+    worker_group.begin(1, 2, {})
     bad = harness.launch([sys.executable, "-S", "-c", "import sys; sys.exit(3)"], 0)
     good = harness.launch([sys.executable, "-S", "-c", "pass"], 1)
-    eventually(lambda: bad.exit_status() == 3 and good.exit_status() == 0 and crew.faults)
+    eventually(lambda: bad.exit_status() == 3 and good.exit_status() == 0 and worker_group.faults)
     assert bad.poll() is None and good.poll() is None
-    cause = crew.faults[0].cause
+    cause = worker_group.faults[0].cause
     assert (cause.rank, cause.exit_status, cause.failure_class) == (0, 3, "process_crash")
-    assert crew.succeeded == 0
-    crew.open_gate()
+    assert worker_group.succeeded == 0
+    worker_group.open_gate()
     assert bad.poll() == 3 and good.poll() == 0
 
 
 def test_the_last_lines_of_rank_0_are_kept_when_it_is_stopped(harness: Harness, tmp_path: Path) -> None:
-    crew, log, events = harness.crew, tmp_path / "stdout.log", EventLog(tmp_path / "events", run_id="r", node_id="n")
-    crew._context = replace(crew._context, events=events)
+    worker_group, log, events = (
+        harness.worker_group,
+        tmp_path / "stdout.log",
+        EventLog(tmp_path / "events", run_id="r", node_id="n"),
+    )
+    worker_group._context = replace(worker_group._context, events=events)
     program = "import time; print('step 7 loss 2.5', flush=True); time.sleep(120)"
-    crew.begin(1, 1, {})
+    worker_group.begin(1, 1, {})
     with log.open("w") as out:
-        crew.monitor.launch([sys.executable, "-S", "-c", program], {"RANK": "0"}, local_rank=0, stdout=out)
+        worker_group.monitor.launch([sys.executable, "-S", "-c", program], {"RANK": "0"}, local_rank=0, stdout=out)
     eventually(log.read_text)
-    crew.stop()
-    eventually(lambda: not crew.alive)
-    (kept,) = crew.facts
+    worker_group.stop()
+    eventually(lambda: not worker_group.alive)
+    (kept,) = worker_group.facts
     assert isinstance(kept, LastOutput) and (kept.generation, kept.lines) == (1, ("step 7 loss 2.5",))
     events.close()
     assert '"event": "last_output"' in (tmp_path / "events").read_text()
 
 
 def test_success_is_shown_only_when_the_run_has_succeeded(harness: Harness) -> None:
-    crew = harness.crew
-    crew.begin(4, 1, {})
+    worker_group = harness.worker_group
+    worker_group.begin(4, 1, {})
     worker = harness.launch([sys.executable, "-S", "-c", "pass"])
-    eventually(lambda: crew.succeeded == 4)
+    eventually(lambda: worker_group.succeeded == 4)
     assert worker.poll() is None
-    crew.show_success()
+    worker_group.show_success()
     assert worker.poll() == 0
 
 
@@ -178,27 +182,27 @@ def test_junk_on_the_report_channel_harms_nobody(harness: Harness) -> None:
         '             b\'{"kind": "exception", "type": 5, "message": null, "last_lines": 3}\'):\n'
         "    os.write(fd, line + b'\\n')\n"
     )
-    harness.crew.begin(1, 1, {})
+    harness.worker_group.begin(1, 1, {})
     worker = harness.launch([sys.executable, "-S", "-c", program])
     eventually(lambda: worker.exit_status() == 0 and len(harness.notes) == 2)
-    assert harness.crew.faults[0].cause.exception is not None
+    assert harness.worker_group.faults[0].cause.exception is not None
 
 
 def test_many_reports_of_one_kind_leave_room_for_others(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
-    crew = harness.crew
-    crew.begin(1, 1, {})
+    worker_group = harness.worker_group
+    worker_group.begin(1, 1, {})
     cause = Cause(failure_class="unknown", node_id="n", incarnation="i", host="h", detail="noise", rank=0, pid=1)
     for _ in range(MAX_ALIKE + 5):
-        crew.add_evidence(cause, "secondary", 0)
-    assert len(crew.faults) == MAX_ALIKE
+        worker_group.add_evidence(cause, "secondary", 0)
+    assert len(worker_group.faults) == MAX_ALIKE
     (dropped,) = [r.getMessage() for r in caplog.records if "dropped" in r.getMessage()]
     assert mentions(dropped, str(MAX_ALIKE), cause.headline())
-    crew.add_evidence(replace(cause, failure_class="process_crash"), "primary", 0)
-    crew.add_evidence(replace(cause, rank=1, pid=2), "secondary", 0)
-    assert len(crew.faults) == MAX_ALIKE + 2
-    crew.begin(2, 1, {})
-    crew.add_evidence(cause, "secondary", 0)
-    assert len(crew.faults) == MAX_ALIKE + 3
+    worker_group.add_evidence(replace(cause, failure_class="process_crash"), "primary", 0)
+    worker_group.add_evidence(replace(cause, rank=1, pid=2), "secondary", 0)
+    assert len(worker_group.faults) == MAX_ALIKE + 2
+    worker_group.begin(2, 1, {})
+    worker_group.add_evidence(cause, "secondary", 0)
+    assert len(worker_group.faults) == MAX_ALIKE + 3
 
 
 def test_a_watch_that_fails_in_the_worker_is_remembered(harness: Harness) -> None:
@@ -206,6 +210,6 @@ def test_a_watch_that_fails_in_the_worker_is_remembered(harness: Harness) -> Non
         "import os; fd = int(os.environ['LMRES_WORKER_FDS'].split(',')[0])\n"
         'os.write(fd, b\'{"kind": "watch", "armed": false, "reason": "no such thing"}\\n\')\n'
     )
-    harness.crew.begin(1, 1, {})
+    harness.worker_group.begin(1, 1, {})
     worker = harness.launch([sys.executable, "-S", "-c", program])
     eventually(lambda: worker.reported.unwatched == "no such thing")

@@ -135,18 +135,6 @@ class Run:
         node = chance.choice(self.active())
         os.kill(chance.choice(node.worker_pids(self.generation())), how)
 
-    def lose_a_worker_then_a_node(self, chance: random.Random, first: tuple[int, int], then: tuple[int, int]) -> None:
-        """Kill a worker, and later a node, for which there is a standby. Each comes after a random number of steps in
-        this range. The program must end as if nothing had happened."""
-        self.cluster.form("a", "b", "s")
-        self.wait_steps(chance.randint(*first))
-        self.kill_worker(chance)
-        self.wait_generation(2)
-        self.wait_steps(chance.randint(*then))
-        chance.choice(self.active()).kill_node()
-        self.assert_bitwise()
-        self.assert_lost_at_most(2)
-
     def lose_both_before_the_holds(self, chance: random.Random, *, early: int = 0) -> None:
         """Kill a worker after step HOLD_AT, and a node after step HOLD_AGAIN_AT, or up to ``early`` steps before. So a
         short program cannot end too soon. It must come back exactly both times."""

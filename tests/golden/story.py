@@ -26,9 +26,9 @@ from lmres.rendezvous.protocol.records import (
     Hold,
     HostHealth,
     Keys,
-    Leaving,
     Member,
     Paused,
+    PreemptionNotice,
     Ready,
     Rehearsal,
     RunConfig,
@@ -37,7 +37,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import classify_exception, classify_exit
-from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.store.api import StoreEntry
 
 
@@ -277,15 +277,15 @@ class Story:
         """The node tells what its worker is doing: it has entered so many operations, the last is ``op``."""
         head = self.head()
         slot = next(n.slot for n in head.active if n.node_id == node)
-        said = self.view.by_node(Sighting, head.generation).get(node)
+        said = self.view.by_node(HangReport, head.generation).get(node)
         recent = tuple(
             OpMark(number=i, op="allreduce", shape="float32[8]", step=step - (i < 10))
             for i in range(max(1, entered - 2), entered)
         )
         last = OpMark(number=entered, op=op, shape=shape, step=step - (entered < 10))
         ranks = tuple(n.slot for n in head.active)
-        group = GroupSight(name="0", ranks=ranks, entered=entered, left=entered - 1, recent=(*recent, last))
-        worker = WorkerSight(
+        group = GroupObservation(name="0", ranks=ranks, entered=entered, left=entered - 1, recent=(*recent, last))
+        worker = WorkerObservation(
             rank=slot,
             local_rank=0,
             pid=100 + slot,
@@ -297,7 +297,7 @@ class Story:
             groups=(group,),
             timeout_ms=3000,
         )
-        sighting = Sighting(
+        hang_report = HangReport(
             generation=head.generation,
             node_id=node,
             incarnation=self.incarnation(node),
@@ -306,7 +306,7 @@ class Story:
             timeout_ms=3000,
             workers=(worker,),
         )
-        self.put(self.keys.of(Sighting, head.generation, node), sighting)
+        self.put(self.keys.of(HangReport, head.generation, node), hang_report)
         kind = "alarm" if alarm else "withdrawn" if said is not None and said.alarm else "look"
         self.lines.append(
             f"{kind}: {node}: rank {slot} in {phase} for {quiet_ms} ms, state {state}, {op} number {entered} {shape}"
@@ -338,10 +338,10 @@ class Story:
 
     def told_to_end(self, *nodes: str, signal: str = "SIGTERM") -> Story:
         for node in nodes:
-            notice = Leaving(
+            notice = PreemptionNotice(
                 node_id=node, incarnation=self.incarnation(node), reason=f"{signal} received", within_ms=25_000
             )
-            self.put(self.keys.of(Leaving, node), notice)
+            self.put(self.keys.of(PreemptionNotice, node), notice)
         self.lines.append(f"told to end: {' '.join(nodes)} ({signal})")
         return self
 

@@ -7,7 +7,7 @@ import pytest
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
-from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, Parted
+from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, PeerLoss
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
 
@@ -21,7 +21,7 @@ class Watch:
         self.keys = Keys(run="watch")
         self.view = View(keys=self.keys)
         self.leases = LeaseTable(interval_ms=INTERVAL, timeout_ms=TIMEOUT)
-        self.partings = PeerLossTracker(interval_ms=INTERVAL)
+        self.peer_losses = PeerLossTracker(interval_ms=INTERVAL)
         self.now_ms = self.revision = self._number = 0
         self._beats: dict[str, tuple[str, StoreEntry]] = {}
         self._incarnations: dict[str, int] = {}
@@ -74,7 +74,7 @@ class Watch:
 
     def notes(self, by: str, node: str, *, back: bool = False, refused: bool = False, incarnation: str = "") -> "Watch":
         self._number += 1
-        parted = Parted(
+        parted = PeerLoss(
             node_id=node,
             incarnation=incarnation or self._name(node),
             by=by,
@@ -83,7 +83,7 @@ class Watch:
             refused=refused,
             back=back,
         )
-        self._put(self.keys.of(Parted, node, by), parted)
+        self._put(self.keys.of(PeerLoss, node, by), parted)
         what = "are there again" if back else "broke, and new ones are refused" if refused else "broke"
         return self._tell(f"noted by {parted.by_incarnation}: connections to {parted.incarnation} {what}")
 
@@ -112,14 +112,14 @@ class Watch:
 
     def _look(self) -> int | None:
         self.leases.observe(self._beats.values(), self.now_ms)
-        self.partings.observe(self.view, self.leases, self.now_ms)
-        return self.partings.next_ms(self.view, self.leases, self._others(), self.now_ms)
+        self.peer_losses.observe(self.view, self.leases, self.now_ms)
+        return self.peer_losses.next_ms(self.view, self.leases, self._others(), self.now_ms)
 
     def _others(self) -> list[Member]:
         return [m for m in self.view.live_members() if m.node_id != "a"]
 
     def _found(self) -> str:
-        found = [(m, self.partings.find(self.view, self.leases, m, self.now_ms)) for m in self._others()]
+        found = [(m, self.peer_losses.find(self.view, self.leases, m, self.now_ms)) for m in self._others()]
         return "; ".join(f"{m.incarnation} is lost: {f.reason}" for m, f in found if f is not None)
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lmres.scout.hangs.localize import Localized, Suspect, localize
-from lmres.scout.hangs.report import PHASES, GroupSight, OpMark, RankPace, Sighting, WorkerSight
+from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, RankPace, WorkerObservation
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
 
 TIMEOUT_MS = 3_000
@@ -25,13 +25,13 @@ ops = st.lists(
 ).map(tuple)
 
 
-def sight_of(rank: int, entered: Ops, size: int, *, waits: bool, **fields: object) -> WorkerSight:
+def sight_of(rank: int, entered: Ops, size: int, *, waits: bool, **fields: object) -> WorkerObservation:
     recent = tuple(OpMark(number=i + 1, op=op, shape=shape, step=i // 2 + 1) for i, (op, shape) in enumerate(entered))
     count = len(entered)
-    group = GroupSight(
+    group = GroupObservation(
         name="0", ranks=tuple(range(size)), entered=count, left=count - 1 if waits else count, recent=recent
     )
-    made = WorkerSight(
+    made = WorkerObservation(
         rank=rank,
         local_rank=0,
         pid=rank + 1,
@@ -46,12 +46,12 @@ def sight_of(rank: int, entered: Ops, size: int, *, waits: bool, **fields: objec
     return replace(made, **fields)  # type: ignore[arg-type]
 
 
-def sightings(workers: list[WorkerSight], per_node: int = 1) -> list[Sighting]:
-    nodes: dict[int, list[WorkerSight]] = {}
+def hang_reports(workers: list[WorkerObservation], per_node: int = 1) -> list[HangReport]:
+    nodes: dict[int, list[WorkerObservation]] = {}
     for w in workers:
         nodes.setdefault(w.rank // per_node, []).append(w)
     return [
-        Sighting(
+        HangReport(
             generation=1,
             node_id=f"n{n}",
             incarnation="i",
@@ -65,7 +65,7 @@ def sightings(workers: list[WorkerSight], per_node: int = 1) -> list[Sighting]:
 
 
 @st.composite
-def anything(draw: st.DrawFn) -> list[WorkerSight]:
+def anything(draw: st.DrawFn) -> list[WorkerObservation]:
     """Ranks in any state: behind, ahead, stopped, blind, in any phase, in one or two groups."""
     size = draw(st.integers(1, 6))
     plain = draw(ops)
@@ -85,7 +85,7 @@ def anything(draw: st.DrawFn) -> list[WorkerSight]:
             blind=draw(st.sampled_from(["", "", "", "broken"])),
         )
         inner = draw(st.integers(0, 3))
-        other = GroupSight(name="7", ranks=(0, 1, 2), entered=inner, left=draw(st.integers(0, inner)))
+        other = GroupObservation(name="7", ranks=(0, 1, 2), entered=inner, left=draw(st.integers(0, inner)))
         found.append(replace(w, groups=(*w.groups, other)) if draw(st.booleans()) else w)
     return found
 
@@ -95,25 +95,25 @@ def same_but_words(a: Localized, b: Localized) -> bool:
 
 
 @given(anything(), st.data())
-def test_the_order_of_sightings_does_not_matter(workers: list[WorkerSight], data: st.DataObject) -> None:
-    made = sightings(workers, per_node=data.draw(st.integers(1, 2)))
+def test_the_order_of_sightings_does_not_matter(workers: list[WorkerObservation], data: st.DataObject) -> None:
+    made = hang_reports(workers, per_node=data.draw(st.integers(1, 2)))
     mixed = [replace(s, workers=tuple(data.draw(st.permutations(s.workers)))) for s in data.draw(st.permutations(made))]
     assert localize(mixed) == localize(made)
 
 
 @given(anything(), st.data())
-def test_renaming_ranks_renames_suspects(workers: list[WorkerSight], data: st.DataObject) -> None:
+def test_renaming_ranks_renames_suspects(workers: list[WorkerObservation], data: st.DataObject) -> None:
     """The verdict must not depend on rank numbers."""
     to = data.draw(st.permutations(range(len(workers))))
 
-    def renamed(w: WorkerSight) -> WorkerSight:
-        def ranks(g: GroupSight) -> tuple[int, ...]:
+    def renamed(w: WorkerObservation) -> WorkerObservation:
+        def ranks(g: GroupObservation) -> tuple[int, ...]:
             return tuple(sorted(to[r] if r < len(to) else r for r in g.ranks))
 
         return replace(w, rank=to[w.rank], groups=tuple(replace(g, ranks=ranks(g)) for g in w.groups))
 
-    before = localize(sightings(workers))
-    after = localize(sightings([renamed(w) for w in workers]))
+    before = localize(hang_reports(workers))
+    after = localize(hang_reports([renamed(w) for w in workers]))
     mapped = tuple(sorted((Suspect(node_id=f"n{to[s.rank]}", rank=to[s.rank]) for s in before.suspects), key=_rank))
     assert same_but_words(after, replace(before, suspects=mapped))
 
@@ -123,8 +123,8 @@ def _rank(suspect: Suspect) -> int:
 
 
 @given(anything())
-def test_suspects_were_reported_and_the_detail_is_bounded(workers: list[WorkerSight]) -> None:
-    found = localize(sightings(workers))
+def test_suspects_were_reported_and_the_detail_is_bounded(workers: list[WorkerObservation]) -> None:
+    found = localize(hang_reports(workers))
     assert {s.rank for s in found.suspects} <= {w.rank for w in workers}
     assert len({s.rank for s in found.suspects}) == len(found.suspects)
     assert 0 < len(found.detail) <= 1_200
@@ -138,7 +138,7 @@ def test_with_a_majority_the_deviating_rank_is_found(plain: Ops, size: int, data
     at = data.draw(st.integers(0, len(plain) - 1))
     odd = (*plain[:at], ("allreduce", "float32[77]"), *plain[at + 1 :])
     workers = [sight_of(r, odd if r in odd_ranks else plain, size, waits=True) for r in range(size)]
-    found = localize(sightings(workers))
+    found = localize(hang_reports(workers))
     assert (found.failure_class, found.verdict) == ("collective_desync", "attributed")
     assert {s.rank for s in found.suspects} == odd_ranks
     assert f"number {at + 1} " in found.detail and "float32[77]" in found.detail
@@ -147,7 +147,7 @@ def test_with_a_majority_the_deviating_rank_is_found(plain: Ops, size: int, data
 @given(ops, st.integers(2, 8))
 def test_equal_ranks_are_not_named(plain: Ops, size: int) -> None:
     for waits in (True, False):
-        found = localize(sightings([sight_of(r, plain, size, waits=waits) for r in range(size)]))
+        found = localize(hang_reports([sight_of(r, plain, size, waits=waits) for r in range(size)]))
         assert (found.failure_class, found.verdict, found.suspects) == ("hang", "inconclusive", ())
 
 
@@ -159,7 +159,7 @@ def test_the_only_missing_rank_is_found(plain: Ops, size: int, data: st.DataObje
     state = data.draw(st.sampled_from(["R", "S", "T", "D"]))
     workers = [sight_of(r, plain, size, waits=True) for r in range(size) if r != late]
     workers.append(sight_of(late, behind, size, waits=False, phase=phase, state=state))
-    found = localize(sightings(workers))
+    found = localize(hang_reports(workers))
     assert (found.failure_class, found.verdict, found.excused) == ("hang", "attributed", False)
     assert [s.rank for s in found.suspects] == [late]
 

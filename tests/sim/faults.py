@@ -55,7 +55,7 @@ def kill_agent(world: World) -> None:
 def kill_observers(world: World) -> None:
     """All that watch everybody at once, in a run so large that not everybody does."""
     for process in world.living():
-        if process.agent.ledger.observer_index() is not None:
+        if process.agent.cache.observer_index() is not None:
             process.kill()
 
 

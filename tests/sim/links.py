@@ -1,6 +1,6 @@
 """Connections between neighbours as facts: who has one to whom, what breaks it, and who notices.
 
-Who calls whom is the shipped rule (``parting.neighbours``), and so is what a break says. Played are the sockets: the
+Who calls whom is the shipped rule (``peer_loss.neighbours``), and so is what a break says. Played are the sockets: the
 kernel of a dead agent closes its connections and refuses new ones; a stopped agent's stay open; a cut between two hosts
 breaks or refuses them for a while, though both agents live. In about half of the seeds agents keep none, as where no
 port can be opened, so that those seeds mean what they always meant.
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
-from lmres.rendezvous.protocol.records import Parted
+from lmres.rendezvous.protocol.records import PeerLoss
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -42,19 +42,19 @@ class Links:
     # -- an agent keeps its connections -------------------------------------------------------------------------------
 
     def follow(self, process: Process) -> None:
-        """After each round, as the edge."""
+        """After each round, as the real agent."""
         view, me = process.agent.view, process.agent.me
         members = view.live_members()
         if process.linked_as != me.incarnation:
             self.open = {p for p in self.open if process.linked_as not in p}  # with goodbye
             process.linked_as = me.incarnation
-            process.parted.clear()
+            process.peer_losses.clear()
         wanted = {m.incarnation for m in neighbours(members, me)}
         for pair in sorted(self.open):
             if me.incarnation == pair[0] and pair[1] not in wanted:
                 self.open.discard(pair)  # with goodbye
         live = {m.incarnation for m in members}
-        process.parted = {i: p for i, p in process.parted.items() if i in live}
+        process.peer_losses = {i: p for i, p in process.peer_losses.items() if i in live}
         for incarnation in sorted(wanted):
             self._call(process, me.incarnation, incarnation)
 
@@ -77,9 +77,9 @@ class Links:
         self.world.after(self.chance.randint(2, 30), answered)
 
     def _back(self, process: Process, incarnation: str) -> None:
-        report = process.parted.get(incarnation)
+        report = process.peer_losses.get(incarnation)
         if report is not None and not report.back:
-            process.parted[incarnation] = replace(report, back=True)
+            process.peer_losses[incarnation] = replace(report, back=True)
             self.world.log(f"{process.name} has a connection to {incarnation} again")
             process.wake(1)
 
@@ -125,12 +125,12 @@ class Links:
         def noticed() -> None:
             if process.agent.me.incarnation != witness or {(witness, incarnation), (incarnation, witness)} & self.open:
                 return
-            report = process.parted.get(incarnation)
+            report = process.peer_losses.get(incarnation)
             answer = self._ask(process, incarnation)
             if (report is None or report.back) and speaks_of_death(how, answer):
                 self._number += 1
                 node_id = incarnation.split("#", 1)[0]
-                process.parted[incarnation] = Parted(
+                process.peer_losses[incarnation] = PeerLoss(
                     node_id=node_id,
                     incarnation=incarnation,
                     by="",

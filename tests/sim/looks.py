@@ -14,7 +14,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from lmres.scout.hangs.report import GroupSight, OpMark, Phase, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, Phase, WorkerObservation
 from tests import orders
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Desync:
 @dataclass(slots=True)
 class Looks:
     """``deaf``: until when a process does not see or answer. ``frontier``: operations that a group which stands still
-    has left behind. ``since_ms``: by incarnation and number of a sighting with an alarm, when that was first raised."""
+    has left behind. ``since_ms``: by incarnation and number of a report with an alarm, when that was first raised."""
 
     world: World
     on: bool
@@ -108,7 +108,7 @@ class Looks:
             self._tell(process, workers, alarm=False)
 
     def _stands(self, process: Process, workers: Workers) -> bool:
-        seen = process.sighting
+        seen = process.hang_report
         return seen is not None and seen.generation == workers.generation and seen.alarm
 
     def _is_over(self, workers: Workers) -> bool:
@@ -156,24 +156,24 @@ class Looks:
         return self.world.now_ms < self.deaf.get(process.name, 0)
 
     def _tell(self, process: Process, workers: Workers | None, *, alarm: bool, generation: int = 0) -> None:
-        sight = self._sight(process, workers) if workers is not None else None
-        before, me = process.sighting, process.agent.me.incarnation
-        process.sights += 1
+        observation = self._observation(process, workers) if workers is not None else None
+        before, me = process.hang_report, process.agent.me.incarnation
+        process.observations += 1
         if alarm:
             same = before is not None and before.alarm and before.incarnation == me
-            first_ms = self.since_ms[me, process.sights - 1] if same else self.world.now_ms
-            self.since_ms[me, process.sights] = first_ms
+            first_ms = self.since_ms[me, process.observations - 1] if same else self.world.now_ms
+            self.since_ms[me, process.observations] = first_ms
             self._alarmed_ms[process.name] = self.world.now_ms
-        process.sighting = Sighting(
+        process.hang_report = HangReport(
             generation=workers.generation if workers is not None else generation,
             node_id=process.node_id,
             incarnation=me,
-            number=process.sights,
+            number=process.observations,
             alarm=alarm,
             timeout_ms=self.timeout_ms,
-            workers=(sight,) if sight is not None else (),
+            workers=(observation,) if observation is not None else (),
         )
-        self.world.log(f"{process.name} {'ALARM' if alarm else 'looked'}: {_shown(sight)}")
+        self.world.log(f"{process.name} {'ALARM' if alarm else 'looked'}: {_shown(observation)}")
         process.wake(1)
         slow = self._slow.pop(workers.group, None) if alarm and workers is not None else None
         if slow is not None:
@@ -181,7 +181,7 @@ class Looks:
 
     # -- the pages ----------------------------------------------------------------------------------------------------
 
-    def _sight(self, process: Process, workers: Workers) -> WorkerSight | None:
+    def _observation(self, process: Process, workers: Workers) -> WorkerObservation | None:
         program, name = self.world.program, workers.group
         ended = workers.state in ("dead", "gone", "done", "stopping")
         if workers.state == "done" or (ended and self.chance.random() < 0.5):
@@ -189,14 +189,14 @@ class Looks:
         stop = self.stop_of(workers)
         entered, left, phase = self._counts(workers, stop)
         state = "Z" if ended else stop.state if stop is not None else self.chance.choice("SSR")
-        group = GroupSight(
+        group = GroupObservation(
             name="default_pg",
             ranks=tuple(range(len(self.world.oracle.plans[name].active))),
             entered=entered,
             left=left,
             recent=tuple(self._mark(workers, n) for n in range(max(1, entered - RECENT + 1), entered + 1)),
         )
-        return WorkerSight(
+        return WorkerObservation(
             rank=workers.slot,
             local_rank=0,
             pid=process.pid + 1,
@@ -296,8 +296,8 @@ class Looks:
         self.deaf = {name: until_ms for name, until_ms in self.deaf.items() if until_ms >= FOR_EVER_MS}
 
 
-def _shown(sight: WorkerSight | None) -> str:
-    if sight is None:
+def _shown(observation: WorkerObservation | None) -> str:
+    if observation is None:
         return "nothing to see"
-    counts = f"{sight.groups[0].entered}/{sight.groups[0].left}" if sight.groups else "no group"
-    return f"rank {sight.rank} {sight.phase} {sight.state} {counts} quiet {sight.quiet_ms}"
+    counts = f"{observation.groups[0].entered}/{observation.groups[0].left}" if observation.groups else "no group"
+    return f"rank {observation.rank} {observation.phase} {observation.state} {counts} quiet {observation.quiet_ms}"

@@ -26,14 +26,14 @@ from lmres.rendezvous.protocol.rounds import StopWorkers
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.localize import Suspect, localize
-from lmres.scout.hangs.report import Sighting
+from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Compare, Get, Put, Txn
 
 Patch = Callable[[], Any]
 _observe, _seen, _choose = LeaseTable.observe, LeaseTable.seen, resuming.choose
 _localize, _witnesses = localize, blame.witnesses
 _run_on = deciding._run_on
-_farewell, _with_files = preemption.farewell, preemption.with_files
+_shutdown, _with_files = preemption.shutdown, preemption.with_files
 _create, _decide, _observed, _outcome = StoreCache.create, deciding.decide, Agent._observed, Agent._outcome
 
 
@@ -109,7 +109,7 @@ def _form_early(self: Agent, head: Any) -> Any:
     first = self.view.by_node(Ready, head.generation).get(self.me.node_id)
     if first is not None:
         formed = Formed(generation=head.generation, master_address=first.address, master_port=first.master_port)
-        yield from self.ledger.create(self.keys.of(Formed, head.generation), encode(formed))
+        yield from self.cache.create(self.keys.of(Formed, head.generation), encode(formed))
 
 
 def _all_confirmed(self: Agent, inputs: Any) -> Any:
@@ -122,7 +122,7 @@ def _all_charged(self: Agent, inputs: Any) -> Any:
 
 def _lost_keep_working(self: Agent, inputs: Any) -> Any:
     outcome = _outcome(self, inputs)
-    if self.end is not None or self.ledger.registered:
+    if self.end is not None or self.cache.registered:
         return outcome
     return replace(outcome, orders=tuple(order for order in outcome.orders if not isinstance(order, StopWorkers)))
 
@@ -227,7 +227,7 @@ def _left_without_lease(
 
 
 def _notes_outlive_heartbeats(view: View, leases: LeaseTable, node_id: str) -> dict[int, str]:
-    return {revision: noted.by for revision, noted in view.parted().get(node_id, ())}
+    return {revision: noted.by for revision, noted in view.peer_losses().get(node_id, ())}
 
 
 # -- workers that stand still, and doubts -----------------------------------------------------------------------------
@@ -235,9 +235,9 @@ def _notes_outlive_heartbeats(view: View, leases: LeaseTable, node_id: str) -> d
 
 def _alarmed_for_ever(view: View, head: Any) -> int | None:
     """Whoever has ever told of its workers stands for an alarm: also who has withdrawn it."""
-    told = view.by_node(Sighting, head.generation)
+    told = view.by_node(HangReport, head.generation)
     names = [n.node_id for n in head.active if n.node_id in told]
-    return min((view.revision_of(Sighting, head.generation, name) for name in names), default=None)
+    return min((view.revision_of(HangReport, head.generation, name) for name in names), default=None)
 
 
 def _who_waits_is_blamed(sights: Any, **more: Any) -> Any:
@@ -279,7 +279,7 @@ def _slow_ones_have_failed(view: View, head: Any, done: Any) -> Any:
 
 
 def _one_ends_the_job(view: View, head: Any, **settings: Any) -> Any:
-    found = _farewell(view, head, **settings)
+    found = _shutdown(view, head, **settings)
     return replace(found, whole=True) if found is not None and not found.gathering else found
 
 
@@ -289,7 +289,7 @@ def _writer_forgotten(*args: Any, **settings: Any) -> Any:
     return replace(plan, writers=dict(list(plan.writers.items())[:-1]))
 
 
-# -- the ladder -------------------------------------------------------------------------------------------------------
+# -- the fallback -----------------------------------------------------------------------------------------------------
 
 
 def _nothing_set_aside(plan: Any, state: Any) -> Any:
@@ -307,7 +307,7 @@ def _rehearse_anywhere(rules: Any, head: Any) -> Any:
 
 
 MUTANTS: dict[str, Patch] = {
-    "one_ends_the_job": _replaced(preemption, "farewell", _one_ends_the_job),
+    "one_ends_the_job": _replaced(preemption, "shutdown", _one_ends_the_job),
     "writer_forgotten": _replaced(preemption, "with_files", _writer_forgotten),
     "files_not_waited_for": _replaced(preemption_state, "unsaved", lambda view, head: ()),
     "withdrawn_alarm_counts": _replaced(hang_reports, "alarmed", _alarmed_for_ever),
@@ -350,14 +350,14 @@ MUTANTS: dict[str, Patch] = {
     "vague_evidence_at_once": _replaced(Agent, "_observed", _all_confirmed),
     "everybody_charged": _replaced(Agent, "_outcome", _all_charged),
     "lost_agent_keeps_workers": _replaced(Agent, "_outcome", _lost_keep_working),
-    "acts_on_own_proposal": _replaced(Agent, "_settled", _act_on_proposal),
+    "acts_on_own_proposal": _replaced(Agent, "_schedule_commit", _act_on_proposal),
     "displaced_agent_writes": _replaced(StoreCache, "_registration", _unfenced),
     "same_incarnation_again": lambda: mock.patch(
         "lmres.rendezvous.protocol.joining.replace", lambda me, incarnation: me
     ),
     "foreign_records_believed": _replaced(View, "_belongs", lambda self, record, key: True),
     "torn_lease_skipped": _replaced(LeaseTable, "observe", _torn_lease_skipped),
-    "name_never_taken": _replaced(Joining, "_name_is_free", _name_always_free),
+    "name_never_taken": _replaced(Joining, "_claim_name", _name_always_free),
     "quarantine_forgotten": _replaced(planning, "_still_held", lambda view, item: False),
     "success_of_one": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _finish_early),
     "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _standby_counts),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from lmres.errors import RecordError
 from lmres.gemini.protocol.inventory import Key
 from lmres.rendezvous.protocol import records
-from lmres.rendezvous.protocol.codec import TYPE_KEY, decode
+from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, tag_of
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.planner.resume import valid_holdings
 from lmres.rendezvous.protocol.records import (
@@ -19,14 +19,14 @@ from lmres.rendezvous.protocol.records import (
     Paused,
 )
 from lmres.rendezvous.protocol.rounds import End, Outcome
-from lmres.scout.hangs.report import Sighting
+from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Put, Txn
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
     from tests.sim.world import World
 
-_KINDS = {kind.__name__: kind for kind in (*records.PLACES, records.Lease)}
+_KINDS = {tag_of(kind): kind for kind in (*records.PLACES, records.Lease)}
 
 
 class Violation(AssertionError):
@@ -37,7 +37,7 @@ class Violation(AssertionError):
 class Read:
     """What an agent knew when it sent a plan, of the generation before. The plan may arrive seconds later.
 
-    - ``sightings``: the newest of each node whose incarnation is active.
+    - ``hang_reports``: the newest of each node whose incarnation is active.
     - ``unfit``, ``leaving``: incarnations. ``standbys``: node ids of those that could be used.
     - ``members``: those that had not gone. ``told``: node ids of those that had reported what they hold.
     - ``silent``: node ids without a heartbeat for two intervals. The agent counts from the moment at which it asked, so
@@ -46,7 +46,7 @@ class Read:
     - ``vacated``: active incarnations that had truly gone, or whose lease was over and whose registration was torn.
     """
 
-    sightings: dict[str, Sighting]
+    hang_reports: dict[str, HangReport]
     evidence: tuple[records.Evidence, ...]
     unfit: frozenset[str]
     leaving: frozenset[str]
@@ -61,8 +61,8 @@ class Read:
     vacated: frozenset[str]
 
     @property
-    def alarms(self) -> tuple[Sighting, ...]:
-        return tuple(s for _, s in sorted(self.sightings.items()) if s.alarm)
+    def alarms(self) -> tuple[HangReport, ...]:
+        return tuple(s for _, s in sorted(self.hang_reports.items()) if s.alarm)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -229,17 +229,17 @@ class Oracle:
                 self.reads[plan.plan_id] = self._known(process, plan.from_generation)
 
     def _known(self, process: Process, generation: int) -> Read:
-        view, leases = process.agent.view, process.agent.ledger.leases
+        view, leases = process.agent.view, process.agent.cache.leases
         head, members = view.head(), view.live_members()
         active = {n.node_id: n.incarnation for n in head.active} if head is not None else {}
-        told = view.by_node(Sighting, generation)
+        told = view.by_node(HangReport, generation)
         health = [r for _, r in view.under(records.HostHealth)]
         late_ms = process.clock_ms - 2 * self.world.scenario.interval_ms
         return Read(
-            sightings={n: s for n, s in told.items() if active.get(n) == s.incarnation},
+            hang_reports={n: s for n, s in told.items() if active.get(n) == s.incarnation},
             evidence=view.evidence(generation),
             unfit=frozenset(h.incarnation for h in health if not h.fit),
-            leaving=frozenset(n.incarnation for _, n in view.under(records.Leaving)),
+            leaving=frozenset(n.incarnation for _, n in view.under(records.PreemptionNotice)),
             standbys=frozenset(m.node_id for m in view.standbys()),
             paused=view.by_node(Paused, generation),
             formed=view.formed(generation) is not None,
@@ -262,7 +262,7 @@ class Oracle:
             case records.Lease():
                 self.beat_ms[record.incarnation] = now_ms
                 self.beats[record.incarnation] = self.beats.get(record.incarnation, 0) + 1
-            case records.Parted():
+            case records.PeerLoss():
                 self.noted_ms[write.key] = now_ms
             case records.Done() if self.world.at_success is not None:
                 done = {d.node_id for d in self.of_kind(records.Done) if d.generation == record.generation}
@@ -376,16 +376,16 @@ def _shown(record: Any, value: str) -> str:
             return f"{record.action} [{slots}] charged {record.charged} aside [{aside}] because {record.reason}"
         case records.Gone():
             return f"{record.incarnation} {record.how}: {record.reason}"
-        case records.Parted():
+        case records.PeerLoss():
             return f"connections to {record.incarnation} {'are back' if record.back else 'broke'}"
         case records.Evidence():
             what = record.weight if record.reaction == "recover" else record.reaction
             return f"{what}: {record.cause.headline()}"
         case records.HostHealth():
             return f"{record.incarnation} {'fit' if record.fit else f'unfit: {record.reason}'}"
-        case Sighting():
+        case HangReport():
             return f"sighting {record.number} of generation {record.generation}{' ALARM' if record.alarm else ''}"
         case records.Finished():
             return f"{record.outcome} {record.exit_code}: {record.reason}"
         case _:
-            return type(record).__name__
+            return tag_of(type(record))

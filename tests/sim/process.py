@@ -14,10 +14,10 @@ from lmres.gemini.protocol.inventory import Holdings, Key
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.preemption import Notice, heard
-from lmres.rendezvous.protocol.records import Banned, Evidence, Lease, Member, Parted, Paused, RunConfig, Saved
+from lmres.rendezvous.protocol.records import Banned, Evidence, Lease, Member, Paused, PeerLoss, RunConfig, Saved
 from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Leave, Outcome, Save
 from lmres.scout.evidence import Weight, classify_exception, classify_exit
-from lmres.scout.hangs.report import Sighting
+from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Txn, TxnResult
 from tests import orders
 
@@ -30,7 +30,7 @@ GRACE_MS = 30_000
 """From a scheduler's signal to the end of all that is left."""
 LEAVE_WITHIN_MS = 25_000
 THAW_MS = 2_000
-"""As in the edge: a vault that nobody asks for so long keeps new states again."""
+"""As in the agent: a vault that nobody asks for so long keeps new states again."""
 
 
 class Workers:
@@ -79,10 +79,10 @@ class Process:
         self.faults: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
         self.holdings: Holdings | None = None
-        self.parted: dict[str, Parted] = {}
+        self.peer_losses: dict[str, PeerLoss] = {}
         self.linked_as = ""
-        self.sighting: Sighting | None = None
-        self.sights = 0
+        self.hang_report: HangReport | None = None
+        self.observations = 0
         self.paused_word: int | None = None
         self.stands: Paused | None = None
         self.restored: Key | None = None
@@ -198,8 +198,8 @@ class Process:
             self._poked = True
             return
         self._poked = False
-        more = (self.world.doubts.health(self), self.sighting, self.stands)
-        parted = sorted(self.parted.values(), key=lambda p: p.number)
+        more = (self.world.doubts.health(self), self.hang_report, self.stands)
+        peer_losses = sorted(self.peer_losses.values(), key=lambda p: p.number)
         inputs = Inputs(
             now_ms=self.clock_ms,
             waiting=self.waiting,
@@ -209,7 +209,7 @@ class Process:
             restarts_left=self.restarts_left,
             master_port=self._port,
             lease=Lease(incarnation="", counter=0, step=self.world.program.step),
-            facts=(*self.banned, *self.faults, *(fact for fact in more if fact is not None), *parted),
+            facts=(*self.banned, *self.faults, *(fact for fact in more if fact is not None), *peer_losses),
             holdings=self.holdings,
             notice=self.notice,
             saved=self.saved,
@@ -301,7 +301,7 @@ class Process:
     # -- the vault ----------------------------------------------------------------------------------------------------
 
     def _mind_the_vault(self, outcome: Outcome) -> None:
-        """As the edge: it follows plans, and is frozen and told of when that is asked for."""
+        """As the agent: it follows plans, and is frozen and told of when that is asked for."""
         states, wanted = self.world.states, orders.freeze(outcome)
         if outcome.plan is not None and outcome.plan.action != "stop":
             states.follow(self, outcome.plan)

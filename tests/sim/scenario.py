@@ -42,7 +42,7 @@ class Scenario:
 
     @property
     def client_timeout_ms(self) -> int:
-        """As the edge has it."""
+        """As the real agent has it."""
         return max(500, min(2_000, self.timeout_ms * 2 // 5))
 
     @property

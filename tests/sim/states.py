@@ -343,7 +343,7 @@ class States:
     def assign(self, process: Process, plan: Plan, slot: int) -> None:
         by_node = {}
         for other in self.world.living():
-            if other.agent.ledger.registered and other.round_epoch == process.round_epoch:
+            if other.agent.cache.registered and other.round_epoch == process.round_epoch:
                 by_node[other.node_id] = self.vault(other)
         self.vault(process).assign(plan, slot, by_node)
 

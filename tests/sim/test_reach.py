@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from lmres.rendezvous.protocol.records import Parted
+from lmres.rendezvous.protocol.records import PeerLoss
 from tests.sim.run import run_seed
 from tests.sim.world import World
 
@@ -34,7 +34,7 @@ def sights(world: World) -> set[str]:
     for gone in world.oracle.gone:
         if gone.how == "lost":
             found.add(f"lost by {min(len(gone.witnesses), 2)} witnesses" if gone.witnesses else "lost by its lease")
-    found |= {f"connections {'back' if p.back else 'broke'}" for p in world.oracle.of_kind(Parted)}
+    found |= {f"connections {'back' if p.back else 'broke'}" for p in world.oracle.of_kind(PeerLoss)}
     if world.looks.withdrawn:
         found.add("alarm withdrawn")
     for plan in world.oracle.plans.values():
@@ -62,7 +62,7 @@ def sights(world: World) -> set[str]:
             found.add("name taken over")
         if "agents at most" in process.end_reason:
             found.add("too many")
-    found |= {f"etcd: {sight}" for sight in world.cluster.sights}
+    found |= {f"etcd: {observation}" for observation in world.cluster.sights}
     if world.oracle.epoch > 1:
         found.add("wiped")
     if any(f.outcome == "succeeded" for f in world.oracle.finished):

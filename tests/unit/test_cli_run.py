@@ -40,7 +40,6 @@ from lmres.rendezvous.protocol.records import (
     Formed,
     Gone,
     Hold,
-    Keeping,
     Keys,
     LastOutput,
     Lease,
@@ -50,6 +49,7 @@ from lmres.rendezvous.protocol.records import (
     Refused,
     RunConfig,
     StopRequest,
+    VaultSummary,
 )
 from lmres.store.api import Put, Txn, TxnResult
 from tests.memory_store import MemoryStore
@@ -285,7 +285,7 @@ def test_usage_errors_are_one_json_value_too(capsys: Captured) -> None:
 def test_status_shows_the_cost_of_protection_and_why_it_exceeds_the_budget() -> None:
     run = Run("a", "b", policy='{"checkpoint": {"interval_steps": "auto", "overhead_budget": 0.01}}')
     for node, captures in (("a", 0.004), ("b", 0.02)):
-        keeping = Keeping(
+        keeping = VaultSummary(
             memory_bytes=1,
             memory_limit_bytes=2,
             safe_step=1,
@@ -355,7 +355,7 @@ def test_status_names_agents_that_could_not_join_until_they_have() -> None:
 
 def test_status_shows_only_states_that_are_there() -> None:
     run = Run("a", "b", "c")
-    nothing = Keeping(memory_bytes=0, memory_limit_bytes=2, safe_step=None, copies=2, copies_wanted=2)
+    nothing = VaultSummary(memory_bytes=0, memory_limit_bytes=2, safe_step=None, copies=2, copies_wanted=2)
     for node in "abc":
         run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=nothing))
     run.put(KEYS.of(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))

@@ -22,7 +22,7 @@ from lmres.quorum.membership.heartbeat import is_alive
 from lmres.rendezvous.options import encode_run_id
 from lmres.rendezvous.protocol.admission import config_difference
 from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.records import Door, Keys, RunConfig
+from lmres.rendezvous.protocol.records import Keys, RegistrationFence, RunConfig
 from lmres.store.api import MAX_TXN_OPS, Compare, DeletePrefix, Get, Op, Put, Store, Txn
 
 log = logging.getLogger("lmres")
@@ -58,7 +58,7 @@ class EarlierJob:
     def look(self) -> bool:
         """Return whether this agent may join now. Raises ConfigError if it is refused, and StoreError."""
         before, self._revision = self._revision, None  # while the store fails, no job can send heartbeats
-        names = self._keys.quorum_agents, self._keys.of(RunConfig), self._keys.of(Door)
+        names = self._keys.quorum_agents, self._keys.of(RunConfig), self._keys.of(RegistrationFence)
         found = self._store.transact(Txn(success=tuple(Get(key=key) for key in names)), timeout_ms=_REQUEST_MS).reads
         unchanged = tuple(
             Compare(key=key, mod_revision=entries[0].mod_revision if entries else 0)

@@ -67,12 +67,12 @@ class QuorumHandler(LmresHandler):
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         super().__init__(options, policy, extensions)
-        self._life = ""
+        self._incarnation = ""
         self._leaving = threading.Lock()
 
     def _started(self) -> AgentNode:
         if self._node is None:
-            if not self._life:
+            if not self._incarnation:
                 self._join_agents()
             try:
                 self._take_place()
@@ -142,10 +142,10 @@ class QuorumHandler(LmresHandler):
         node, options, policy = self._pending, self._options, self._policy
         assert node is not None and policy is not None
         check_nodes(options, policy.quorum)
-        self._life = uuid.uuid4().hex
+        self._incarnation = uuid.uuid4().hex
         found = self._store = connect(
             options,
-            client_id=self._life,
+            client_id=self._incarnation,
             state_dir=node.state_dir,
             heartbeat_timeout_s=policy.heartbeat.timeout_s,
         )
@@ -154,7 +154,7 @@ class QuorumHandler(LmresHandler):
         # Before the heartbeat starts: it may get the port of a dead agent, which would then seem to live.
         EarlierJob(found.store, options.run_id, config, self._replicas).wait(options.read_timeout_s)
         heartbeat = Heartbeat(found.address, options.ports).address
-        me = EpochMember(slot=-1, life=self._life, pulses=(heartbeat,), node_id=node.node_id)
+        me = EpochMember(slot=-1, life=self._incarnation, pulses=(heartbeat,), node_id=node.node_id)
         keys = Keys(run=options.run_key)
         self._root = keys.quorum
         self._agents = AgentList(
@@ -250,7 +250,7 @@ class QuorumHandler(LmresHandler):
         """Return the place that this agent gets, once it has one and is not drained."""
         size, reason = self._places, ""
         while True:
-            index, drained = epoch.index(self._life), epoch.drained.get(node.node_id)
+            index, drained = epoch.index(self._incarnation), epoch.drained.get(node.node_id)
             if epoch.is_last:
                 why = f"stopped by the operator: {epoch.stopped}" if epoch.stopped else "the training is complete"
                 node.events.emit("run_finished", 0, outcome="failed" if epoch.stopped else "succeeded", reason=why)
@@ -278,7 +278,7 @@ class QuorumHandler(LmresHandler):
         while True:
             self._others = epoch = self._agents.next(self._others.number)
             node = self._node
-            if epoch.index(self._life) is None:
+            if epoch.index(self._incarnation) is None:
                 if node is not None and not node.is_closed:
                     node.fail(LmresError("the other agents have removed this one, because it did not answer them"))
                 return

@@ -2,7 +2,7 @@
 
 With ``tcp``, exactly one agent can bind the endpoint's port, and it starts the store process. All others connect, and
 wait until the store answers. With ``etcd``, the hosts of the endpoints start its members if there are none
-(``etcd_upkeep``). If another program answers at the endpoint, that is a configuration error.
+(``lmres.store.etcd.embedded``). If another program answers at the endpoint, that is a configuration error.
 """
 
 from __future__ import annotations

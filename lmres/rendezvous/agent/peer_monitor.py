@@ -1,10 +1,10 @@
-"""Keep connections to the neighbours in the ring, to learn at once that an agent has died (``parting.py``).
+"""Keep connections to the neighbours in the ring, to learn at once that an agent has died (``peer_loss.py``).
 
 Each side greets the other with its run, node and incarnation. The caller adds the incarnation that it expects. After
 that the connection is silent until one side sends ``bye``, which says that its end is no failure.
 
 If a connection breaks without a goodbye, the peer is called again. If it answers, it is alive and the new connection
-replaces the old one. If it does not, the next round publishes ``Parted``, and withdraws it when the peer is heard
+replaces the old one. If it does not, the next round publishes ``PeerLoss``, and withdraws it when the peer is heard
 again. So only a peer that was connected before can be reported: an address that was never reached proves nothing.
 
 Each connection has its own task, in one thread. Without a listener, or if this thread fails, the agent continues, and
@@ -28,7 +28,7 @@ from typing import Any
 from lmres.errors import NotTrusted, RecordError
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
-from lmres.rendezvous.protocol.records import Member, Parted
+from lmres.rendezvous.protocol.records import Member, PeerLoss
 from lmres.system.auth import ANSWER_BYTES, CHALLENGE_BYTES, NEIGHBOUR, PROOF_BYTES, Challenge, ChallengeAnswer, Secret
 from lmres.system.listen import ANY, Ports, listen_on
 
@@ -85,7 +85,7 @@ class _Neighbour:
     incarnation: str
     wanted: bool = False
     how: Break | None = None
-    parted: Parted | None = None
+    parted: PeerLoss | None = None
     caller: asyncio.Task[None] | None = None
     accepted: set[asyncio.Task[None]] = field(default_factory=set)
     hurry: asyncio.Event = field(default_factory=asyncio.Event)
@@ -112,7 +112,7 @@ class PeerMonitor:
     ) -> None:
         """``secret``: that of the run. Peers that do not know it are not heard."""
         self._run, self._poke, self._secret = run, poke, secret
-        self.parted: tuple[Parted, ...] = ()
+        self.parted: tuple[PeerLoss, ...] = ()
         self.connected: frozenset[str] = frozenset()
         self._listener: socket.socket | None = None
         try:
@@ -297,7 +297,7 @@ class PeerMonitor:
         is_reported = peer.parted is not None and not peer.parted.back
         if how is not None and not is_reported and speaks_of_death(how, answer):
             self._breaks += 1
-            peer.parted = Parted(
+            peer.parted = PeerLoss(
                 node_id=peer.node_id,
                 incarnation=peer.incarnation,
                 by="",

@@ -50,8 +50,18 @@ from lmres.rendezvous.protocol.planner.preemption import WRITE_SHARE, Notice, he
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import sickness
 from lmres.rendezvous.protocol.records import Declined, Lease, Member, ProgramImports
-from lmres.rendezvous.protocol.rounds import End, Inputs, Leave, Look, Order, Outcome, Pause, ShowSuccess, StopWorkers
-from lmres.rendezvous.protocol.vault_orders import VaultScene, scene_of
+from lmres.rendezvous.protocol.rounds import (
+    End,
+    Inputs,
+    InspectWorkers,
+    Leave,
+    Order,
+    Outcome,
+    Pause,
+    ShowSuccess,
+    StopWorkers,
+)
+from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
 from lmres.rendezvous.workers.fork_server import ForkServer
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.warm_fit import Launch
@@ -117,7 +127,7 @@ class Runtime:
         self._port = MasterPort(self._options.ports)
         self._restarts_left: int | None = None
         self.outcome: Outcome | None = None
-        self._scene: VaultScene | None = None  # of the outcome's plan
+        self._vault_plan: VaultPlan | None = None  # of the outcome's plan
         self._error: BaseException | None = None
         self.sickness = ""
         """In quorum mode, why a standby should replace this node now."""
@@ -264,8 +274,8 @@ class Runtime:
         """Prepare all parts for the workers of this plan. They get ``env``, the parts' variables, then ``last_env``."""
         hands_off = plan.fallback.hands_off
         if self._vault is not None:
-            assert self._scene is not None
-            self._vault.begin(self._scene)
+            assert self._vault_plan is not None
+            self._vault.begin(self._vault_plan)
             if plan.recovery_step or not hands_off:
                 env[protect.VARIABLE] = self._vault.settings(plan).encode()
         if not hands_off:
@@ -451,11 +461,11 @@ class Runtime:
         self._report_declined()
         if self._vault is not None:
             config = self._agent.view.config
-            if config is not None and self._agent.ledger.registered:
+            if config is not None and self._agent.cache.registered:
                 self._vault.confirm(config.token)
             if outcome.plan is not None:
-                self._scene = scene_of(outcome.plan, outcome.slot, self._agent.view)
-                self._vault.follow(self._scene)
+                self._vault_plan = vault_plan_of(outcome.plan, outcome.slot, self._agent.view)
+                self._vault.follow(self._vault_plan)
         self._detectors.follow(outcome)
         self._peers.follow(self._agent.me, self._agent.view.live_members())
         self._reporter.report(outcome, self.workers, self._vault.keeping if self._vault is not None else None)
@@ -524,7 +534,7 @@ class Runtime:
                 self.workers.show_success()
             case Pause():
                 self.workers.pause(order.step, generation=order.generation, ahead=order.ahead)
-            case Look():
+            case InspectWorkers():
                 self._detectors.look(order.generation)
             case _ if self._vault is not None:
                 self._vault.carry_out(order)

@@ -37,7 +37,7 @@ class StoreWatch:
     def follow(self, agent: Agent) -> None:
         """Note what the agent has read. Call it after each round."""
         with self._read:
-            self._observes = not agent.ledger.registered or agent.ledger.observer_index() is not None
+            self._observes = not agent.cache.registered or agent.cache.observer_index() is not None
             self._members, self._revision = len(agent.view.live_members()), agent.view.revision
             self._read.notify_all()
 

@@ -3,7 +3,7 @@
 The control thread only queues orders. One thread carries them out in order, since each may have to wait for the vault.
 The vault identifies a generation by the plan's ``origin``, which also marks the snapshots captured in it.
 
-A vault that has died is replaced while training continues (``upkeep.py``). The new vault gets the same orders, the
+A vault that has died is replaced during training (``vault_supervisor.py``). The new vault gets the same orders, the
 workers reconnect to it, and the other nodes read its port from the store (``follow``).
 """
 
@@ -28,9 +28,9 @@ from lmres.gemini.protocol.messages import Prepare
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.vault_supervisor import VaultSupervisor, aside_directories, durable_directory, replays
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Keeping, Saved
+from lmres.rendezvous.protocol.records import Saved, VaultSummary
 from lmres.rendezvous.protocol.rounds import Freeze, Order, Save, Thaw
-from lmres.rendezvous.protocol.vault_orders import VaultScene, assignment, preparation, setting_aside
+from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
 from lmres.scout.consensus import ranks
 
 log = logging.getLogger("lmres")
@@ -55,22 +55,22 @@ class VaultController:
     ) -> None:
         self._context = context
         self._on_event = on_event
-        self._upkeep = VaultSupervisor(
+        self._supervisor = VaultSupervisor(
             context, on_event=self._on_vault_event, on_gone=self._on_vault_death, why_killed=why_killed
         )
         self._reported: Holdings | None = None
         self._reported_vault: Vault | None = None
         self._had_state = False  # whether any vault of this agent has held a state
         self._problem = ""
-        self.keeping: Keeping | None = None
+        self.keeping: VaultSummary | None = None
         """Status for ``lmres status``, a few seconds old at most."""
         self._token = ""
         self._frozen = -1
         self._thaw_since_s: float | None = None
         self._newest = 0
         """The generation of the newest plan."""
-        self._scene: VaultScene | None = None
-        """The newest scene of the plan for which the vault keeps states."""
+        self._vault_plan: VaultPlan | None = None
+        """The newest view of the plan for which the vault keeps states."""
         self._order: Prepare | None = None
         self._prepared: tuple[int, Vault | None] = (0, None)
         self._save_order: Save | None = None
@@ -111,7 +111,7 @@ class VaultController:
             self._frozen = generation
             self._orders.put(lambda: self._freeze(generation))
 
-    def follow(self, scene: VaultScene) -> None:
+    def follow(self, vault_plan: VaultPlan) -> None:
         """Prepare the vault for a new plan, or update it after a change of nodes. Called after each round.
 
         For a new plan the vault fetches the state while the old workers are being stopped, and a standby starts to keep
@@ -119,53 +119,55 @@ class VaultController:
         nodes hold copies now. A frozen vault is not updated, because the snapshots that it has reported must not
         change.
         """
-        generation = scene.plan.generation
+        generation = vault_plan.plan.generation
         if generation > self._newest:
             was_there, self._newest = self._newest > 0 or generation == 1, generation
-            if was_there and scene.plan.set_aside is not None:
-                self._orders.put(lambda: self._set_aside(scene))
-            if scene.plan.action != "stop":
-                self._orders.put(lambda: self._prepare(scene))
-                if scene.slot is None:
-                    self._keep(scene)
-        before = self._scene
+            if was_there and vault_plan.plan.set_aside is not None:
+                self._orders.put(lambda: self._set_aside(vault_plan))
+            if vault_plan.plan.action != "stop":
+                self._orders.put(lambda: self._prepare(vault_plan))
+                if vault_plan.slot is None:
+                    self._keep(vault_plan)
+        before = self._vault_plan
         if before is None or before.plan.generation != generation:
             return  # the plan's workers are not started yet
-        self._scene = scene
-        if self._frozen != generation and scene.places != before.places:
-            self._orders.put(lambda: self._reassign(scene))
+        self._vault_plan = vault_plan
+        if self._frozen != generation and vault_plan.places != before.places:
+            self._orders.put(lambda: self._reassign(vault_plan))
 
-    def begin(self, scene: VaultScene) -> None:
+    def begin(self, vault_plan: VaultPlan) -> None:
         """Keep what the workers of this plan capture. Called just before they start."""
-        self.follow(scene)
+        self.follow(vault_plan)
         self._frozen, self._reported = -1, None
-        self._keep(scene)
+        self._keep(vault_plan)
 
-    def _keep(self, scene: VaultScene) -> None:
-        self._scene = scene
-        self._orders.put(lambda: self._assign(scene))
+    def _keep(self, vault_plan: VaultPlan) -> None:
+        self._vault_plan = vault_plan
+        self._orders.put(lambda: self._assign(vault_plan))
 
     def thaw(self) -> None:
         """Let a frozen vault keep new states again, because no plan followed.
 
         Called after each round. It acts only after ``THAW_S`` seconds without a new request to freeze.
         """
-        scene = self._scene
-        if scene is None or not self._frozen == self._newest == scene.plan.generation:
+        vault_plan = self._vault_plan
+        if vault_plan is None or not self._frozen == self._newest == vault_plan.plan.generation:
             self._thaw_since_s = None
             return
         now_s = time.monotonic()
         if self._thaw_since_s is None:
             self._thaw_since_s = now_s
         elif now_s - self._thaw_since_s >= THAW_S:
-            log.info("no new plan was needed: the vault keeps new states again in generation %d", scene.plan.generation)
+            log.info(
+                "no new plan was needed: the vault keeps new states again in generation %d", vault_plan.plan.generation
+            )
             self._frozen, self._reported, self._thaw_since_s = -1, None, None
-            self._keep(scene)
+            self._keep(vault_plan)
 
     def squeeze(self) -> None:
         """Lower the memory limit of the vault, because the kernel killed a process of this node to free memory."""
-        self._upkeep.squeeze()
-        self._orders.put(self._upkeep.limit)
+        self._supervisor.squeeze()
+        self._orders.put(self._supervisor.limit)
 
     def carry_out(self, order: Order) -> None:
         match order:
@@ -213,14 +215,14 @@ class VaultController:
             self._thread.join(HURRY_S if hurry else CLOSE_S)
         if not hurry:
             self._await_rescue()
-        self._upkeep.end(HURRY_S if hurry else END_S)
+        self._supervisor.end(HURRY_S if hurry else END_S)
         with contextlib.suppress(OSError):  # a vault that was killed has not removed it
             (self._context.state_dir / SOCKET_NAME).unlink()
 
     def _await_rescue(self) -> None:
         """Wait, for a limited time, while the vault writes a state that is set aside."""
         began_s, places = time.monotonic(), len(aside_directories(self._context.policy, ""))
-        while (status := self._upkeep.ask()) is not None and status["is_rescuing"]:
+        while (status := self._supervisor.ask()) is not None and status["is_rescuing"]:
             if time.monotonic() - began_s > places * write_limit_s(status["memory_bytes"]):
                 log.warning("the last state was not written to files in time, and is lost")
                 return
@@ -245,8 +247,8 @@ class VaultController:
 
     def _next_check_in_s(self) -> float:
         """Return how long to wait for an order before the next check of the vault."""
-        if self._upkeep.vault is None:
-            return min(self._upkeep.due_in_s or STATUS_EVERY_S, STATUS_EVERY_S)
+        if self._supervisor.vault is None:
+            return min(self._supervisor.due_in_s or STATUS_EVERY_S, STATUS_EVERY_S)
         return STATUS_EVERY_S
 
     def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
@@ -272,26 +274,26 @@ class VaultController:
 
     def _start(self) -> None:
         """Start a vault if it is time to, and give it the orders of the last one."""
-        if self._upkeep.due_in_s > 0:
+        if self._supervisor.due_in_s > 0:
             return
-        scene = self._scene
-        if self._frozen >= 0 and (scene is None or self._frozen == scene.plan.generation):
+        vault_plan = self._vault_plan
+        if self._frozen >= 0 and (vault_plan is None or self._frozen == vault_plan.plan.generation):
             self._freeze(self._frozen)  # a plan is coming: report that the snapshots are lost
             return
         try:
-            self._upkeep.living()
+            self._supervisor.living()
         except VaultError as error:
-            self._upkeep.has_none(error)
+            self._supervisor.has_none(error)
             return
-        if scene is not None:
-            self._assign(scene)
+        if vault_plan is not None:
+            self._assign(vault_plan)
 
     def _confirm(self, token: str) -> None:
         note = self._context.state_dir / TOKEN_NAME
         known = note.read_text() if note.exists() else ""
-        if self._upkeep.living().adopted and known != token:
-            self._upkeep.end()
-            self._upkeep.living()
+        if self._supervisor.living().adopted and known != token:
+            self._supervisor.end()
+            self._supervisor.living()
         if known == token:
             return
         draft = note.with_suffix(".new")
@@ -305,19 +307,19 @@ class VaultController:
         me = self._context.me
         holdings = Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=self._had_state)
         try:
-            vault = self._upkeep.living()
+            vault = self._supervisor.living()
             holdings = self._with_copies(holdings, vault, vault.freeze(generation))
         except LmresError as error:
             self._report_problem(str(error))
             has_files = durable_directory(self._context.policy) is not None
             unlisted = f"no vault can read the files: {error}" if has_files else ""
             holdings = replace(holdings, problem=str(error), unlisted=unlisted)
-        self._reported, self._reported_vault = holdings, self._upkeep.vault
+        self._reported, self._reported_vault = holdings, self._supervisor.vault
         self._context.poke()
 
     def _report_listed(self) -> None:
         """Complete a report that was made before the files were listed, unless a plan was made without them."""
-        before, vault = self._reported, self._upkeep.vault
+        before, vault = self._reported, self._supervisor.vault
         if (
             before is None
             or vault is None
@@ -343,15 +345,15 @@ class VaultController:
             unreadable=vault.unreadable,
         )
 
-    def _set_aside(self, scene: VaultScene) -> None:
+    def _set_aside(self, vault_plan: VaultPlan) -> None:
         context = self._context
-        directories = aside_directories(context.policy, f"{self._token[:8] or 'run'}-g{scene.plan.generation}")
+        directories = aside_directories(context.policy, f"{self._token[:8] or 'run'}-g{vault_plan.plan.generation}")
         size = context.local_world_size
-        order = setting_aside(scene, context.me.node_id, local_world_size=size, directories=directories)
+        order = setting_aside(vault_plan, context.me.node_id, local_world_size=size, directories=directories)
         if order is None:
             return
         try:
-            self._upkeep.living().set_aside(order)
+            self._supervisor.living().set_aside(order)
         except LmresError as error:
             fields = {**order.key._asdict(), "ranks": list(order.ranks), "directory": directories[0]}
             self._report_set_aside({**fields, "problem": str(error)})
@@ -373,7 +375,7 @@ class VaultController:
 
     def _save(self, order: Save) -> None:
         try:
-            vault = self._upkeep.vault
+            vault = self._supervisor.vault
             if vault is None:
                 raise VaultError("the vault is gone and its snapshots are lost")
             vault.save(order.step, order.origin, order.ranks, order.sharing)
@@ -393,48 +395,48 @@ class VaultController:
             )
             self._context.poke()
 
-    def _prepare(self, scene: VaultScene, *, on_demand: bool = False) -> None:
+    def _prepare(self, vault_plan: VaultPlan, *, on_demand: bool = False) -> None:
         """Order the vault to prepare the state that the plan restores."""
-        order = preparation(scene, local_world_size=self._context.local_world_size)
+        order = preparation(vault_plan, local_world_size=self._context.local_world_size)
         if order is None:
             return
         if self._order is not None and self._order.generation == order.generation:
             # Use the manifests of the first order: agents withdraw theirs when workers start.
             order = replace(order, manifests=self._order.manifests)
         self._order = order
-        vault = self._upkeep.living()
+        vault = self._supervisor.living()
         vault.prepare(replace(order, on_demand=on_demand))
-        self._prepared = (scene.plan.generation, vault)
+        self._prepared = (vault_plan.plan.generation, vault)
 
-    def _assign(self, scene: VaultScene) -> None:
+    def _assign(self, vault_plan: VaultPlan) -> None:
         """Order the vault to keep the states of this plan, with copies on the nodes that the plan allows."""
         try:
-            self._assign_to(self._upkeep.living(), scene)
+            self._assign_to(self._supervisor.living(), vault_plan)
         except VaultError:
-            if self._upkeep.vault is not None:
+            if self._supervisor.vault is not None:
                 raise
-            self._assign_to(self._upkeep.living(), scene)  # it was killed a moment ago
+            self._assign_to(self._supervisor.living(), vault_plan)  # it was killed a moment ago
 
-    def _assign_to(self, vault: Vault, scene: VaultScene) -> None:
-        generation = scene.plan.generation
+    def _assign_to(self, vault: Vault, vault_plan: VaultPlan) -> None:
+        generation = vault_plan.plan.generation
         if self._prepared != (generation, vault):  # the vault was replaced, or the order did not reach it
-            self._prepare(scene, on_demand=True)
+            self._prepare(vault_plan, on_demand=True)
         if self._first_vault[0] != generation:
             self._first_vault = (generation, vault)
         if self._reported_vault is not vault and (self._reported is None or self._reported.generation == 0):
             self._reported, self._reported_vault = self._empty_holdings(vault), vault
             self._context.poke()
         order = assignment(
-            scene,
+            vault_plan,
             self._context.me.node_id,
             local_world_size=self._context.local_world_size,
             replicas=self._context.policy.checkpoint.replicas,
         )
         vault.assign(replace(order, late=self._first_vault[1] is not vault))
 
-    def _reassign(self, scene: VaultScene) -> None:
-        if self._upkeep.vault is not None:
-            self._assign(scene)
+    def _reassign(self, vault_plan: VaultPlan) -> None:
+        if self._supervisor.vault is not None:
+            self._assign(vault_plan)
 
     def _empty_holdings(self, vault: Vault) -> Holdings:
         """Return a report without snapshots. It only informs other nodes where this vault accepts copies."""
@@ -450,16 +452,16 @@ class VaultController:
 
     def _check(self) -> None:
         """Start a vault if there is none, otherwise update ``keeping``."""
-        if self._upkeep.vault is None:
+        if self._supervisor.vault is None:
             self.keeping = None
             self._start()
             return
-        status = self._upkeep.ask()
+        status = self._supervisor.ask()
         if status is None:
             return  # ``ask`` has killed it, which leads to ``_on_vault_death``
         copies, durable, safe = status["copies"], status["durable"], status["safe"]
         newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
-        self.keeping = Keeping(
+        self.keeping = VaultSummary(
             memory_bytes=status["memory_bytes"],
             memory_limit_bytes=status["memory_limit_bytes"],
             safe_step=None if safe is None else safe[0],

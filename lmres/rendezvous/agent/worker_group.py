@@ -79,7 +79,7 @@ class WorkerGroup:
             prepare_env=bootstrap_env if context.attach else None,
             forks=forks,
         )
-        self._standstill = PauseCoordinator(context, lock=self._lock, monitor=self.monitor)
+        self._pause_coordinator = PauseCoordinator(context, lock=self._lock, monitor=self.monitor)
         self._on_error = on_error
         self._oom = OomWatch()
         self.generation = 0
@@ -115,7 +115,7 @@ class WorkerGroup:
     @property
     def paused(self) -> Paused | None:
         """The workers' answer to a request to stop at a step; None without a request."""
-        return self._standstill.paused
+        return self._pause_coordinator.paused
 
     def start(self) -> None:
         if self._forks is not None:
@@ -161,7 +161,7 @@ class WorkerGroup:
             self._muted, self._cleaned = set(), set()
             self._stopping = self._open = self._success_shown = False
             self._stopper, self._saves_end_s = None, math.inf
-            self._standstill.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
+            self._pause_coordinator.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
             # The number is set last: a thread that reads the new number must not find data of the old generation.
             self._expected = expected
             self._restored, self._origin = restored, origin
@@ -300,14 +300,14 @@ class WorkerGroup:
 
     def pause(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
         """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``PauseCoordinator``."""
-        self._standstill.request(step, generation=generation, ahead=ahead)
+        self._pause_coordinator.request(step, generation=generation, ahead=ahead)
 
     # -- reports and exits of workers ----------------------------------------------------------------------------------
 
     def _started(self, worker: WorkerProcess) -> None:
         self._context.guardian.register(worker.pid)
-        if self._standstill.requested_step is not None:
-            worker.progress.pause(self._standstill.requested_step)
+        if self._pause_coordinator.requested_step is not None:
+            worker.progress.pause(self._pause_coordinator.requested_step)
         if self._stopping:
             self.stop()  # a newer plan arrived while torch was starting this generation
         if len(self.monitor.workers(self.generation)) == self._expected:
@@ -334,9 +334,9 @@ class WorkerGroup:
                 reported.holding = True
                 self._keep_output(worker)
             case "paused" | "goes_on":
-                self._standstill.worker_answered(worker, message)
+                self._pause_coordinator.worker_answered(worker, message)
             case "protection":
-                self._standstill.protection_changed(worker, message)
+                self._pause_coordinator.protection_changed(worker, message)
             case "exception":
                 self._ban_unreadable(message)
                 self._exception(worker, message)

@@ -32,8 +32,8 @@ from lmres.rendezvous.protocol.records import (
     Formed,
     Keys,
     Member,
-    Parted,
     Paused,
+    PeerLoss,
     Ready,
 )
 from lmres.rendezvous.protocol.rounds import (
@@ -41,8 +41,8 @@ from lmres.rendezvous.protocol.rounds import (
     End,
     Freeze,
     Inputs,
+    InspectWorkers,
     Leave,
-    Look,
     MemberProgress,
     Note,
     Order,
@@ -76,12 +76,12 @@ class Agent:
     settings: AgentSettings
     new_incarnation: Callable[[], str]
     process_is_dead: Callable[[Member], bool]
-    ledger: StoreCache = field(init=False)
+    cache: StoreCache = field(init=False)
     joining: Joining = field(init=False)
-    partings: PeerLossTracker = field(init=False)
-    departure: PreemptionState = field(init=False)
+    peer_losses: PeerLossTracker = field(init=False)
+    preemption: PreemptionState = field(init=False)
     timing: Timing = field(init=False)
-    teller: EventDeriver = field(init=False)
+    event_deriver: EventDeriver = field(init=False)
     end: End | None = None
     reason: str = "joining"
     _orders: list[Order] = field(default_factory=list)
@@ -98,13 +98,13 @@ class Agent:
     def __post_init__(self) -> None:
         config = self.settings.config
         leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
-        self.ledger = StoreCache(keys=self.settings.keys, me=self.settings.me, leases=leases)
-        self.partings = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
-        self.departure = PreemptionState(ledger=self.ledger)
-        self.timing = Timing(settings=self.settings, ledger=self.ledger)
-        self.teller = EventDeriver(watched=self.settings.watched)
+        self.cache = StoreCache(keys=self.settings.keys, me=self.settings.me, leases=leases)
+        self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
+        self.preemption = PreemptionState(cache=self.cache)
+        self.timing = Timing(settings=self.settings, cache=self.cache)
+        self.event_deriver = EventDeriver(watched=self.settings.watched)
         self.joining = Joining(
-            ledger=self.ledger,
+            cache=self.cache,
             config=config,
             new_incarnation=self.new_incarnation,
             process_is_dead=self.process_is_dead,
@@ -116,11 +116,11 @@ class Agent:
 
     @property
     def view(self) -> View:
-        return self.ledger.view
+        return self.cache.view
 
     @property
     def me(self) -> Member:
-        return self.ledger.me
+        return self.cache.me
 
     # -- the round ----------------------------------------------------------------------------------------------------
 
@@ -143,39 +143,39 @@ class Agent:
         return self._outcome(inputs)
 
     def _work(self, inputs: Inputs) -> Requests:
-        ledger = self.ledger
-        yield from ledger.refresh(inputs)
+        cache = self.cache
+        yield from cache.refresh(inputs)
         self.timing.mark_evidence(inputs.now_ms)
-        if ledger.registered and self.view.gone(self.me.node_id) is not None:
-            ledger.registered = False
-        if not ledger.registered and inputs.notice is not None:
+        if cache.registered and self.view.gone(self.me.node_id) is not None:
+            cache.registered = False
+        if not cache.registered and inputs.notice is not None:
             self._finish(ExitCode.TRAINING_FAILED, inputs.notice.reason)
-        elif not ledger.registered:
+        elif not cache.registered:
             yield from self._join(inputs)
-        if self.end is None and ledger.registered:
-            yield from self.departure.tell(inputs, self._slot())
+        if self.end is None and cache.registered:
+            yield from self.preemption.tell(inputs, self._slot())
             yield from self._report(inputs)
             yield from self._take_back_pause(inputs)
-            yield from self.ledger.restore_lasting()
+            yield from self.cache.restore_lasting()
             yield from self._declare_lost(inputs)
             yield from self._advance(inputs)
             yield from self._report_holdings(inputs)
             yield from self._decide(inputs)
             self._follow(inputs)
             if self.joining.is_admitted:
-                self.teller.read(self.view)
+                self.event_deriver.read(self.view)
             yield from self._forget_old()
 
     def _join(self, inputs: Inputs) -> Requests:
         yield from self.joining.attempt(inputs)
         self.reason = self.joining.reason
         self.end = self.end or self.joining.end
-        if self.ledger.registered:
+        if self.cache.registered:
             fields = {"address": self.me.address, "reason": "registered"}
-            self.teller.add(Note(event="agent_joined", fields=fields))
+            self.event_deriver.add(Note(event="agent_joined", fields=fields))
 
     def _displaced(self) -> None:
-        self.ledger.registered = False
+        self.cache.registered = False
         member = self.view.member(self.me.node_id)
         if member is None or member.incarnation == self.me.incarnation:
             self._finish(ExitCode.INFRASTRUCTURE_LOST, "the store has lost this agent's registration")
@@ -193,10 +193,10 @@ class Agent:
             is_void = generation != newest
             if PLACES[type(fact)].is_lasting:
                 is_void = generation <= max(newest - KEPT_GENERATIONS, self._forgotten)
-            if isinstance(fact, Parted):
-                has_report = self.view.get(Parted, fact.node_id, self.me.node_id) is not None
+            if isinstance(fact, PeerLoss):
+                has_report = self.view.get(PeerLoss, fact.node_id, self.me.node_id) is not None
                 is_void = not self.view.is_live(fact.node_id, fact.incarnation) or (fact.back and not has_report)
-            if not is_void and not (yield from self.ledger.publish(self.ledger.signed(fact))):
+            if not is_void and not (yield from self.cache.publish(self.cache.signed(fact))):
                 return
 
     def _take_back_pause(self, inputs: Inputs) -> Requests:
@@ -208,7 +208,7 @@ class Agent:
         if known is None or known.problem or known.incarnation != self.me.incarnation:
             return
         if not any(isinstance(fact, Paused) for fact in inputs.facts):
-            yield from self.ledger.publish(replace(known, reach=0, step=None))
+            yield from self.cache.publish(replace(known, reach=0, step=None))
 
     def _report_holdings(self, inputs: Inputs) -> Requests:
         """Publish what the vault held when it was frozen in this generation.
@@ -223,19 +223,19 @@ class Agent:
         if held is None:
             yield from self._take_back_holdings(inputs, generation)
             return
-        record = self.ledger.signed(held)
+        record = self.cache.signed(held)
         if held.generation != generation:
             where = replace(record, generation=0, copies=())
             if held.port and not self._is_known_to_be(where):
-                yield from self.ledger.publish(where)
+                yield from self.cache.publish(where)
             return
         formed = self.view.revision_of(Formed, generation)
         if self.view.holds(record) and self.view.revision_of(Holdings, self.me.node_id) > formed:
             return
         if formed and self._asked_freeze != generation:
             return
-        unformed = self.ledger.unchanged(self.keys.of(Formed, generation))
-        yield from self.ledger.write(self.ledger.put(record), compares=(unformed,))
+        unformed = self.cache.unchanged(self.keys.of(Formed, generation))
+        yield from self.cache.write(self.cache.put(record), compares=(unformed,))
 
     def _is_known_to_be(self, where: Holdings) -> bool:
         """Return whether the store already has this address of the node's vault."""
@@ -249,18 +249,18 @@ class Agent:
         if known is None or known.incarnation != self.me.incarnation or known.generation != generation:
             return
         if generation and inputs.workers_generation == generation:
-            yield from self.ledger.publish(replace(known, generation=0, copies=()))
+            yield from self.cache.publish(replace(known, generation=0, copies=()))
 
     def _declare_lost(self, inputs: Inputs) -> Requests:
-        leases, now_ms = self.ledger.leases, inputs.now_ms
-        self.partings.observe(self.view, leases, now_ms)
-        for member in self.ledger.watched():
+        leases, now_ms = self.cache.leases, inputs.now_ms
+        self.peer_losses.observe(self.view, leases, now_ms)
+        for member in self.cache.watched():
             if leases.is_over(member.node_id, now_ms):
-                yield from self.ledger.give_up_silent(member, now_ms)
+                yield from self.cache.give_up_silent(member, now_ms)
                 continue
-            found = self.partings.find(self.view, leases, member, now_ms)
+            found = self.peer_losses.find(self.view, leases, member, now_ms)
             if found is not None:
-                yield from self.ledger.give_up(member, found.reason, quiet_ms=found.quiet_ms, witnesses=found.witnesses)
+                yield from self.cache.give_up(member, found.reason, quiet_ms=found.quiet_ms, witnesses=found.witnesses)
         yield from self.joining.leave_if_too_many()
         self.end = self.end or self.joining.end
 
@@ -268,7 +268,7 @@ class Agent:
 
     def _slot(self) -> int | None:
         head = self.view.head()
-        if head is None or head.action == "stop" or not self.ledger.registered:
+        if head is None or head.action == "stop" or not self.cache.registered:
             return None
         return head.slot_of(self.me.node_id, self.me.incarnation)
 
@@ -287,11 +287,11 @@ class Agent:
                 master_port=inputs.master_port,
                 restarts_left=inputs.restarts_left,
             )
-            yield from self.ledger.publish(ready)
+            yield from self.cache.publish(ready)
         if slot == 0 and self.view.formed(generation) is None:
             yield from self._say_formed(head)
         if inputs.succeeded == generation:
-            yield from self.ledger.publish(Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation))
+            yield from self.cache.publish(Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation))
 
     def _say_formed(self, head: Plan) -> Requests:
         ready = self.view.by_node(Ready, head.generation)
@@ -299,7 +299,7 @@ class Agent:
             return
         first = ready[head.active[0].node_id]
         formed = Formed(generation=head.generation, master_address=first.address, master_port=first.master_port)
-        yield from self.ledger.create(self.keys.of_record(formed), encode(formed))
+        yield from self.cache.create(self.keys.of_record(formed), encode(formed))
 
     def _forget_old(self) -> Requests:
         """Forget the details of old generations when a group has formed. Observers delete them from the store, too."""
@@ -311,7 +311,7 @@ class Agent:
             is_too_long = length > KEPT_LENGTH and generation < newest
             if is_too_long or generation <= newest - KEPT_GENERATIONS:
                 self._forgotten = max(self._forgotten, generation)
-                yield from self.ledger.forget(generation, for_all=self.ledger.observer_index() is not None)
+                yield from self.cache.forget(generation, for_all=self.cache.observer_index() is not None)
         self._tidied = newest
 
     # -- deciding -----------------------------------------------------------------------------------------------------
@@ -328,7 +328,7 @@ class Agent:
         self._going = decision.going if isinstance(decision, Wait) else ()
         if isinstance(decision, Wait) and decision.abandoned:
             self.timing.note_abandoned(decision.abandoned, now_ms)
-        if self.ledger.observer_index() is None:
+        if self.cache.observer_index() is None:
             return
         match decision:
             case Wait():
@@ -337,22 +337,22 @@ class Agent:
                 if decision.declined is not None:
                     next_plan = (self.keys.of(Plan, self.view.generation + 1),)
                     key = self.keys.of_record(decision.declined)
-                    yield from self.ledger.create(key, encode(decision.declined), unless_changed=next_plan)
+                    yield from self.cache.create(key, encode(decision.declined), unless_changed=next_plan)
                 if self.timing.note_wait(decision, now_ms):
                     self._finish(ExitCode.INFRASTRUCTURE_LOST, f"no group within join_timeout: {decision.reason}")
             case Commit():
                 self.reason = f"deciding: {decision.plan.reason}"
-                if self._settled(decision, now_ms):
+                if self._schedule_commit(decision, now_ms):
                     key = self.keys.of_record(decision.plan)
                     over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
-                    yield from self.ledger.create(key, encode(decision.plan), unless_changed=over)
+                    yield from self.cache.create(key, encode(decision.plan), unless_changed=over)
             case Finish():
                 next_plan = (self.keys.of(Plan, self.view.generation + 1),)
                 key = self.keys.of_record(decision.record)
-                yield from self.ledger.create(key, encode(decision.record), unless_changed=next_plan)
+                yield from self.cache.create(key, encode(decision.record), unless_changed=next_plan)
 
     def _observed(self, inputs: Inputs) -> Observed:
-        leaving = self.departure.notices.phase(self.view, self.view.head(), inputs.now_ms)
+        leaving = self.preemption.notices.phase(self.view, self.view.head(), inputs.now_ms)
         return self.timing.observed(inputs.now_ms, leaving)
 
     def _order(self, decision: Decision, now_ms: int) -> None:
@@ -362,8 +362,8 @@ class Agent:
         self._asked_freeze = generation if is_frozen else None
         self._orders.append(Freeze(generation=generation) if is_frozen else Thaw())
         asked = decision.unseen if isinstance(decision, Wait) else ()
-        if self.timing.must_look(asked, now_ms):
-            self._orders.append(Look(generation=generation))
+        if self.timing.note_asked(asked, now_ms):
+            self._orders.append(InspectWorkers(generation=generation))
         if head is not None:
             is_paused = not isinstance(decision, Finish) and decision.pause
             self.timing.note_pause(now_ms, wanted=is_paused)
@@ -371,8 +371,8 @@ class Agent:
             step = target(self.view, head) if is_paused else ahead
             self._orders.append(Pause(generation=generation, step=step, ahead=ahead is not None))
 
-    def _settled(self, decision: Commit, now_ms: int) -> bool:
-        """Return whether it is time to commit the plan."""
+    def _schedule_commit(self, decision: Commit, now_ms: int) -> bool:
+        """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""
         left_ms = self.timing.left_ms(decision, now_ms)
         self._due_ms = max(1, left_ms)
         return left_ms <= 0
@@ -388,8 +388,8 @@ class Agent:
         me, quarantine, dismissed = self.me.node_id, self._quarantine(), None
         if self._slot() is None:
             dismissed = next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None)
-        self.end = self.end or self.departure.follow(inputs, self._slot(), self._going)
-        self.reason = self.departure.reason or self.reason
+        self.end = self.end or self.preemption.follow(inputs, self._slot(), self._going)
+        self.reason = self.preemption.reason or self.reason
         if self.end is not None or run_is_over(self.view):
             return
         if dismissed is not None:
@@ -409,10 +409,10 @@ class Agent:
         """Leave the run. The last agent deletes the records of the run."""
         if not self._left:
             yield from self.joining.settle(inputs)
-            if self.ledger.registered:
-                yield from self.ledger.resign("left", leave.reason, planned=leave.planned)
+            if self.cache.registered:
+                yield from self.cache.resign("left", leave.reason, planned=leave.planned)
             if self.joining.tried and not self.view.live_members() and not self.view.unreadable_members():
-                yield from self.ledger.clear()
+                yield from self.cache.clear()
             self._left = True
         self._finish(ExitCode.SUCCEEDED, leave.reason)
 
@@ -424,27 +424,27 @@ class Agent:
             standing=self._standing(),
             waiting_for=self.end.reason if self.end is not None else self.reason,
             next_ms=self._next_ms(inputs.now_ms),
-            plan=head if self.ledger.registered else None,
+            plan=head if self.cache.registered else None,
             formed=self.view.formed(head.generation) if head is not None and slot is not None else None,
             slot=slot,
             charged=slot is not None and any(self.me.node_id in p.charged for p in self._unseen_plans(inputs)),
             alert=self._alert,
             end=self.end,
             orders=(*self._orders_now(), *self._orders_for_workers(inputs)),
-            notes=self.teller.take(),
+            notes=self.event_deriver.take(),
         )
 
     def _orders_now(self) -> tuple[Order, ...]:
         """Return the orders of this round. An agent that ends only lets paused workers continue."""
         if self.end is None:
-            return (*self._orders, *([self.departure.save] if self.departure.save is not None else []))
+            return (*self._orders, *([self.preemption.save] if self.preemption.save is not None else []))
         return tuple(replace(order, step=None) for order in self._orders if isinstance(order, Pause))
 
     def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
         if self.end is not None and self.end.run_over and self.end.exit_code == 0:
             return (ShowSuccess(),)
         is_behind = inputs.workers_generation < self.view.generation
-        is_replaced = not self.ledger.registered and not self._left
+        is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:
             return (StopWorkers(generation=inputs.workers_generation, at_once=is_replaced),)
         return ()
@@ -452,7 +452,7 @@ class Agent:
     def _standing(self) -> MemberProgress:
         if self.end is not None or run_is_over(self.view):
             return "ended"
-        if not self.ledger.registered or not self.joining.is_admitted:
+        if not self.cache.registered or not self.joining.is_admitted:
             return "joining"
         if self._slot() is not None:
             return "active"
@@ -461,10 +461,10 @@ class Agent:
     def _next_ms(self, now_ms: int) -> int:
         """Return the time until the next heartbeat, the next possible expiry of a lease, or the end of a wait,
         whichever is first."""
-        leases, members = self.ledger.leases, self.ledger.watched()
+        leases, members = self.cache.leases, self.cache.watched()
         watched = [m.node_id for m in members]
         due = [self.settings.config.heartbeat_interval_ms, leases.next_expiry_ms(watched, now_ms)]
-        suspected = self.partings.next_ms(self.view, leases, members, now_ms)
+        suspected = self.peer_losses.next_ms(self.view, leases, members, now_ms)
         if suspected is not None:
             due.append(suspected)
         if self._due_ms is not None:

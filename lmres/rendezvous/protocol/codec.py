@@ -1,8 +1,8 @@
 """Convert records to JSON text and back, with strict checks.
 
-A record is a frozen dataclass. Its text is one JSON object that names its class as ``record``. Unknown fields are
-ignored, so that a newer version can add fields. A missing field without a default, a wrong type or another class raises
-RecordError. Nothing is unpickled or evaluated.
+A record is a frozen dataclass. Its text is one JSON object that names its class as ``record`` (``tag_of``).
+Unknown fields are ignored, so that a newer version can add fields. A missing field without a default, a wrong type or
+another class raises RecordError. Nothing is unpickled or evaluated.
 """
 
 from __future__ import annotations
@@ -19,22 +19,27 @@ T = TypeVar("T")
 TYPE_KEY = "record"
 
 
+def tag_of(cls: type) -> str:
+    """Return the name under which records of this class are stored: its ``TAG`` if it has one, else its name."""
+    return str(getattr(cls, "TAG", cls.__name__))
+
+
 def encode(record: object) -> str:
     """Return one line of JSON with sorted keys, so that equal records give equal text."""
     body = to_plain(record)
     assert TYPE_KEY not in body
-    body[TYPE_KEY] = type(record).__name__
+    body[TYPE_KEY] = tag_of(type(record))
     return json.dumps(body, sort_keys=True, separators=(",", ":"), allow_nan=False)
 
 
 def decode(cls: type[T], text: str) -> T:
     """Return the record. Raises RecordError if the text is not a complete record of this class."""
-    wanted = f"expected a {cls.__name__} record"
+    wanted = f"expected a {tag_of(cls)} record"
     try:
         body = _JSON.decode(text)
     except (ValueError, RecursionError) as error:
         raise RecordError(f"{wanted}, found text that is not JSON: {text[:80]!r}") from error
-    if not isinstance(body, dict) or body.get(TYPE_KEY) != cls.__name__:
+    if not isinstance(body, dict) or body.get(TYPE_KEY) != tag_of(cls):
         raise RecordError(f"{wanted}, found {text[:80]!r}")
     try:
         return msgspec.convert(body, cls)

@@ -7,11 +7,18 @@ from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
-from lmres.rendezvous.protocol.planner.hang_reports import alarmed, is_wanted, localized, sighted, unseen, witness
+from lmres.rendezvous.protocol.planner.hang_reports import (
+    alarmed,
+    is_wanted,
+    localized,
+    reported_workers,
+    unseen,
+    witness,
+)
 from lmres.rendezvous.protocol.records import Done
 from lmres.rendezvous.protocol.rounds import Note
 from lmres.rendezvous.protocol.view import View
-from lmres.scout.hangs.report import Sighting
+from lmres.scout.hangs.report import HangReport
 
 WHOLE_NODE = frozenset({"node_lost", "drain", "node_unhealthy"})
 """Causes that are reported together with their plan. Any other cause has evidence, which is reported by itself."""
@@ -27,7 +34,7 @@ def fault_note(
     generation: int,
     *,
     attributed: bool = True,
-    seen: Iterable[Sighting] = (),
+    seen: Iterable[HangReport] = (),
 ) -> Note:
     """Return a ``fault_detected`` event. A broken connection alone names no suspect.
 
@@ -161,9 +168,9 @@ class EventDeriver:
         for e in view.evidence(generation):
             key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
             self._once(key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=e.attributed))
-        self._read_sightings(view, generation)
+        self._read_hang_reports(view, generation)
 
-    def _read_sightings(self, view: View, generation: int) -> None:
+    def _read_hang_reports(self, view: View, generation: int) -> None:
         """Report the result of an alarm, or of ranks that failed because they called different collectives.
 
         It is reported when all agents have sent their reports, or when a plan was made.
@@ -178,7 +185,7 @@ class EventDeriver:
             return
         if alarmed(view, head) is None and found.failure_class != "collective_desync":
             return
-        blamed, seen = witness(view, head, found), sighted(view, head).values()
+        blamed, seen = witness(view, head, found), reported_workers(view, head).values()
         note = fault_note(blamed.cause, "primary", "", generation, attributed=blamed.attributed, seen=seen)
         self._once(f"seen {generation}", note)
 

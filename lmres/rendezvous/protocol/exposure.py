@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from lmres.rendezvous.protocol.records import Keeping
+from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.consensus import ranks
 
 MISSED_INTERVALS = 3
@@ -42,7 +42,7 @@ class Exposure:
     longer one. ``keeping``: the last status of the vault, which may be from the generation before.
     """
 
-    def __init__(self, *, restored_step: int, interval_steps: int, keeping: Keeping | None) -> None:
+    def __init__(self, *, restored_step: int, interval_steps: int, keeping: VaultSummary | None) -> None:
         self.reason = ""
         self._interval = interval_steps
         self._safe = keeping.safe_step if keeping is not None else None
@@ -73,7 +73,13 @@ class Exposure:
         self.reason, self._since, self._overdue_ms = "", None, 0
 
     def look(
-        self, now_ms: int, step: int | None, keeping: Keeping | None, own: Iterable[int], *, is_explained: bool = False
+        self,
+        now_ms: int,
+        step: int | None,
+        keeping: VaultSummary | None,
+        own: Iterable[int],
+        *,
+        is_explained: bool = False,
     ) -> Change | None:
         """Apply the rule. ``step``: the newest completed one, None before the first. ``own``: the ranks of this node.
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.admission import config_difference, name_in_use, too_many
 from lmres.rendezvous.protocol.planner.preemption import files_result, was_told_to_end
-from lmres.rendezvous.protocol.records import Door, Member, Refused, RunConfig
+from lmres.rendezvous.protocol.records import Member, Refused, RegistrationFence, RunConfig
 from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
@@ -33,7 +33,7 @@ class Joining:
     ``tried``: the agent has sent a registration.
     """
 
-    ledger: StoreCache
+    cache: StoreCache
     config: RunConfig
     new_incarnation: Callable[[], str]
     process_is_dead: Callable[[Member], bool]
@@ -60,21 +60,21 @@ class Joining:
         yield from self._attempt(inputs)
         end = self.end
         if end is not None and end.exit_code == ExitCode.BAD_CONFIGURATION and not end.run_over:
-            me = self.ledger.me
+            me = self.cache.me
             refused = Refused(node_id=me.node_id, host=me.host, reason=end.reason)
-            unchanged = self.ledger.unchanged(self.ledger.keys.of(RunConfig))
-            yield from self.ledger.write(self.ledger.put(refused), compares=(unchanged,))
+            unchanged = self.cache.unchanged(self.cache.keys.of(RunConfig))
+            yield from self.cache.write(self.cache.put(refused), compares=(unchanged,))
 
     def _attempt(self, inputs: Inputs) -> Requests:
-        ledger = self.ledger
+        cache = self.cache
         if inputs.workers_alive:
             self.reason = "this node was declared lost; it stops its workers before it joins again"
             return
-        problem = config_difference(self.config, ledger.view.config)
+        problem = config_difference(self.config, cache.view.config)
         if self.run and self._run_of_records() != self.run:
             self._refuse(ExitCode.INFRASTRUCTURE_LOST, "the records of the run that this agent was in are gone")
-        elif run_is_over(ledger.view):
-            over = end_of_run(ledger.view)
+        elif run_is_over(cache.view):
+            over = end_of_run(cache.view)
             if self.run:
                 self.end = over
                 return
@@ -82,11 +82,11 @@ class Joining:
             yield from self._clear_unless_held(inputs, End(exit_code=over.exit_code, reason=reason, run_over=True))
         elif problem:
             yield from self._clear_unless_held(inputs, End(exit_code=int(ExitCode.BAD_CONFIGURATION), reason=problem))
-        elif (yield from self._name_is_free(inputs)):
+        elif (yield from self._claim_name(inputs)):
             yield from self._register(inputs)
 
     def _run_of_records(self) -> int:
-        stored = self.ledger.view.stored.get(self.ledger.keys.of(RunConfig))
+        stored = self.cache.view.stored.get(self.cache.keys.of(RunConfig))
         return stored.created if stored is not None else 0
 
     def _refuse(self, code: int, reason: str) -> None:
@@ -95,87 +95,87 @@ class Joining:
     def _clear_unless_held(self, inputs: Inputs, refusal: End) -> Requests:
         """Delete the records of a run that this agent can not join, if none of its agents is alive. Otherwise refuse
         this agent."""
-        for node_id in self.ledger.view.unreadable_members():
-            if not self._is_silent(node_id, inputs):
+        for node_id in self.cache.view.unreadable_members():
+            if not self._await_silence(node_id, inputs):
                 return
         doubtful = []
-        for member in self.ledger.view.live_members():
-            if (yield from self._is_dead(member, inputs)):
+        for member in self.cache.view.live_members():
+            if (yield from self._expire_if_dead(member, inputs)):
                 continue
-            if self.moves(member) and not was_told_to_end(self.ledger.view):
+            if self._watch_heartbeat(member) and not was_told_to_end(self.cache.view):
                 self.end = refusal
                 return
             doubtful.append(member.node_id)
         if doubtful:
             self.reason = f"{refusal.reason}; waiting to see whether these nodes are alive: {', '.join(doubtful)}"
             return
-        yield from self.ledger.clear()
+        yield from self.cache.clear()
         self.reason = "cleared the records of an earlier run with this id"
 
-    def _name_is_free(self, inputs: Inputs) -> Asked:
-        ledger = self.ledger
-        member = ledger.view.member(ledger.me.node_id)
-        if ledger.me.node_id in ledger.view.unreadable_members():
-            return self._is_silent(ledger.me.node_id, inputs)
-        if member is None or ledger.view.gone(member.node_id) is not None:
+    def _claim_name(self, inputs: Inputs) -> Asked:
+        cache = self.cache
+        member = cache.view.member(cache.me.node_id)
+        if cache.me.node_id in cache.view.unreadable_members():
+            return self._await_silence(cache.me.node_id, inputs)
+        if member is None or cache.view.gone(member.node_id) is not None:
             return True
-        if member.incarnation == ledger.me.incarnation:
+        if member.incarnation == cache.me.incarnation:
             return True  # an earlier write succeeded, but its answer was lost
-        if (yield from self._is_dead(member, inputs)):
+        if (yield from self._expire_if_dead(member, inputs)):
             return True
         where = f"pid {member.pid} on host {member.host} ({member.address})"
-        if self.moves(member):
+        if self._watch_heartbeat(member):
             self._refuse(ExitCode.BAD_CONFIGURATION, name_in_use(member.node_id, where))
         self.reason = f"node_id {member.node_id!r} is registered by {where}; waiting to see whether it is alive"
         return False
 
-    def _is_silent(self, node_id: str, inputs: Inputs) -> bool:
-        """Return whether no live agent belongs to an unreadable registration. A live one would repair it with its
-        next heartbeat."""
+    def _await_silence(self, node_id: str, inputs: Inputs) -> bool:
+        """Wait for an unreadable registration, which a live agent would repair with its next heartbeat. Return whether
+        no live agent belongs to it."""
         self.reason = f"the registration of {node_id} can not be read; waiting to see whether it is alive"
-        return not self.ledger.leases.may_be_alive(node_id, inputs.now_ms)
+        return not self.cache.leases.may_be_alive(node_id, inputs.now_ms)
 
-    def moves(self, member: Member) -> bool:
-        """Return whether the member has sent a heartbeat since this agent first saw its lease."""
-        counter = self.ledger.leases.seen(member.node_id).lease.counter
+    def _watch_heartbeat(self, member: Member) -> bool:
+        """Watch the member's lease. Return whether it has sent a heartbeat since the first call."""
+        counter = self.cache.leases.seen(member.node_id).lease.counter
         return counter > self._first_counter.setdefault(member.incarnation, counter)
 
-    def _is_dead(self, member: Member, inputs: Inputs) -> Asked:
+    def _expire_if_dead(self, member: Member, inputs: Inputs) -> Asked:
         """Declare a member lost if its process has certainly ended or its lease has expired. Return whether that was
         done."""
-        ledger = self.ledger
+        cache = self.cache
         if self.process_is_dead(member):
-            return (yield from ledger.give_up(member, "its process has ended"))
-        if ledger.leases.is_over(member.node_id, inputs.now_ms):
-            return (yield from ledger.give_up_silent(member, inputs.now_ms))
+            return (yield from cache.give_up(member, "its process has ended"))
+        if cache.leases.is_over(member.node_id, inputs.now_ms):
+            return (yield from cache.give_up_silent(member, inputs.now_ms))
         return False
 
     def settle(self, inputs: Inputs) -> Requests:
         """Find out, before leaving, whether a registration that was never confirmed is in the store."""
-        ledger = self.ledger
-        if self.tried and not ledger.registered:
-            yield from ledger.refresh(inputs)
-            ledger.registered = ledger.view.is_live(ledger.me.node_id, ledger.me.incarnation)
+        cache = self.cache
+        if self.tried and not cache.registered:
+            yield from cache.refresh(inputs)
+            cache.registered = cache.view.is_live(cache.me.node_id, cache.me.incarnation)
 
     def _register(self, inputs: Inputs) -> Requests:
         """Write the registration, the first heartbeat and, for the first agent, the configuration in one
         transaction."""
-        ledger, keys = self.ledger, self.ledger.keys
-        me = ledger.me
-        known, gone = ledger.view.member(me.node_id), ledger.view.gone(me.node_id)
+        cache, keys = self.cache, self.cache.keys
+        me = cache.me
+        known, gone = cache.view.member(me.node_id), cache.view.gone(me.node_id)
         refused = known is not None and known.incarnation == me.incarnation and gone is not None
         if refused or me.incarnation == self._used:
-            ledger.me = me = replace(me, incarnation=self.new_incarnation())
-        door = Door(node_id=me.node_id, incarnation=me.incarnation)
-        puts = [ledger.put(me), ledger.put(door), ledger.beat(inputs)]
-        if ledger.view.config is None:
-            puts.append(ledger.put(self.config))
+            cache.me = me = replace(me, incarnation=self.new_incarnation())
+        fence = RegistrationFence(node_id=me.node_id, incarnation=me.incarnation)
+        puts = [cache.put(me), cache.put(fence), cache.beat(inputs)]
+        if cache.view.config is None:
+            puts.append(cache.put(self.config))
         self.tried = True
-        unchanged = (ledger.unchanged(keys.of(Member, me.node_id)), ledger.unchanged(keys.of(RunConfig)))
-        yield from ledger.write(*puts, compares=(*unchanged, *ledger.no_other_mode()))
-        registered = ledger.view.member(me.node_id)
-        if registered is not None and registered.incarnation == me.incarnation and ledger.view.gone(me.node_id) is None:
-            ledger.registered = True
+        unchanged = (cache.unchanged(keys.of(Member, me.node_id)), cache.unchanged(keys.of(RunConfig)))
+        yield from cache.write(*puts, compares=(*unchanged, *cache.no_other_mode()))
+        registered = cache.view.member(me.node_id)
+        if registered is not None and registered.incarnation == me.incarnation and cache.view.gone(me.node_id) is None:
+            cache.registered = True
             self.run, self._used = self._run_of_records(), me.incarnation
             self._first_counter.clear()
             self._admitted = False
@@ -187,7 +187,7 @@ class Joining:
         """
         if self._admitted:
             return
-        view, me = self.ledger.view, self.ledger.me
+        view, me = self.cache.view, self.cache.me
         head = view.head()
         counted = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
         ahead: list[Member] = []
@@ -197,14 +197,14 @@ class Joining:
             ahead.append(member)
         limit = self.config.max_nodes
         active = head is not None and head.slot_of(me.node_id, me.incarnation) is not None
-        watched = {m.node_id for m in self.ledger.watched()}
-        alive = [m for m in ahead if m.node_id not in watched or self.moves(m)]
+        watched = {m.node_id for m in self.cache.watched()}
+        alive = [m for m in ahead if m.node_id not in watched or self._watch_heartbeat(m)]
         if active or len(ahead) < limit:
             self._admitted = True
         if self._admitted or len(alive) < limit:
             return
         reason = too_many(limit, (m.node_id for m in alive))
-        yield from self.ledger.resign("refused", reason, planned=False)
+        yield from self.cache.resign("refused", reason, planned=False)
         self._refuse(ExitCode.BAD_CONFIGURATION, reason)
 
 

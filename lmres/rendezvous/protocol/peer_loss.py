@@ -7,7 +7,7 @@ keeps a connection to the next two members of a ring, and the two members before
            │
            └─ without ─▶ connect again ── the peer answers ────────▶ nothing, use the new connection
                               │
-                              └─ refused, or closed and no answer ─▶ publish ``Parted``
+                              └─ refused, or closed and no answer ─▶ publish ``PeerLoss``
 
 1. *Only a closed connection counts, never silence.* A pulled cable or a stopped process is left to the lease, so that
    ``heartbeat.timeout_s`` keeps its meaning. ``speaks_of_death`` says which breaks count.
@@ -106,10 +106,10 @@ class PeerLossTracker:
 
     def observe(self, view: View, leases: LeaseTable, now_ms: int) -> None:
         """Remember when each report was first seen, without the time in which this agent could not read the store."""
-        if not self._since and not view.parted():
+        if not self._since and not view.peer_losses():
             return
         attended_ms = leases.attended_ms(now_ms)
-        standing = [revision for subject in view.parted() for revision in _standing(view, leases, subject)]
+        standing = [revision for subject in view.peer_losses() for revision in _standing(view, leases, subject)]
         self._since = {revision: self._since.get(revision, attended_ms) for revision in standing}
 
     def find(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> LostMember | None:
@@ -129,7 +129,9 @@ class PeerLossTracker:
 
     def _left_ms(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> int | None:
         notes, needed = _standing(view, leases, member.node_id), needed_witnesses(view)
-        refused = sum(noted.refused for revision, noted in view.parted().get(member.node_id, ()) if revision in notes)
+        refused = sum(
+            noted.refused for revision, noted in view.peer_losses().get(member.node_id, ()) if revision in notes
+        )
         if len(notes) < needed or not (refused >= needed or leases.heard_since_gap(member.node_id)):
             return None
         attended_ms = leases.attended_ms(now_ms)
@@ -155,4 +157,4 @@ def _standing(view: View, leases: LeaseTable, node_id: str) -> dict[int, str]:
     """Return the live witnesses whose report is newer than the member's last heartbeat, by the revision of the
     report."""
     beat = leases.seen(node_id).revision
-    return {revision: noted.by for revision, noted in view.parted().get(node_id, ()) if revision > beat}
+    return {revision: noted.by for revision, noted in view.peer_losses().get(node_id, ()) if revision > beat}

@@ -113,11 +113,12 @@ class Streak:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fallback:
-    """What a generation gives up so that the run can continue (``ladder.py``).
+    """What a generation gives up so that the run can continue (``planner/fallback.py``).
 
     - ``reason``: why no captured state is restored. The program then starts by itself, from its own newest checkpoint
       if it loads one. Empty: no state was given up.
-    - ``begins_again``: nothing is restored although the run had made ``steps_made`` steps (0 if not known).
+    - ``begins_again``: nothing is restored although the run had made ``steps_made`` steps (0 if not known). Unlike
+      ``Plan.steps_made``, this count is 0 in a plan that restores a state: it is the count of steps made again.
     - ``direct``: the workers restore the state at the first training forward and do not repeat the loop.
     - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
     - ``failures``: how often the way back has failed in a row.

@@ -13,7 +13,7 @@ from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
 from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, unsaved
-from lmres.rendezvous.protocol.records import Leaving, Paused
+from lmres.rendezvous.protocol.records import Paused, PreemptionNotice
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
 from lmres.rendezvous.protocol.store_cache import StoreCache
 
@@ -22,7 +22,7 @@ from lmres.rendezvous.protocol.store_cache import StoreCache
 class PreemptionState:
     """``save``: the state that this agent's vault must save first. ``reason``: what the agent waits for, or ""."""
 
-    ledger: StoreCache
+    cache: StoreCache
     notices: Notices = field(default_factory=Notices)
     save: Save | None = None
     reason: str = ""
@@ -33,25 +33,25 @@ class PreemptionState:
 
         The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
         """
-        ledger, me, notice, saved = self.ledger, self.ledger.me, inputs.notice, inputs.saved
+        cache, me, notice, saved = self.cache, self.cache.me, inputs.notice, inputs.saved
         if notice is not None and slot is not None:
-            yield from ledger.publish(
-                Leaving(
+            yield from cache.publish(
+                PreemptionNotice(
                     node_id=me.node_id, incarnation=me.incarnation, reason=notice.reason, within_ms=notice.within_ms
                 )
             )
-        head = ledger.view.head()
+        head = cache.view.head()
         if head is None or saved is None or me.node_id not in head.writers.values():
             return
         if (saved.step, saved.origin) == (head.recovery_step, head.recovery_origin):
-            yield from ledger.publish(ledger.signed(replace(saved, generation=head.generation)))
+            yield from cache.publish(cache.signed(replace(saved, generation=head.generation)))
 
     def follow(self, inputs: Inputs, slot: int | None, going: tuple[str, ...]) -> End | None:
         """Return how this agent ends, or None if it must stay.
 
         ``going``: nodes that the decision allows to leave although the run continues.
         """
-        view, notice = self.ledger.view, inputs.notice
+        view, notice = self.cache.view, inputs.notice
         head, self.save, self.reason = view.head(), None, ""
         is_late = notice is not None and notice.is_over(inputs.now_ms)
         if run_is_over(view):
@@ -60,7 +60,7 @@ class PreemptionState:
             return None if notice is None else _end(notice.reason)
         if is_late:
             return _end(f"{notice.reason}; no time is left to wait for the others")
-        if self.ledger.me.node_id not in going:
+        if self.cache.me.node_id not in going:
             return None
         self.save = self._own_images(head, slot)
         if self.save is None or _is_done(inputs, self.save):
@@ -71,7 +71,7 @@ class PreemptionState:
         return None
 
     def _after_the_run(self, head: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
-        view, me = self.ledger.view, self.ledger.me.node_id
+        view, me = self.cache.view, self.cache.me.node_id
         left = unsaved(view, head) if head is not None and view.finished is None else ()
         if self._over_ms is None:
             self._over_ms = inputs.now_ms
@@ -86,7 +86,7 @@ class PreemptionState:
 
     def _own_images(self, head: Plan, slot: int) -> Save | None:
         """Return the order to save the step at which the local workers are paused, None if they are not."""
-        view, me = self.ledger.view, self.ledger.me
+        view, me = self.cache.view, self.cache.me
         paused, config = view.get(Paused, head.generation, me.node_id), view.config
         step = target(view, head)
         if paused is None or config is None or paused.incarnation != me.incarnation or paused.step != step:

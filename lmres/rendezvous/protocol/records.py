@@ -21,7 +21,7 @@ from typing import Literal, TypeVar
 
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.scout.hangs.report import RankPace, Sighting
+from lmres.scout.hangs.report import HangReport, RankPace
 
 T = TypeVar("T")
 ROOT = "/lmres"
@@ -232,16 +232,18 @@ class Member:
 
 @stored("reg/door")
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Door:
+class RegistrationFence:
     """The agent that registered last. An agent that deletes the records compares it, so that no new registration is
     lost."""
+
+    TAG = "Door"
 
     node_id: str
     incarnation: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Keeping:
+class VaultSummary:
     """What a node's vault keeps, for display. ``copies`` and ``copies_wanted`` include the node's own copy.
 
     ``interval_steps``: steps between two captures, 0 if not known. ``overhead``: the share of the step time that
@@ -275,7 +277,7 @@ class Lease:
     counter: int
     step: int | None = None
     warm: int | None = None
-    keeping: Keeping | None = None
+    keeping: VaultSummary | None = None
     paces: tuple[RankPace, ...] = ()
     clock_s: float | None = None
 
@@ -313,13 +315,15 @@ class Refused:
 
 @stored("reg/parted/{node_id}/{by}")
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Parted:
-    """A witness (``by``) reports that its connections to this incarnation broke (``parting.py``). ``back``: they work
-    again.
+class PeerLoss:
+    """A witness (``by``) reports that its connections to this incarnation broke (``peer_loss.py``). ``back``: they
+    work again.
 
     ``number`` counts the breaks that this witness has seen, so each break gives a new record. ``refused``: nothing
     listens at the member's port any more, so its process has ended.
     """
+
+    TAG = "Parted"
 
     node_id: str
     incarnation: str
@@ -343,11 +347,13 @@ class Hold:
 
 @stored("reg/leaving/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Leaving:
+class PreemptionNotice:
     """A signal told this agent to end. ``within_ms``: its time limit, counted from this record.
 
     Only an agent that holds a slot writes it.
     """
+
+    TAG = "Leaving"
 
     node_id: str
     incarnation: str
@@ -484,7 +490,7 @@ class LastOutput:
     lines: tuple[str, ...]
 
 
-stored("reg/sighting/{generation}/{node_id}")(Sighting)
+stored("reg/sighting/{generation}/{node_id}")(HangReport)
 
 
 @stored("reg/paused/{generation}/{node_id}")

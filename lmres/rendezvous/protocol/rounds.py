@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentSettings:
-    """Settings that do not change during an agent's life, except that ``me.incarnation`` is only the first one.
+    """Settings that do not change while an agent runs, except that ``me.incarnation`` is only the first one.
 
     ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a new job waits to learn
     what is in the durable directory.
@@ -118,7 +118,7 @@ class Thaw:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Look:
+class InspectWorkers:
     """Report what the workers of this generation are doing, because an agent has raised an alarm."""
 
     generation: int
@@ -147,7 +147,7 @@ class Save:
     sharing: tuple[int, ...] = ()
 
 
-Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | Look | Pause | Save
+Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | InspectWorkers | Pause | Save
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

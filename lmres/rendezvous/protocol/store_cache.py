@@ -1,6 +1,6 @@
 """An agent's access to the store: what it has read, what it writes, and whose leases it watches.
 
-The ledger owns the view and the leases. It makes all requests: read the changes, write if nothing relevant has changed,
+The cache owns the view and the leases. It makes all requests: read the changes, write if nothing relevant has changed,
 send a heartbeat, declare a member lost. Every write of a registered agent compares its registration. So a late request
 fails if another agent has taken the node id or the records were deleted. An agent that is not registered reads all
 records each time, because the store does not report deletions.
@@ -21,13 +21,13 @@ from lmres.rendezvous.protocol.records import (
     DETAILS,
     PLACES,
     Banned,
-    Door,
     Finished,
     Formed,
     Gone,
     Keys,
     Member,
-    Parted,
+    PeerLoss,
+    RegistrationFence,
     RunConfig,
 )
 from lmres.rendezvous.protocol.rounds import Asked, Inputs, Requests
@@ -80,7 +80,7 @@ class StoreCache:
     def signed(self, record: Any) -> Any:
         """Return a fact of this host with the agent's node id and current incarnation, if the record names its
         writer."""
-        if isinstance(record, Parted):
+        if isinstance(record, PeerLoss):
             return replace(record, by=self.me.node_id, by_incarnation=self.me.incarnation)
         if not hasattr(record, "node_id") or not hasattr(record, "incarnation"):
             return record
@@ -185,7 +185,7 @@ class StoreCache:
             compares=(
                 lease,
                 *(self.unchanged(self.keys.of(kind, member.node_id)) for kind in (Member, Gone)),
-                *(self.unchanged(self.keys.of(Parted, member.node_id, by)) for by in witnesses),
+                *(self.unchanged(self.keys.of(PeerLoss, member.node_id, by)) for by in witnesses),
                 *(self.unchanged(self.keys.of(Gone, by)) for by in witnesses),
             ),
         )
@@ -211,7 +211,7 @@ class StoreCache:
 
     def clear(self) -> Requests:
         """Delete the run's records, unless an agent has registered since they were read."""
-        compares = (self.unchanged(self.keys.of(Door)), *self.no_other_mode())
+        compares = (self.unchanged(self.keys.of(RegistrationFence)), *self.no_other_mode())
         yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
         self.view = View(keys=self.keys)
 

@@ -36,11 +36,11 @@ class Timing:
     - ``_head_seen``, ``_formed_seen``, ``_evidence_seen``, ``_proposed``: a generation, and when the agent first saw
       its plan, its formation, its first evidence of a failure, and the first proposal for it.
     - ``_holdings_awaited_ms``: by incarnation, since when the agent waits for the report of its vault.
-    - ``_sightings_awaited_ms``: by node id, since when the agent waits for a report on its workers.
+    - ``_reports_awaited_ms``: by node id, since when the agent waits for a report on its workers.
     """
 
     settings: AgentSettings
-    ledger: StoreCache
+    cache: StoreCache
     _started_ms: int | None = None
     _head_seen: tuple[int, int] = (0, 0)
     _formed_seen: tuple[int, int] = (0, 0)
@@ -52,7 +52,7 @@ class Timing:
     _unknown_ms: int | None = None
     _abandoned: tuple[str, int] = ("", 0)
     _holdings_awaited_ms: dict[str, int] = field(default_factory=dict)
-    _sightings_awaited_ms: dict[str, int] = field(default_factory=dict)
+    _reports_awaited_ms: dict[str, int] = field(default_factory=dict)
 
     def begin(self, now_ms: int) -> None:
         """Remember when the first round began."""
@@ -64,47 +64,46 @@ class Timing:
 
         Evidence that is read later in a round may be newer than the heartbeats that the next round reads.
         """
-        view, generation = self.ledger.view, self.ledger.view.generation
+        view, generation = self.cache.view, self.cache.view.generation
         failed = any(e.reaction == "recover" for e in view.evidence(generation))
         if self._evidence_seen[0] != generation and failed:
             self._evidence_seen = (generation, now_ms)
 
     def mark_plan(self, now_ms: int) -> None:
         """Remember when the newest plan and its formation were first seen. A new plan ends every wait."""
-        generation = self.ledger.view.generation
+        generation = self.cache.view.generation
         if self._head_seen[0] != generation:
-            self._head_seen = (generation, self.ledger.leases.attended_ms(now_ms))
+            self._head_seen = (generation, self.cache.leases.attended_ms(now_ms))
             self._waiting_ms = self._pausing_ms = self._unknown_ms = None
             self._abandoned = ("", 0)
             self._holdings_awaited_ms.clear()
-            self._sightings_awaited_ms.clear()
-        if self._formed_seen[0] != generation and self.ledger.view.formed(generation) is not None:
+            self._reports_awaited_ms.clear()
+        if self._formed_seen[0] != generation and self.cache.view.formed(generation) is not None:
             self._formed_seen = (generation, now_ms)
 
     # -- before a decision --------------------------------------------------------------------------------------------
 
     def observed(self, now_ms: int, leaving: Phase) -> Observed:
-        ledger, leases, settings = self.ledger, self.ledger.leases, self.settings
-        generation, attended_ms = self.ledger.view.generation, self.ledger.leases.attended_ms(now_ms)
+        cache, leases, settings = self.cache, self.cache.leases, self.settings
+        generation, attended_ms = self.cache.view.generation, self.cache.leases.attended_ms(now_ms)
         formed = self._formed_seen[0] == generation and generation > 0
         generation_ms = now_ms - self._formed_seen[1] if formed else 0
         waited_ms = attended_ms - self._waiting_ms if self._waiting_ms is not None else 0
+        self._note_enough_nodes(attended_ms)
         return Observed(
             unconfirmed=self._unconfirmed(),
             late=self._late(attended_ms),
-            silent=frozenset(m.node_id for m in ledger.watched() if leases.is_silent(m.node_id, now_ms)),
-            unreadable=frozenset(n for n in ledger.view.unreadable_members() if leases.may_be_alive(n, now_ms)),
+            silent=frozenset(m.node_id for m in cache.watched() if leases.is_silent(m.node_id, now_ms)),
+            unreadable=frozenset(n for n in cache.view.unreadable_members() if leases.may_be_alive(n, now_ms)),
             generation_ms=generation_ms,
             wait_over=waited_ms >= settings.join_timeout_ms,
             pause_overdue=self._pause_overdue(attended_ms, generation_ms),
             step=self._newest_step(),
             abandoned=self._abandoned[0] if attended_ms - self._abandoned[1] < ABANDONED_MS else "",
             leaving=leaving,
-            sightings_overdue=frozenset(
-                n for n, ms in self._sightings_awaited_ms.items() if attended_ms - ms >= LOOK_MS
-            ),
+            sightings_overdue=frozenset(n for n, ms in self._reports_awaited_ms.items() if attended_ms - ms >= LOOK_MS),
             holdings_overdue=frozenset(
-                m.node_id for m in ledger.view.live_members() if self._holdings_overdue(m, attended_ms)
+                m.node_id for m in cache.view.live_members() if self._holdings_overdue(m, attended_ms)
             ),
             state_overdue=self._is_state_overdue(attended_ms),
             healthy_overdue=self._is_healthy_overdue(attended_ms),
@@ -115,22 +114,26 @@ class Timing:
 
         A run that has trained waits longer than a new job, because its end would lose what is in memory.
         """
-        settings, is_new = self.settings, self.ledger.view.head() is None
+        settings, is_new = self.settings, self.cache.view.head() is None
         limit_ms = settings.files_timeout_ms if is_new else settings.join_timeout_ms
         return self._unknown_ms is not None and attended_ms - self._unknown_ms >= limit_ms
 
+    def _note_enough_nodes(self, attended_ms: int) -> None:
+        """Remember since when there are enough nodes for the first start, whatever their health."""
+        view = self.cache.view
+        if view.head() is not None:
+            return
+        there = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
+        if len(there) < self.settings.config.min_nodes:
+            self._enough_ms = None
+        elif self._enough_ms is None:
+            self._enough_ms = attended_ms
+
     def _is_healthy_overdue(self, attended_ms: int) -> bool:
         """Return whether enough nodes for a start have been there for a while, whatever their health."""
-        view, settings = self.ledger.view, self.settings
-        if view.head() is not None:
+        if self.cache.view.head() is not None or self._enough_ms is None:
             return False
-        there = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
-        if len(there) < settings.config.min_nodes:
-            self._enough_ms = None
-            return False
-        if self._enough_ms is None:
-            self._enough_ms = attended_ms
-        return attended_ms - self._enough_ms >= min(HEALTHY_MS, settings.join_timeout_ms // 2)
+        return attended_ms - self._enough_ms >= min(HEALTHY_MS, self.settings.join_timeout_ms // 2)
 
     def _lasted_ms(self, attended_ms: int) -> int:
         """Return how long this agent has taken part."""
@@ -138,16 +141,16 @@ class Timing:
 
     def _unconfirmed(self) -> frozenset[str]:
         """Return the active nodes that have sent no heartbeat since the evidence arrived."""
-        head, leases, seen = self.ledger.view.head(), self.ledger.leases, self._evidence_seen
+        head, leases, seen = self.cache.view.head(), self.cache.leases, self._evidence_seen
         if head is None:
             return frozenset()
-        others = [n.node_id for n in head.active if n.node_id != self.ledger.me.node_id]
+        others = [n.node_id for n in head.active if n.node_id != self.cache.me.node_id]
         return frozenset(n for n in others if seen[0] != head.generation or leases.seen(n).heard_ms <= seen[1])
 
     def _late(self, attended_ms: int) -> frozenset[str]:
         """Return nodes that are alive but do not become ready, for example because their old workers can not be
         killed."""
-        view = self.ledger.view
+        view = self.cache.view
         head = view.head()
         if head is None or head.action == "stop" or view.formed(head.generation) is not None:
             return frozenset()
@@ -158,14 +161,14 @@ class Timing:
 
     def _pause_overdue(self, attended_ms: int, generation_ms: int) -> bool:
         """Return whether the time limit for pausing the workers is over."""
-        head = self.ledger.view.head()
+        head = self.cache.view.head()
         if head is None or self._pausing_ms is None:
             return False
         return attended_ms - self._pausing_ms >= allowed_ms(generation_ms, self._newest_step() - head.recovery_step)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
-        head, leases = self.ledger.view.head(), self.ledger.leases
+        head, leases = self.cache.view.head(), self.cache.leases
         active = head.active if head is not None else ()
         return max((leases.seen(n.node_id).lease.step or 0 for n in active), default=0)
 
@@ -177,33 +180,33 @@ class Timing:
 
     def note_abandoned(self, what: str, now_ms: int) -> None:
         """Remember that this replacement was given up, because it would lose too many steps."""
-        self._abandoned = (what, self.ledger.leases.attended_ms(now_ms))
+        self._abandoned = (what, self.cache.leases.attended_ms(now_ms))
 
     def note_pause(self, now_ms: int, *, wanted: bool) -> None:
         if not wanted:
             self._pausing_ms = None
         elif self._pausing_ms is None:
-            self._pausing_ms = self.ledger.leases.attended_ms(now_ms)
+            self._pausing_ms = self.cache.leases.attended_ms(now_ms)
 
-    def must_look(self, asked: Iterable[str], now_ms: int) -> bool:
-        """Return whether this agent must report on its workers. ``asked``: the nodes whose reports the decision waits
-        for.
+    def note_asked(self, asked: Iterable[str], now_ms: int) -> bool:
+        """Remember since when the decision waits for the reports of the ``asked`` nodes. Return whether this agent must
+        report on its workers.
 
         An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
         """
-        view = self.ledger.view
+        view = self.cache.view
         head = view.head()
-        if head is not None and self._sightings_awaited_ms:
+        if head is not None and self._reports_awaited_ms:
             left = unseen(view, head, frozenset(view.by_node(Done, head.generation))) if is_wanted(view, head) else ()
-            self._sightings_awaited_ms = {n: ms for n, ms in self._sightings_awaited_ms.items() if n in left}
+            self._reports_awaited_ms = {n: ms for n, ms in self._reports_awaited_ms.items() if n in left}
         for node_id in asked:
-            self._sightings_awaited_ms.setdefault(node_id, self.ledger.leases.attended_ms(now_ms))
-        return self.ledger.me.node_id in {*asked, *self._sightings_awaited_ms}
+            self._reports_awaited_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
+        return self.cache.me.node_id in {*asked, *self._reports_awaited_ms}
 
     def note_wait(self, wait: Wait, now_ms: int) -> bool:
         """Remember since when the decision waits, and for which nodes. Return whether the first start has taken too
         long."""
-        view, attended_ms = self.ledger.view, self.ledger.leases.attended_ms(now_ms)
+        view, attended_ms = self.cache.view, self.cache.leases.attended_ms(now_ms)
         self._proposed = None
         if not wait.for_standby and not wait.untold:
             self._waiting_ms = None
@@ -237,7 +240,7 @@ class Timing:
         since_ms = self._proposed[1]
         if decision.settle == "brief" and self._evidence_seen[0] == decision.plan.from_generation:
             listen_ms = max(0, listen_ms - max(0, since_ms - self._evidence_seen[1]))
-        index = self.ledger.observer_index() or 0
+        index = self.cache.observer_index() or 0
         return listen_ms + STAGGER_MS * min(index, MAX_STAGGER) - (now_ms - since_ms)
 
 

@@ -17,7 +17,7 @@ from lmres.rendezvous.protocol.view import View
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VaultScene:
+class VaultPlan:
     """A plan, with the ``holdings`` and failure ``domains`` of all live nodes by node id.
 
     ``standbys``: those available now, which may differ from those in the plan.
@@ -37,54 +37,56 @@ class VaultScene:
         return tuple(p for n in sorted(nodes) if (p := _peer(self.holdings.get(n))) is not None)
 
 
-def assignment(scene: VaultScene, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
+def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
     """Return what this node's vault keeps in the plan's generation."""
-    plan = scene.plan
+    plan = vault_plan.plan
     size = len(plan.active)
-    active = [PlacedHost(node_id=n.node_id, domain=scene.domains.get(n.node_id, n.node_id)) for n in plan.active]
+    active = [PlacedHost(node_id=n.node_id, domain=vault_plan.domains.get(n.node_id, n.node_id)) for n in plan.active]
     spare = [
-        PlacedHost(node_id=n, domain=scene.domains.get(n, n)) for n in scene.standbys if _peer(scene.holdings.get(n))
+        PlacedHost(node_id=n, domain=vault_plan.domains.get(n, n))
+        for n in vault_plan.standbys
+        if _peer(vault_plan.holdings.get(n))
     ]
     partners = placement(active, replicas, spare).get(node_id, ())
     hub = plan.active[0].node_id
     return Assignment(
         generation=plan.origin,
-        ranks=_ranks(scene.slot, local_world_size),
+        ranks=_ranks(vault_plan.slot, local_world_size),
         world_size=size * local_world_size,
         topology=topology_text(nodes=size, local_world_size=local_world_size),
         safe=(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None,
-        peers=tuple(p for n in partners if (p := _peer(scene.holdings.get(n))) is not None),
-        hub=None if hub == node_id else _peer(scene.holdings.get(hub)),
+        peers=tuple(p for n in partners if (p := _peer(vault_plan.holdings.get(n))) is not None),
+        hub=None if hub == node_id else _peer(vault_plan.holdings.get(hub)),
         members=tuple(n.node_id for n in plan.active),
     )
 
 
-def preparation(scene: VaultScene, *, local_world_size: int) -> Prepare | None:
+def preparation(vault_plan: VaultPlan, *, local_world_size: int) -> Prepare | None:
     """Return what this vault must prepare before the workers start, None if no step is restored or the node is a
     standby."""
-    plan = scene.plan
-    if not plan.recovery_step or scene.slot is None:
+    plan = vault_plan.plan
+    if not plan.recovery_step or vault_plan.slot is None:
         return None
-    ranks = _ranks(scene.slot, local_world_size)
+    ranks = _ranks(vault_plan.slot, local_world_size)
     key = (plan.recovery_step, plan.recovery_origin)
     return Prepare(
         generation=plan.origin,
         step=plan.recovery_step,
         origin=plan.recovery_origin,
         ranks=ranks,
-        sources=tuple(p for n in sorted(scene.holdings) if (p := _peer(scene.holdings[n])) is not None),
-        manifests=copies_of(scene.holdings.values(), key, ranks),
+        sources=tuple(p for n in sorted(vault_plan.holdings) if (p := _peer(vault_plan.holdings[n])) is not None),
+        manifests=copies_of(vault_plan.holdings.values(), key, ranks),
     )
 
 
 def setting_aside(
-    scene: VaultScene, node_id: str, *, local_world_size: int, directories: tuple[str, ...]
+    vault_plan: VaultPlan, node_id: str, *, local_world_size: int, directories: tuple[str, ...]
 ) -> SetAside | None:
     """Return what this vault writes of the state that the plan gives up, None if nothing.
 
     A rank is written by its node, unless only another has reported it. So a node whose report is missing still tries.
     """
-    plan, held = scene.plan, scene.holdings.values()
+    plan, held = vault_plan.plan, vault_plan.holdings.values()
     if plan.set_aside is None:
         return None
     key = Key(*plan.set_aside)
@@ -119,12 +121,12 @@ def _peer(holdings: Holdings | None) -> VaultPeer | None:
     return VaultPeer(node_id=holdings.node_id, address=holdings.address, port=holdings.port)
 
 
-def scene_of(plan: Plan, slot: int | None, view: View) -> VaultScene:
-    """Return the scene of a plan. The holdings of a node count only if its current incarnation reported them."""
+def vault_plan_of(plan: Plan, slot: int | None, view: View) -> VaultPlan:
+    """Return the vault's plan. The holdings of a node count only if its current incarnation reported them."""
     members, found = view.live_members(), view.holdings()
     reported = {m.node_id: found[m.node_id][1] for m in members if m.node_id in found}
     holdings = {m.node_id: reported[m.node_id] for m in members if _is_from(reported.get(m.node_id), m)}
-    return VaultScene(
+    return VaultPlan(
         plan=plan,
         slot=slot,
         holdings=holdings,

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.codec import decode, tag_of
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.rendezvous.protocol.records import (
     DETAILS,
@@ -27,9 +27,9 @@ from lmres.rendezvous.protocol.records import (
     Hold,
     HostHealth,
     Keys,
-    Leaving,
     Member,
-    Parted,
+    PeerLoss,
+    PreemptionNotice,
     Refused,
     RunConfig,
     StopRequest,
@@ -66,7 +66,7 @@ class View:
     _live: tuple[Member, ...] | None = None
     _live_lives: frozenset[tuple[str, str]] = frozenset()
     """Node id and incarnation of each one in ``_live``."""
-    _parted: dict[str, tuple[tuple[int, Parted], ...]] | None = None
+    _peer_losses: dict[str, tuple[tuple[int, PeerLoss], ...]] | None = None
 
     def apply(self, entries: Iterable[StoreEntry], revision: int) -> None:
         for entry in entries:
@@ -81,7 +81,7 @@ class View:
         try:
             record: Any = decode(kind, entry.value)
             if not self._belongs(record, key):
-                raise RecordError(f"{type(record).__name__} of another key found under {key}")
+                raise RecordError(f"{tag_of(type(record))} of another key found under {key}")
             problem = ""
             self.problems.pop(key, None)
         except RecordError as error:
@@ -98,9 +98,9 @@ class View:
         self.stored[key] = stored
         self._sections.setdefault(kind, {})[key] = stored
         if kind in (Member, Gone):
-            self._live = self._parted = None
-        elif kind is Parted:
-            self._parted = None
+            self._live = self._peer_losses = None
+        elif kind is PeerLoss:
+            self._peer_losses = None
         if isinstance(record, Plan) and (self._head is None or record.generation >= self._head.generation):
             self._head = record
 
@@ -120,7 +120,7 @@ class View:
             for section in self._sections.values():
                 section.pop(key, None)
             self.problems.pop(key, None)
-        self._live = self._parted = None
+        self._live = self._peer_losses = None
 
     # -- any record ---------------------------------------------------------------------------------------------------
 
@@ -229,17 +229,17 @@ class View:
             self._live_lives = frozenset((m.node_id, m.incarnation) for m in self._live)
         return self._live
 
-    def parted(self) -> dict[str, tuple[tuple[int, Parted], ...]]:
+    def peer_losses(self) -> dict[str, tuple[tuple[int, PeerLoss], ...]]:
         """Return the reports of broken connections to each live node, by node id, with their revisions. Only live
         witnesses count."""
-        if self._parted is None:
-            found: dict[str, list[tuple[int, Parted]]] = {}
-            for stored, p in self.under(Parted):
+        if self._peer_losses is None:
+            found: dict[str, list[tuple[int, PeerLoss]]] = {}
+            for stored, p in self.under(PeerLoss):
                 is_valid = not p.back and not stored.problem and p.by != p.node_id
                 if is_valid and self.is_live(p.node_id, p.incarnation) and self.is_live(p.by, p.by_incarnation):
                     found.setdefault(p.node_id, []).append((stored.revision, p))
-            self._parted = {node_id: tuple(noted) for node_id, noted in found.items()}
-        return self._parted
+            self._peer_losses = {node_id: tuple(noted) for node_id, noted in found.items()}
+        return self._peer_losses
 
     def refused(self) -> tuple[Refused, ...]:
         """Return the agents that could not join since the newest plan, and have not joined later."""
@@ -261,9 +261,9 @@ class View:
         """Return the last report of each node's vault, with its revision."""
         return {h.node_id: (stored.revision, h) for stored, h in self.under(Holdings)}
 
-    def leaving(self, node_id: str) -> Leaving | None:
+    def leaving(self, node_id: str) -> PreemptionNotice | None:
         """Return the signal notice of the node's newest incarnation, or None."""
-        notice, member = self.get(Leaving, node_id), self.member(node_id)
+        notice, member = self.get(PreemptionNotice, node_id), self.member(node_id)
         if notice is None or member is None or notice.incarnation != member.incarnation:
             return None
         return notice

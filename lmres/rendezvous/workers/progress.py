@@ -20,7 +20,7 @@ import struct
 import threading
 from dataclasses import dataclass
 
-from lmres.scout.hangs.report import MAX_RECENT, PHASES, GroupSight, OpMark, Phase
+from lmres.scout.hangs.report import MAX_RECENT, PHASES, GroupObservation, OpMark, Phase
 
 MAGIC = b"lmresPG\x02"
 VERSION = 2
@@ -77,7 +77,7 @@ class PageView:
     loader_ns: int
     io_ns: int
     armed: bool
-    groups: tuple[GroupSight, ...] = ()
+    groups: tuple[GroupObservation, ...] = ()
     in_loop: bool = False
     first_batch: bool = False
     saves: int = 0
@@ -192,7 +192,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     )
 
 
-def _group(data: bytes, before: bytes, slot: int) -> GroupSight | None:
+def _group(data: bytes, before: bytes, slot: int) -> GroupObservation | None:
     at = GROUP_AT + slot * GROUP_BYTES
     written, entered, left, name, ranks = GROUP.unpack_from(data, at)
     texts = slice(at + 24, at + GROUP.size)
@@ -206,7 +206,7 @@ def _group(data: bytes, before: bytes, slot: int) -> GroupSight | None:
         mark = _op(data, before, at + RING_AT + (place - 1) % RING * OP.size, place)
         if mark is not None:
             marks.append(mark)
-    return GroupSight(
+    return GroupObservation(
         name=name_text, ranks=parse_ranks(_text(ranks)), entered=entered, left=min(left, entered), recent=tuple(marks)
     )
 

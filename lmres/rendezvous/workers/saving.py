@@ -32,7 +32,7 @@ _OWN_CODE = frozenset({"start", "user", "checkpoint_io", "end"})
 def await_saves(workers: Sequence[WorkerProcess], end_s: Callable[[], float]) -> None:
     """Wait until no worker is saving, or until the monotonic clock reaches ``end_s()``."""
     saves, told = [Save(worker) for worker in workers], set[Save]()
-    while busy := [save for save in saves if save.goes_on()]:
+    while busy := [save for save in saves if save.poll()]:
         left_s = end_s() - time.monotonic()
         if left_s <= 0:
             for save in busy:
@@ -60,14 +60,14 @@ class Save:
         files = f" ({', '.join(self._files[:3])})" if self._files else ""
         return f"rank {self._worker.place.rank} is writing a checkpoint{files}"
 
-    def goes_on(self) -> bool:
-        """Return whether the worker writes, or may be between two files."""
+    def poll(self) -> bool:
+        """Inspect the worker. Return whether it writes, or may be between two files."""
         worker, now_ns = self._worker, time.monotonic_ns()
         process, view = read_process(worker.pid), worker.progress.look(worker.pid)
         if view is None or process is None or process.state in "TtZX" or worker.is_overdue:
             return False
         in_own_code = view.phase in _OWN_CODE and not worker.reported.failed
-        if self._writes(view, in_own_code=in_own_code):
+        if self._find_writes(view, in_own_code=in_own_code):
             self._wrote_ns, self._in_background = now_ns, not in_own_code
             return True
         wrote_ns = max(self._wrote_ns, view.saved_ns)
@@ -76,7 +76,7 @@ class Save:
         has_moved_on = max(self._left_ns, view.step_ns) > wrote_ns
         return not has_moved_on and now_ns - wrote_ns < BETWEEN_FILES_NS
 
-    def _writes(self, view: PageView, *, in_own_code: bool) -> bool:
+    def _find_writes(self, view: PageView, *, in_own_code: bool) -> bool:
         lasting = self._worker.reported.lasting
         files = []
         if lasting is not None and (in_own_code or view.saves):  # before the first step, any file may be a log

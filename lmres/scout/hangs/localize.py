@@ -48,7 +48,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from lmres.scout.hangs.report import OpMark, Sighting
+from lmres.scout.hangs.report import HangReport, OpMark
 from lmres.scout.hangs.timeout import SLOW_LEAST_MS
 from lmres.scout.hangs.wait_graph import (
     DOING_ALL,
@@ -99,45 +99,45 @@ class Localized:
     excused: bool = False
 
 
-def localize(sightings: Iterable[Sighting], *, unheard: Mapping[str, Sequence[int]] | None = None) -> Localized:
+def localize(hang_reports: Iterable[HangReport], *, unheard: Mapping[str, Sequence[int]] | None = None) -> Localized:
     """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
     report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
-    scene = WaitGraph(sightings, unheard or {})
-    certain = _only_rank(scene) or _stopped(scene, direct=True) or _desync(scene)
+    graph = WaitGraph(hang_reports, unheard or {})
+    certain = _only_rank(graph) or _stopped(graph, direct=True) or _desync(graph)
     if certain is not None:
-        return _with_excuses(scene, certain)
+        return _with_excuses(graph, certain)
     found = (
-        _blocking_ranks(scene)
-        or _stopped(scene, direct=False)
-        or _waiting_roots(scene)
-        or _uneven_steps(scene)
-        or _silent_nodes(scene)
-        or _none_returns(scene)
-        or _quiet_ranks(scene)
+        _blocking_ranks(graph)
+        or _stopped(graph, direct=False)
+        or _waiting_roots(graph)
+        or _uneven_steps(graph)
+        or _silent_nodes(graph)
+        or _none_returns(graph)
+        or _quiet_ranks(graph)
     )
-    return replace(found, excused=True) if _wait_may_be_over(scene, found) else _with_excuses(scene, found)
+    return replace(found, excused=True) if _wait_may_be_over(graph, found) else _with_excuses(graph, found)
 
 
 # -- reports from different moments -----------------------------------------------------------------------------------
 
 
-def _wait_may_be_over(scene: WaitGraph, found: Localized) -> bool:
+def _wait_may_be_over(graph: WaitGraph, found: Localized) -> bool:
     """Return whether the verdict rests on ranks that wait, and that may have been released since they were observed."""
     suspects = {s.rank for s in found.suspects}
-    if any(r.is_stopped for r in scene.ranks.values() if r.number in suspects):
+    if any(r.is_stopped for r in graph.ranks.values() if r.number in suspects):
         return False
-    quiet = [r for r in scene.ranks.values() if r.is_quiet]
+    quiet = [r for r in graph.ranks.values() if r.is_quiet]
     quiet = [r for r in quiet if r.number in suspects] or quiet
-    if not quiet or not all(_waits(scene, r) for r in quiet):
+    if not quiet or not all(_waits(graph, r) for r in quiet):
         return False
     timeout_ms = min(r.timeout_ms for r in quiet)
-    moved = {n for n, r in scene.ranks.items() if r.makes_progress and 2 * r.sight.quiet_ms < timeout_ms}
+    moved = {n for n, r in graph.ranks.items() if r.makes_progress and 2 * r.observation.quiet_ms < timeout_ms}
     waiting = {r.number for r in quiet}
-    return any(_has_arrived(g, moved, waiting) for g in scene.groups)
+    return any(_has_arrived(g, moved, waiting) for g in graph.groups)
 
 
-def _waits(scene: WaitGraph, rank: Rank) -> bool:
-    return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in scene.groups_of(rank.number))
+def _waits(graph: WaitGraph, rank: Rank) -> bool:
+    return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in graph.groups_of(rank.number))
 
 
 def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bool:
@@ -145,7 +145,7 @@ def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bo
 
     ``left`` alone does not show this: the gradient reductions of a backward pass count as completed only after it.
     """
-    ahead = {n: sight for n, sight in group.sights.items() if n in moved}
+    ahead = {n: observation for n, observation in group.observations.items() if n in moved}
     behind = [n for n in group.entered if n in waiting]
     if not ahead or not behind:
         return False
@@ -158,74 +158,74 @@ def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bo
 # -- excuses that hold whatever the rule -------------------------------------------------------------------------------
 
 
-def _with_excuses(scene: WaitGraph, found: Localized) -> Localized:
-    if found.failure_class == "hang" and not any(r.is_stopped for r in scene.ranks.values()):
-        return replace(found, excused=found.excused or _awaits_way_back(scene) or _all_await_input(scene))
+def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
+    if found.failure_class == "hang" and not any(r.is_stopped for r in graph.ranks.values()):
+        return replace(found, excused=found.excused or _awaits_way_back(graph) or _all_await_input(graph))
     return found
 
 
-def _awaits_way_back(scene: WaitGraph) -> bool:
+def _awaits_way_back(graph: WaitGraph) -> bool:
     """Return whether a rank is still getting back to its step, which may take any time."""
-    longest_ms = max((r.sight.quiet_ms for r in scene.ranks.values()), default=0)
+    longest_ms = max((r.observation.quiet_ms for r in graph.ranks.values()), default=0)
 
     def advances(rank: Rank) -> bool:
-        if rank.sight.blind:  # it still starts, or fetches its state
-            return rank.sight.state != "Z" and longest_ms < SLOW_LEAST_MS
+        if rank.observation.blind:  # it still starts, or fetches its state
+            return rank.observation.state != "Z" and longest_ms < SLOW_LEAST_MS
         may_wait = rank.phase in ("collective", "backward")
-        return rank.makes_progress and (not may_wait or rank.sight.quiet_ms < _MOVING_MS)
+        return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _MOVING_MS)
 
-    return any(r.sight.on_way_back and advances(r) for r in scene.ranks.values())
+    return any(r.observation.on_way_back and advances(r) for r in graph.ranks.values())
 
 
-def _all_await_input(scene: WaitGraph) -> bool:
+def _all_await_input(graph: WaitGraph) -> bool:
     """Return whether all ranks may be waiting for the first batch of an epoch, in a loader that never ends."""
-    return bool(scene.ranks) and all(
-        r.auto and r.phase == "loader" and r.sight.quiet_ms < SLOW_LEAST_MS for r in scene.ranks.values()
+    return bool(graph.ranks) and all(
+        r.auto and r.phase == "loader" and r.observation.quiet_ms < SLOW_LEAST_MS for r in graph.ranks.values()
     )
 
 
 # -- (a) stopped ------------------------------------------------------------------------------------------------------
 
 
-def _stopped(scene: WaitGraph, *, direct: bool) -> Localized | None:
+def _stopped(graph: WaitGraph, *, direct: bool) -> Localized | None:
     """Name stopped processes. With ``direct``: only those that are behind or whose progress is unknown."""
-    stopped = [r for r in scene.ranks.values() if r.is_stopped]
+    stopped = [r for r in graph.ranks.values() if r.is_stopped]
     if direct:
-        known = {n for g in scene.groups for n in g.entered}
-        stopped = [r for r in stopped if scene.is_behind(r.number) or r.number not in known]
+        known = {n for g in graph.groups for n in g.entered}
+        stopped = [r for r in stopped if graph.is_behind(r.number) or r.number not in known]
     if not stopped:
         return None
-    words = [f"{state_text(r)}: {missing_operation(scene, r)}" for r in stopped[:MAX_NAMED]]
+    words = [f"{state_text(r)}: {missing_operation(graph, r)}" for r in stopped[:MAX_NAMED]]
     return _hang("attributed", stopped, "; ".join(words))
 
 
 # -- (b) desync -------------------------------------------------------------------------------------------------------
 
 
-def _desync(scene: WaitGraph) -> Localized | None:
-    for group in scene.groups:
+def _desync(graph: WaitGraph) -> Localized | None:
+    for group in graph.groups:
         for number, marks in _by_number(group):
             if len({_kind(m) for m in marks.values()}) > 1:
-                return _desync_of(scene, group, number, marks, steps=False)
+                return _desync_of(graph, group, number, marks, steps=False)
     return None
 
 
-def _uneven_steps(scene: WaitGraph) -> Localized | None:
+def _uneven_steps(graph: WaitGraph) -> Localized | None:
     """Name ranks at different optimizer steps. Only after an alarm: otherwise uneven steps mean nothing."""
-    for group in scene.groups if scene.alarm else ():
+    for group in graph.groups if graph.alarm else ():
         uneven = _first_uneven(group)
         if uneven is not None:
-            moving = [r for r in scene.ranks.values() if r.makes_progress]
-            desync = _desync_of(scene, group, *uneven, steps=True)
-            return replace(desync, verdict="inconclusive", excused=_excused(scene, moving))
+            moving = [r for r in graph.ranks.values() if r.makes_progress]
+            desync = _desync_of(graph, group, *uneven, steps=True)
+            return replace(desync, verdict="inconclusive", excused=_excused(graph, moving))
     return None
 
 
 def _by_number(group: GroupProgress) -> list[tuple[int, dict[int, OpMark]]]:
     """Return the operations of each number, by rank."""
     marks: dict[int, dict[int, OpMark]] = {}
-    for rank in sorted(group.sights):
-        for mark in group.sights[rank].recent:
+    for rank in sorted(group.observations):
+        for mark in group.observations[rank].recent:
             if mark.number > 0:
                 marks.setdefault(mark.number, {})[rank] = mark
     return sorted(marks.items())
@@ -237,7 +237,7 @@ def _first_uneven(group: GroupProgress) -> tuple[int, dict[int, OpMark]] | None:
     for number, marks in _by_number(group):
         peers: dict[int, dict[int, OpMark]] = {}
         for rank, mark in marks.items():
-            if rank in before and before[rank].number == number - 1 and group.ranks[rank].sight.step > 0:
+            if rank in before and before[rank].number == number - 1 and group.ranks[rank].observation.step > 0:
                 peers.setdefault(before[rank].step, {})[rank] = mark
         for members in peers.values():
             if len({m.step for m in members.values()}) > 1:
@@ -252,7 +252,7 @@ def _kind(mark: OpMark) -> tuple[str, str]:
 
 
 def _desync_of(
-    scene: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, OpMark], *, steps: bool
+    graph: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, OpMark], *, steps: bool
 ) -> Localized:
     signatures: dict[int, object] = {rank: m.step if steps else _kind(m) for rank, m in marks.items()}
     majority, count = Counter(signatures.values()).most_common(1)[0]
@@ -263,7 +263,7 @@ def _desync_of(
     sides = []
     for signature in sorted({repr(signatures[r]) for r in deviating}):
         ranks = [r for r in deviating if repr(signatures[r]) == signature]
-        sides.append(f"{rank_names(scene, ranks)} entered {operation_text(marks[ranks[0]])}")
+        sides.append(f"{rank_names(graph, ranks)} entered {operation_text(marks[ranks[0]])}")
     if has_majority:
         agreeing = [r for r in sorted(signatures) if signatures[r] == majority]
         sides.append(f"ranks {rank_ranges(agreeing)} entered {operation_text(usual)}")
@@ -273,16 +273,16 @@ def _desync_of(
     return Localized(
         failure_class="collective_desync",
         verdict="attributed" if has_majority else "inconclusive",
-        suspects=tuple(Suspect(node_id=scene.ranks[r].node_id, rank=r) for r in deviating),
-        detail=_bounded(f"{where} {', '.join(sides)}{note}{silent_nodes_text(scene)}"),
+        suspects=tuple(Suspect(node_id=graph.ranks[r].node_id, rank=r) for r in deviating),
+        detail=_bounded(f"{where} {', '.join(sides)}{note}{silent_nodes_text(graph)}"),
     )
 
 
 def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
     """Describe whether the odd rank skipped an operation or made an extra one; empty if neither fits. If the others
     wait in this operation, nothing follows it yet. Then the operation that followed it last time is used."""
-    mine = {m.number: _kind(m) for m in group.sights[odd].recent if m.number >= number}
-    theirs = {m.number: m for m in group.sights[usual].recent if m.number > 0}
+    mine = {m.number: _kind(m) for m in group.observations[odd].recent if m.number >= number}
+    theirs = {m.number: m for m in group.observations[usual].recent if m.number > 0}
     kinds = {n: _kind(m) for n, m in theirs.items()}
     if number not in theirs or number not in mine:
         return ""
@@ -302,80 +302,80 @@ def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
 # -- (c) wait-for -----------------------------------------------------------------------------------------------------
 
 
-def _blocking_ranks(scene: WaitGraph) -> Localized | None:
-    waits = {n: scene.waits_for(n) for n in scene.ranks}
-    behind = _behind(scene, waits)
-    roots = [r for r in behind if not waits[r.number] and not _waits_elsewhere(scene, r.number)]
+def _blocking_ranks(graph: WaitGraph) -> Localized | None:
+    waits = {n: graph.waits_for(n) for n in graph.ranks}
+    behind = _behind(graph, waits)
+    roots = [r for r in behind if not waits[r.number] and not _waits_elsewhere(graph, r.number)]
     roots = [r for r in roots if not r.is_waiting_inside] or roots
     if not roots:
         return None
     named = [r for r in roots if r.is_quiet] or roots
-    words = [f"{activity_text(r)}: {missing_operation(scene, r)}" for r in named[:MAX_NAMED]]
+    words = [f"{activity_text(r)}: {missing_operation(graph, r)}" for r in named[:MAX_NAMED]]
     if named[0].is_waiting_inside:
         words.append("it is not known which operation it waits for")
     unsure = named[0].is_waiting_inside or all(r.makes_progress and r.auto for r in named)
     return _hang(
         "inconclusive" if unsure else "attributed",
         named,
-        "; ".join(words) + silent_nodes_text(scene),
-        excused=_excused(scene, roots) or _others_go_on(scene, roots, waits),
+        "; ".join(words) + silent_nodes_text(graph),
+        excused=_excused(graph, roots) or _others_go_on(graph, roots, waits),
     )
 
 
-def _others_go_on(scene: WaitGraph, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
+def _others_go_on(graph: WaitGraph, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
     """Return whether no rank waits and others have just made progress: the roots may have been observed earlier."""
-    moved = (r not in roots and 2 * r.sight.quiet_ms < r.timeout_ms for r in scene.ranks.values())
+    moved = (r not in roots and 2 * r.observation.quiet_ms < r.timeout_ms for r in graph.ranks.values())
     return not any(waits.values()) and any(moved)
 
 
-def _behind(scene: WaitGraph, waits: Mapping[int, set[int]]) -> list[Rank]:
+def _behind(graph: WaitGraph, waits: Mapping[int, set[int]]) -> list[Rank]:
     """Return the ranks that are waited for; if there are none, all ranks that entered fewer operations."""
-    behind = [r for n, r in scene.ranks.items() if scene.is_behind(n)]
+    behind = [r for n, r in graph.ranks.items() if graph.is_behind(n)]
     blocking = {b for others in waits.values() for b in others}
     return [r for r in behind if r.number in blocking] or behind
 
 
-def _excused(scene: WaitGraph, roots: Sequence[Rank]) -> bool:
+def _excused(graph: WaitGraph, roots: Sequence[Rank]) -> bool:
     """Return whether all roots are within their own timeout and the other ranks may still wait for them."""
     if not roots or any(r.is_quiet for r in roots):
         return False
     longest_ms = max(r.timeout_ms for r in roots)
-    others = [r for r in scene.ranks.values() if r not in roots]
-    return all(r.sight.quiet_ms < max(_patience_ms(r), longest_ms) for r in others)
+    others = [r for r in graph.ranks.values() if r not in roots]
+    return all(r.observation.quiet_ms < max(_patience_ms(r), longest_ms) for r in others)
 
 
 def _patience_ms(rank: Rank) -> int:
     return max(MAX_EXCUSES * rank.timeout_ms, AUTO_EXCUSE_MS if rank.auto else 0)
 
 
-def _waits_elsewhere(scene: WaitGraph, rank: int) -> bool:
+def _waits_elsewhere(graph: WaitGraph, rank: int) -> bool:
     """Return whether the rank waits in a collective of a group in which it is not behind."""
-    return scene.ranks[rank].is_waiting_inside and any(
-        g.is_waiting(rank) and not g.is_behind(rank) for g in scene.groups_of(rank)
+    return graph.ranks[rank].is_waiting_inside and any(
+        g.is_waiting(rank) and not g.is_behind(rank) for g in graph.groups_of(rank)
     )
 
 
-def _waiting_roots(scene: WaitGraph) -> Localized | None:
+def _waiting_roots(graph: WaitGraph) -> Localized | None:
     """Handle the case that all ranks that are behind wait themselves: in a cycle, or in a group where none returns."""
-    waits = {n: scene.waits_for(n) for n in scene.ranks}
-    behind = _behind(scene, waits)
+    waits = {n: graph.waits_for(n) for n in graph.ranks}
+    behind = _behind(graph, waits)
     if not behind:
         return None
     cycle = _cycle(waits)
     if cycle:
-        each = ", which waits for ".join(scene.ranks[n].named for n in (*cycle, cycle[0]))
+        each = ", which waits for ".join(graph.ranks[n].named for n in (*cycle, cycle[0]))
         words = f"ranks wait for each other in collectives of different groups: {each}"
-        return _hang("inconclusive", [scene.ranks[n] for n in cycle], words + silent_nodes_text(scene))
-    groups = [g for g in scene.groups if any(g.is_waiting(r.number) and not g.is_behind(r.number) for r in behind)]
+        return _hang("inconclusive", [graph.ranks[n] for n in cycle], words + silent_nodes_text(graph))
+    groups = [g for g in graph.groups if any(g.is_waiting(r.number) and not g.is_behind(r.number) for r in behind)]
     where = " and ".join(g.title for g in groups)
     verbs = "blocks the others, but waits itself" if len(behind) == 1 else "block the others, but wait themselves"
-    words = f"{rank_names(scene, [r.number for r in behind])} {verbs} in {where}"
-    outside = [scene.ranks[n] for n in sorted({n for g in groups for n in g.entered if not g.is_waiting(n)})]
+    words = f"{rank_names(graph, [r.number for r in behind])} {verbs} in {where}"
+    outside = [graph.ranks[n] for n in sorted({n for g in groups for n in g.entered if not g.is_waiting(n)})]
     if outside:
         words += "".join(f"; {activity_text(r)}" for r in outside[:MAX_NAMED])
-        return _hang("inconclusive", outside, f"{words}{silent_nodes_text(scene)}", excused=_excused(scene, outside))
-    if scene.silent_nodes:
-        return _hang("inconclusive", _unheard_suspects(scene), f"{words}{silent_nodes_text(scene)}")
+        return _hang("inconclusive", outside, f"{words}{silent_nodes_text(graph)}", excused=_excused(graph, outside))
+    if graph.silent_nodes:
+        return _hang("inconclusive", _unheard_suspects(graph), f"{words}{silent_nodes_text(graph)}")
     words = f"{words}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
     return _hang("inconclusive", [], words)
 
@@ -402,25 +402,25 @@ def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
 # -- the rest ---------------------------------------------------------------------------------------------------------
 
 
-def _only_rank(scene: WaitGraph) -> Localized | None:
-    if len(scene.ranks) != 1 or scene.unheard or scene.silent_nodes:
+def _only_rank(graph: WaitGraph) -> Localized | None:
+    if len(graph.ranks) != 1 or graph.unheard or graph.silent_nodes:
         return None
-    rank = next(iter(scene.ranks.values()))
-    if rank.sight.state in STATES and rank.sight.state != "D":
+    rank = next(iter(graph.ranks.values()))
+    if rank.observation.state in STATES and rank.observation.state != "D":
         return _hang("attributed", [rank], state_text(rank))
     return _hang("attributed", [rank], activity_text(rank))
 
 
-def _silent_nodes(scene: WaitGraph) -> Localized | None:
-    if not scene.silent_nodes:
+def _silent_nodes(graph: WaitGraph) -> Localized | None:
+    if not graph.silent_nodes:
         return None
     return _hang(
-        "inconclusive", _unheard_suspects(scene), f"the other ranks wait, {quiet_text(scene)}{silent_nodes_text(scene)}"
+        "inconclusive", _unheard_suspects(graph), f"the other ranks wait, {quiet_text(graph)}{silent_nodes_text(graph)}"
     )
 
 
-def _none_returns(scene: WaitGraph) -> Localized | None:
-    for group in scene.groups:
+def _none_returns(graph: WaitGraph) -> Localized | None:
+    for group in graph.groups:
         inside = [n for n in group.entered if group.is_waiting(n)]
         if inside and len(inside) == len(group.entered):
             mark = group.mark(group.highest)
@@ -428,22 +428,22 @@ def _none_returns(scene: WaitGraph) -> Localized | None:
             words = (
                 f"ranks {rank_ranges(group.entered)} have all entered {what}, number {group.highest} of {group.title}"
             )
-            return _hang("inconclusive", [], f"{words}, and none has completed it: {_NO_SUSPECT}; {quiet_text(scene)}")
+            return _hang("inconclusive", [], f"{words}, and none has completed it: {_NO_SUSPECT}; {quiet_text(graph)}")
     return None
 
 
-def _quiet_ranks(scene: WaitGraph) -> Localized:
-    ranks = list(scene.ranks.values())
+def _quiet_ranks(graph: WaitGraph) -> Localized:
+    ranks = list(graph.ranks.values())
     quiet = [r for r in ranks if r.is_quiet]
     moving = [r for r in ranks if r.makes_progress]
-    sure = [r for r in quiet if r.phase not in _MAY_WAIT or (not r.is_waiting_inside and scene.is_awaited(r.number))]
+    sure = [r for r in quiet if r.phase not in _MAY_WAIT or (not r.is_waiting_inside and graph.is_awaited(r.number))]
     if sure and len(quiet) * 2 < len(ranks):
         words = [f"{activity_text(r)}, while other ranks make progress" for r in sure[:MAX_NAMED]]
         return _hang("attributed", sure, "; ".join(words))
     if quiet and moving and not sure:
         words = [activity_text(r) for r in quiet[:MAX_NAMED]]
-        text = f"{'; '.join(words)}; possibly waiting for {rank_names(scene, [r.number for r in moving])}"
-        return _hang("inconclusive", moving, f"{text}{silent_nodes_text(scene)}", excused=_excused(scene, moving))
+        text = f"{'; '.join(words)}; possibly waiting for {rank_names(graph, [r.number for r in moving])}"
+        return _hang("inconclusive", moving, f"{text}{silent_nodes_text(graph)}", excused=_excused(graph, moving))
     inside = {r.number for r in ranks if r.phase == "collective"}
     outside = [r for r in quiet if r.number not in inside]
     if inside and outside:
@@ -451,17 +451,17 @@ def _quiet_ranks(scene: WaitGraph) -> Localized:
         return _hang("inconclusive", outside, f"ranks {rank_ranges(inside)} wait in a collective; {'; '.join(words)}")
     phases = sorted({r.phase for r in quiet})
     if len(phases) == 1:
-        where = next((f", at {program_line(r.sight.stack)}" for r in quiet if r.sight.stack), "")
+        where = next((f", at {program_line(r.observation.stack)}" for r in quiet if r.observation.stack), "")
         all_of = (
-            f"ranks {rank_ranges(r.number for r in quiet)} all {DOING_ALL[phases[0]]}{where}{_progress_text(scene)}"
+            f"ranks {rank_ranges(r.number for r in quiet)} all {DOING_ALL[phases[0]]}{where}{_progress_text(graph)}"
         )
-        return _hang("inconclusive", [], f"{all_of}; {quiet_text(scene)}")
+        return _hang("inconclusive", [], f"{all_of}; {quiet_text(graph)}")
     words = [activity_text(r) for r in quiet[:MAX_NAMED]]
-    return _hang("inconclusive", [], "; ".join([quiet_text(scene), *words]))
+    return _hang("inconclusive", [], "; ".join([quiet_text(graph), *words]))
 
 
-def _progress_text(scene: WaitGraph) -> str:
-    group = scene.default
+def _progress_text(graph: WaitGraph) -> str:
+    group = graph.default
     if group is None or group.highest == 0:
         return ""
     return f", after the same {group.highest} operations of {group.title}"
@@ -482,8 +482,8 @@ def _hang(
     return Localized(failure_class="hang", verdict=verdict, suspects=suspects, detail=_bounded(detail), excused=excused)
 
 
-def _unheard_suspects(scene: WaitGraph) -> list[Suspect]:
-    return [Suspect(node_id=node_id, rank=rank) for rank, node_id in sorted(scene.unheard.items())]
+def _unheard_suspects(graph: WaitGraph) -> list[Suspect]:
+    return [Suspect(node_id=node_id, rank=rank) for rank, node_id in sorted(graph.unheard.items())]
 
 
 def _bounded(text: str) -> str:

@@ -39,7 +39,7 @@ class OpMark:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GroupSight:
+class GroupObservation:
     """A process group as one rank used it. ``name`` is the same on all members. ``ranks`` are global, empty if unknown.
     ``entered`` and ``left`` count the operations begun and completed. ``recent`` starts with the oldest."""
 
@@ -51,7 +51,7 @@ class GroupSight:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerSight:
+class WorkerObservation:
     """One worker as its agent observed it.
 
     ``quiet_ms``: time since its last recorded event. ``phase_ms``: time since its phase began. ``timeout_ms``: how long
@@ -68,7 +68,7 @@ class WorkerSight:
     phase_ms: int
     quiet_ms: int
     state: str = ""
-    groups: tuple[GroupSight, ...] = ()
+    groups: tuple[GroupObservation, ...] = ()
     stack: tuple[str, ...] = ()
     blind: str = ""
     timeout_ms: int = 0
@@ -76,12 +76,14 @@ class WorkerSight:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sighting:
+class HangReport:
     """One agent's report on its workers.
 
     ``alarm``: a worker was quiet for longer than ``timeout_ms``; otherwise this answers another agent's alarm.
     ``number`` rises with each report of a worker start, and the newest one counts. ``auto``: the timeout is not set by
     the user."""
+
+    TAG = "Sighting"
 
     generation: int
     node_id: str
@@ -89,7 +91,7 @@ class Sighting:
     number: int
     alarm: bool
     timeout_ms: int
-    workers: tuple[WorkerSight, ...] = ()
+    workers: tuple[WorkerObservation, ...] = ()
     auto: bool = False
 
 

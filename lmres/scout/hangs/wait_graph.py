@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from lmres.scout.hangs.report import PHASES, GroupSight, OpMark, Sighting, WorkerSight
+from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, WorkerObservation
 
 MAX_NAMED = 8
 _DEFAULT_GROUP = frozenset({"", "0", "default_pg", "default"})
@@ -43,38 +43,38 @@ STATES = {
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rank:
     node_id: str
-    sight: WorkerSight
+    observation: WorkerObservation
     timeout_ms: int
     auto: bool = False
     """The timeout is not set by the user."""
 
     @property
     def number(self) -> int:
-        return self.sight.rank
+        return self.observation.rank
 
     @property
     def phase(self) -> str:
         """The worker's phase. A phase that only a newer version has counts as the program's own code."""
-        return self.sight.phase if self.sight.phase in PHASES else "user"
+        return self.observation.phase if self.observation.phase in PHASES else "user"
 
     @property
     def is_stopped(self) -> bool:
-        state = self.sight.state
+        state = self.observation.state
         return state in ("T", "t") or (state == "D" and self.is_quiet)
 
     @property
     def is_quiet(self) -> bool:
-        return self.sight.quiet_ms >= self.timeout_ms
+        return self.observation.quiet_ms >= self.timeout_ms
 
     @property
     def makes_progress(self) -> bool:
         """Whether the rank is known to make progress within its timeout."""
-        return not (self.is_quiet or self.is_stopped or self.sight.blind or self.sight.state == "Z")
+        return not (self.is_quiet or self.is_stopped or self.observation.blind or self.observation.state == "Z")
 
     @property
     def is_waiting_inside(self) -> bool:
         """Whether the rank itself waits for other ranks."""
-        return self.phase == "collective" and self.sight.state != "Z"
+        return self.phase == "collective" and self.observation.state != "Z"
 
     @property
     def named(self) -> str:
@@ -84,10 +84,10 @@ class Rank:
 class WaitGraph:
     """All reported ranks and the process groups that they share."""
 
-    def __init__(self, sightings: Iterable[Sighting], unheard: Mapping[str, Sequence[int]]) -> None:
-        reports = list(sightings)
+    def __init__(self, hang_reports: Iterable[HangReport], unheard: Mapping[str, Sequence[int]]) -> None:
+        reports = list(hang_reports)
         ranks = [
-            Rank(node_id=s.node_id, sight=w, timeout_ms=w.timeout_ms or s.timeout_ms, auto=s.auto)
+            Rank(node_id=s.node_id, observation=w, timeout_ms=w.timeout_ms or s.timeout_ms, auto=s.auto)
             for s in reports
             for w in s.workers
         ]
@@ -95,12 +95,13 @@ class WaitGraph:
         self.ranks = {r.number: r for r in sorted(ranks, key=lambda r: (r.number, r.node_id))}
         self.unheard = {rank: node_id for node_id, ranks in unheard.items() for rank in ranks if rank not in self.ranks}
         self.silent_nodes = tuple(sorted(unheard))
-        sights: dict[str, dict[int, GroupSight]] = {}
+        observations: dict[str, dict[int, GroupObservation]] = {}
         for number, rank in self.ranks.items():
-            for group in () if rank.sight.blind else rank.sight.groups:
-                sights.setdefault(group.name, {})[number] = group
+            for group in () if rank.observation.blind else rank.observation.groups:
+                observations.setdefault(group.name, {})[number] = group
         self.groups = tuple(
-            GroupProgress(name, sights[name], self.ranks, unheard=len(self.unheard)) for name in sorted(sights)
+            GroupProgress(name, observations[name], self.ranks, unheard=len(self.unheard))
+            for name in sorted(observations)
         )
         # A run of thousands of ranks has as many groups, of which each rank uses a few.
         self._groups_of: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
@@ -129,16 +130,18 @@ class WaitGraph:
 class GroupProgress:
     """One process group and how many operations each known member has entered (0 if it never used the group)."""
 
-    def __init__(self, name: str, sights: Mapping[int, GroupSight], ranks: Mapping[int, Rank], *, unheard: int) -> None:
-        """``sights``: the group as its members have reported it. ``unheard``: the number of ranks without a report.
-        They may be members if no rank lists the members."""
+    def __init__(
+        self, name: str, observations: Mapping[int, GroupObservation], ranks: Mapping[int, Rank], *, unheard: int
+    ) -> None:
+        """``observations``: the group as its members have reported it. ``unheard``: the number of ranks without a
+        report. They may be members if no rank lists the members."""
         self.name = name
-        self.sights = sights
+        self.observations = observations
         self.ranks = ranks
-        members = {rank for group in sights.values() for rank in group.ranks}
-        self.size = max(len(members), len(self.sights) + (0 if members else unheard))
-        known = [n for n in sorted(members | set(self.sights)) if n in ranks and not ranks[n].sight.blind]
-        self.entered = {n: self.sights[n].entered if n in self.sights else 0 for n in known}
+        members = {rank for group in observations.values() for rank in group.ranks}
+        self.size = max(len(members), len(self.observations) + (0 if members else unheard))
+        known = [n for n in sorted(members | set(self.observations)) if n in ranks and not ranks[n].observation.blind]
+        self.entered = {n: self.observations[n].entered if n in self.observations else 0 for n in known}
         self.highest = max(self.entered.values(), default=0)
         self._behind: dict[int, list[int]] = {}
 
@@ -160,15 +163,15 @@ class GroupProgress:
 
     def is_waiting(self, rank: int) -> bool:
         """Return whether the rank is inside a collective of this group. Backward counts: it reduces gradients."""
-        group = self.sights.get(rank)
-        if group is None or group.entered <= group.left or self.ranks[rank].sight.state == "Z":
+        group = self.observations.get(rank)
+        if group is None or group.entered <= group.left or self.ranks[rank].observation.state == "Z":
             return False
         return self.ranks[rank].phase in ("collective", "backward")
 
     def mark(self, number: int) -> OpMark | None:
         """Return operation ``number`` as the lowest rank that entered it recorded it."""
-        for n in sorted(self.sights):
-            for mark in self.sights[n].recent:
+        for n in sorted(self.observations):
+            for mark in self.observations[n].recent:
                 if mark.number == number:
                     return mark
         return None
@@ -177,35 +180,35 @@ class GroupProgress:
 # -- words ------------------------------------------------------------------------------------------------------------
 
 
-def missing_operation(scene: WaitGraph, rank: Rank) -> str:
+def missing_operation(graph: WaitGraph, rank: Rank) -> str:
     """Describe the operation that the rank has not entered, and the ranks that wait in it."""
-    group = next((g for g in (scene.default, *scene.groups) if g is not None and g.is_behind(rank.number)), None)
+    group = next((g for g in (graph.default, *graph.groups) if g is not None and g.is_behind(rank.number)), None)
     if group is None:
-        return f"its last step is {rank.sight.step}"
+        return f"its last step is {rank.observation.step}"
     number = group.entered[rank.number] + 1
     mark = group.mark(number)
     operation = f"{plain_name(mark.op)} number {number}" if mark is not None else f"operation number {number}"
     shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
     waiting = [n for n, entered in group.entered.items() if entered >= number]
     wait = f"rank {waiting[0]} waits" if len(waiting) == 1 else f"ranks {rank_ranges(waiting)} wait"
-    return f"after step {rank.sight.step} it has not entered {operation}{shape} of {group.title}, where {wait}"
+    return f"after step {rank.observation.step} it has not entered {operation}{shape} of {group.title}, where {wait}"
 
 
 def activity_text(rank: Rank) -> str:
     """Describe what the rank is doing, and for how long it has made no progress."""
-    sight = rank.sight
-    if sight.blind:
-        return f"{rank.named} cannot be observed ({sight.blind})"
-    if sight.state == "Z":
+    observation = rank.observation
+    if observation.blind:
+        return f"{rank.named} cannot be observed ({observation.blind})"
+    if observation.state == "Z":
         return f"{rank.named} {STATES['Z']}"
-    where = f", at {program_line(sight.stack)}" if sight.stack else ""
-    busy = ", using the processor" if sight.state == "R" else ""
-    return f"{rank.named} {DOING[rank.phase]}{where}{busy}, without progress for {seconds(sight.quiet_ms)}"
+    where = f", at {program_line(observation.stack)}" if observation.stack else ""
+    busy = ", using the processor" if observation.state == "R" else ""
+    return f"{rank.named} {DOING[rank.phase]}{where}{busy}, without progress for {seconds(observation.quiet_ms)}"
 
 
 def state_text(rank: Rank) -> str:
     """Describe the state of a process that does not run, and for how long it has made no progress."""
-    return f"{rank.named} {STATES[rank.sight.state]}, without progress for {seconds(rank.sight.quiet_ms)}"
+    return f"{rank.named} {STATES[rank.observation.state]}, without progress for {seconds(rank.observation.quiet_ms)}"
 
 
 def program_line(stack: Sequence[str]) -> str:
@@ -214,16 +217,16 @@ def program_line(stack: Sequence[str]) -> str:
     return (own or list(stack))[-1].strip()[:200]
 
 
-def silent_nodes_text(scene: WaitGraph) -> str:
-    return f"; no report from {', '.join(scene.silent_nodes)}" if scene.silent_nodes else ""
+def silent_nodes_text(graph: WaitGraph) -> str:
+    return f"; no report from {', '.join(graph.silent_nodes)}" if graph.silent_nodes else ""
 
 
-def quiet_text(scene: WaitGraph) -> str:
-    return f"no progress for {seconds(max((r.sight.quiet_ms for r in scene.ranks.values()), default=0))}"
+def quiet_text(graph: WaitGraph) -> str:
+    return f"no progress for {seconds(max((r.observation.quiet_ms for r in graph.ranks.values()), default=0))}"
 
 
-def rank_names(scene: WaitGraph, ranks: Sequence[int]) -> str:
-    shown = [scene.ranks[r].named for r in ranks[:MAX_NAMED]]
+def rank_names(graph: WaitGraph, ranks: Sequence[int]) -> str:
+    shown = [graph.ranks[r].named for r in ranks[:MAX_NAMED]]
     more = f" and {len(ranks) - MAX_NAMED} more" if len(ranks) > MAX_NAMED else ""
     return ", ".join(shown[:-1]) + (" and " if len(shown) > 1 else "") + shown[-1] + more
 

@@ -295,7 +295,7 @@ class HealthVerdict:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Said:
+class HealthMessage:
     """A message to report once. ``kind``: ``skipped``, ``runs`` (the check works again) or ``warning``."""
 
     check: str
@@ -320,8 +320,8 @@ class Judge:
 
     _checks: dict[str, _CheckHistory] = field(default_factory=dict)
 
-    def take(self, readings: Iterable[Reading], now_ms: int) -> tuple[HealthVerdict, tuple[Said, ...]]:
-        messages: list[Said] = []
+    def take(self, readings: Iterable[Reading], now_ms: int) -> tuple[HealthVerdict, tuple[HealthMessage, ...]]:
+        messages: list[HealthMessage] = []
         for reading in readings:
             messages += self._take(reading, now_ms)
         return self.verdict(), tuple(messages)
@@ -330,15 +330,15 @@ class Judge:
         reasons = [f"{name}: {check.reason}" for name, check in sorted(self._checks.items()) if check.unfit]
         return HealthVerdict(fit=not reasons, reason=one_line("; ".join(reasons)))
 
-    def _take(self, reading: Reading, now_ms: int) -> list[Said]:
+    def _take(self, reading: Reading, now_ms: int) -> list[HealthMessage]:
         check = self._checks.setdefault(reading.check, _CheckHistory())
         if reading.status == "skipped":
             first, check.skipped = not check.skipped, True
-            return [Said(check=reading.check, kind="skipped", text=reading.found)] if first else []
+            return [HealthMessage(check=reading.check, kind="skipped", text=reading.found)] if first else []
         messages = []
         if check.skipped:
             check.skipped = False
-            messages.append(Said(check=reading.check, kind="runs", text=reading.found))
+            messages.append(HealthMessage(check=reading.check, kind="runs", text=reading.found))
         if reading.status == "unfit":
             _add_bad(check, reading, now_ms)
         else:
@@ -363,7 +363,7 @@ def _add_good(check: _CheckHistory, now_ms: int) -> None:
             check.unfit, check.reason = False, ""
 
 
-def _warnings(check: _CheckHistory, reading: Reading) -> list[Said]:
+def _warnings(check: _CheckHistory, reading: Reading) -> list[HealthMessage]:
     """Return the warning if it is due: for a lasting state once, after ``TREND_READINGS``; for an event each time."""
     if not reading.warning:
         check.warnings = 0
@@ -371,7 +371,7 @@ def _warnings(check: _CheckHistory, reading: Reading) -> list[Said]:
     check.warnings += 1
     if reading.check in LASTING_WARNINGS and check.warnings != TREND_READINGS:
         return []
-    return [Said(check=reading.check, kind="warning", text=reading.warning)]
+    return [HealthMessage(check=reading.check, kind="warning", text=reading.warning)]
 
 
 # -- words ------------------------------------------------------------------------------------------------------------

@@ -13,5 +13,5 @@ class AlarmBeforeHang(Invariant):
         read = self.oracle.read(plan)
         vague = [e for e in read.evidence if e.reaction == "recover" and e.weight != "primary"]
         if not read.alarms and not (vague and plan.failure_class == "collective_desync"):
-            told = sorted(read.sightings)
+            told = sorted(read.hang_reports)
             self.fail(f"{plan.plan_id} calls workers hung, but no alarm stands; told have {told}")

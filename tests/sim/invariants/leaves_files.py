@@ -75,7 +75,7 @@ class LeavesFiles(Invariant):
         late = process.notice is not None and process.notice.is_over(process.clock_ms)
 
         if "had not finished writing" in end.reason:
-            is_member = process.agent.ledger.registered  # else it can not wait for the others
+            is_member = process.agent.cache.registered  # else it can not wait for the others
             if is_member and not late and not self._writer_has_gone(plan):
                 self.fail(f"{process.name} does not wait for the files of {key}: {end.reason}")
         elif whole != ("all files are written" in end.reason):

@@ -8,7 +8,7 @@ class Liveness(Invariant):
         for process in self.world.living():
             stopping = process.workers is not None and process.workers.alive
             young = self.world.now_ms - process.started_ms < 2 * self.world.scenario.timeout_ms
-            if not process.agent.ledger.registered and process.leave is None and not stopping and not young:
+            if not process.agent.cache.registered and process.leave is None and not stopping and not young:
                 reason = process.outcome.waiting_for if process.outcome is not None else "new"
                 self.fail(f"{process.name} still has no place: {reason}")
 

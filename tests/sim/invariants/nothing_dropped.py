@@ -1,4 +1,4 @@
-"""No plan begins below a restorable state, unless the ladder is exhausted or the group shrinks. Then the newest state
+"""No plan begins below a restorable state, unless no fallback is left or the group shrinks. Then the newest state
 is set aside, and the plan says so. No plan begins below it either because a live node has not reported."""
 
 from lmres.gemini.protocol.inventory import Key

@@ -30,6 +30,6 @@ def one_of_two(evidence: Iterable[Evidence]) -> set[str]:
 
 def vaults_of(world: World, nodes: Iterable[str]) -> list[Vault]:
     """Of the agents that hold these names."""
-    view_of = {p.node_id: p for p in world.living() if p.agent.ledger.registered}
+    view_of = {p.node_id: p for p in world.living() if p.agent.cache.registered}
     found = [world.states.vaults.get((view_of[n].host.name, n)) for n in nodes if n in view_of]
     return [v for v in found if v is not None and v.alive]

@@ -7,7 +7,7 @@ was not stopped. And it works: a dead agent of which two have noted the loss is 
 An observer counts from the moment it asked, so what it read may be younger by one request's time.
 """
 
-from lmres.rendezvous.protocol.records import Gone, Parted
+from lmres.rendezvous.protocol.records import Gone, PeerLoss
 from tests.sim.oracle import Invariant, Write
 from tests.sim.process import Process
 
@@ -25,7 +25,7 @@ class WitnessesAndLease(Invariant):
             case Gone() if write.record.witnesses and write.by is not None:
                 if write.record != self.oracle.records.get(write.key):
                     self._declared(write.record, write.by)
-            case Parted():
+            case PeerLoss():
                 self._noted(write.record)
 
     def _declared(self, gone: Gone, by: Process) -> None:
@@ -64,22 +64,22 @@ class WitnessesAndLease(Invariant):
         ):
             self.fail(f"{gone.incarnation} was declared lost by {gone.witnesses} and lives")
 
-    def _noted(self, parted: Parted) -> None:
+    def _noted(self, loss: PeerLoss) -> None:
         """The second note on a dead agent: within a while it must be known as lost."""
-        died_ms = self.world.links.died_ms.get(parted.incarnation)
-        if parted.back or died_ms is None:
+        died_ms = self.world.links.died_ms.get(loss.incarnation)
+        if loss.back or died_ms is None:
             return
-        known = self._since_last_beat(parted)
-        if len(known | {parted.by}) < 2 or parted.by in known:
+        known = self._since_last_beat(loss)
+        if len(known | {loss.by}) < 2 or loss.by in known:
             return
-        s, epoch, beat_ms = self.world.scenario, self.oracle.epoch, self.oracle.beat_ms.get(parted.incarnation, 0)
+        s, epoch, beat_ms = self.world.scenario, self.oracle.epoch, self.oracle.beat_ms.get(loss.incarnation, 0)
         if not s.clean_network:
             return
         since_ms = self.world.now_ms
         observers = [
             p
             for p in self.world.living()
-            if p.agent.ledger.registered and p.node_id != parted.node_id and p.started_ms < died_ms - 3 * s.interval_ms
+            if p.agent.cache.registered and p.node_id != loss.node_id and p.started_ms < died_ms - 3 * s.interval_ms
         ]
 
         def found() -> None:
@@ -88,28 +88,28 @@ class WitnessesAndLease(Invariant):
                 self.oracle.epoch != epoch
                 or w.slow_until_ms > since_ms - 2_000
                 or any(b > since_ms - SETTLED_MS for _, b in w.freezes)
-                or self.oracle.beat_ms.get(parted.incarnation, 0) != beat_ms
+                or self.oracle.beat_ms.get(loss.incarnation, 0) != beat_ms
                 or beat_ms > died_ms
                 or self.oracle.torn
             )
             calm = [p for p in observers if p.alive and p.paused_ms is None and p.leave is None and not p.end_epoch]
-            if disturbed or len(calm) < 2 or not self.oracle.is_live(parted.node_id, parted.incarnation):
+            if disturbed or len(calm) < 2 or not self.oracle.is_live(loss.node_id, loss.incarnation):
                 return
-            if len(self._since_last_beat(parted) & {p.node_id for p in calm}) < 2:
+            if len(self._since_last_beat(loss) & {p.node_id for p in calm}) < 2:
                 return
             took = w.now_ms - died_ms
-            self.fail(f"{parted.incarnation} died {took} ms ago, two have noted it, and it is not yet found lost")
+            self.fail(f"{loss.incarnation} died {took} ms ago, two have noted it, and it is not yet found lost")
 
         self.world.after(int(INTERVALS * s.interval_ms) + SLACK_MS - (since_ms - died_ms), found)
 
-    def _since_last_beat(self, parted: Parted) -> set[str]:
+    def _since_last_beat(self, loss: PeerLoss) -> set[str]:
         """Whose notes are younger than its last heartbeat: an older one says nothing."""
-        beat_ms = self.oracle.beat_ms.get(parted.incarnation, 0)
-        return {by for by, ms in self._notes(parted.node_id, parted.incarnation).items() if ms > beat_ms}
+        beat_ms = self.oracle.beat_ms.get(loss.incarnation, 0)
+        return {by for by, ms in self._notes(loss.node_id, loss.incarnation).items() if ms > beat_ms}
 
     def _notes(self, node_id: str, incarnation: str) -> dict[str, int]:
         """When each live witness's standing note was written."""
-        prefix = self.world.keys.of(Parted, node_id)
+        prefix = self.world.keys.of(PeerLoss, node_id)
         return {
             r.by: self.oracle.noted_ms[key]
             for key, r in sorted(self.oracle.records.items())

@@ -27,7 +27,7 @@ from lmres.adapters.watch.marks import (
 )
 from lmres.rendezvous.workers import progress
 from lmres.rendezvous.workers.progress import PageView, ProgressPage, parse_ranks
-from lmres.scout.hangs.report import MAX_RECENT, GroupSight, OpMark
+from lmres.scout.hangs.report import MAX_RECENT, GroupObservation, OpMark
 from tests.messages import mentions
 
 PID = 4321
@@ -327,7 +327,9 @@ def test_garbage_never_raises(pages: Pages) -> None:
         assert (view is None) == bool(pages.reader.blind)
         if view is not None:
             seen += 1
-            assert all(isinstance(g, GroupSight) and g.name.isprintable() and g.left <= g.entered for g in view.groups)
+            assert all(
+                isinstance(g, GroupObservation) and g.name.isprintable() and g.left <= g.entered for g in view.groups
+            )
     assert seen > 100
 
 

@@ -1,31 +1,31 @@
 from __future__ import annotations
 
-from lmres.observer.goodput import StepLedger, Trained
+from lmres.observer.metrics import StepTracker, Trained
 
 
 def test_repeated_steps_and_lost_time_are_not_new() -> None:
     """The story of the module's picture, with steps of a second."""
-    ledger = StepLedger()
-    ledger.resume(1, 1)
-    assert ledger.look(1, 1, 10_000) == Trained(new_steps=1), "the time before the first step is that of the start"
-    assert ledger.look(1, 7, 16_000) == Trained(new_steps=6, new_s=6.0)
-    assert ledger.look(1, 7, 19_000) == Trained(), "it fails, so these seconds are lost"
-    ledger.resume(2, 5)
-    assert ledger.look(2, 5, 21_000) == Trained(repeated_steps=1)
-    assert ledger.look(2, 9, 25_000) == Trained(repeated_steps=2, new_steps=2, repeated_s=2.0, new_s=2.0)
-    assert ledger.look(2, 10, 26_000) == Trained(new_steps=1, new_s=1.0)
+    tracker = StepTracker()
+    tracker.resume(1, 1)
+    assert tracker.look(1, 1, 10_000) == Trained(new_steps=1), "the time before the first step is that of the start"
+    assert tracker.look(1, 7, 16_000) == Trained(new_steps=6, new_s=6.0)
+    assert tracker.look(1, 7, 19_000) == Trained(), "it fails, so these seconds are lost"
+    tracker.resume(2, 5)
+    assert tracker.look(2, 5, 21_000) == Trained(repeated_steps=1)
+    assert tracker.look(2, 9, 25_000) == Trained(repeated_steps=2, new_steps=2, repeated_s=2.0, new_s=2.0)
+    assert tracker.look(2, 10, 26_000) == Trained(new_steps=1, new_s=1.0)
 
 
 def test_a_step_that_takes_long_counts_when_it_is_complete() -> None:
-    ledger = StepLedger()
-    ledger.resume(1, 1)
-    ledger.look(1, 1, 0)
-    assert [ledger.look(1, 1, ms) for ms in (500, 1_000)] == [Trained(), Trained()]
-    assert ledger.look(1, 2, 1_500) == Trained(new_steps=1, new_s=1.5)
+    tracker = StepTracker()
+    tracker.resume(1, 1)
+    tracker.look(1, 1, 0)
+    assert [tracker.look(1, 1, ms) for ms in (500, 1_000)] == [Trained(), Trained()]
+    assert tracker.look(1, 2, 1_500) == Trained(new_steps=1, new_s=1.5)
 
 
 def test_what_is_unknown_counts_nothing() -> None:
-    ledger = StepLedger()
-    assert ledger.look(1, 5, 1_000) == Trained(), "no worker has reported its first step"
-    ledger.resume(1, 6)
-    assert ledger.look(1, None, 2_000) == ledger.look(0, 7, 2_000) == Trained()
+    tracker = StepTracker()
+    assert tracker.look(1, 5, 1_000) == Trained(), "no worker has reported its first step"
+    tracker.resume(1, 6)
+    assert tracker.look(1, None, 2_000) == tracker.look(0, 7, 2_000) == Trained()

@@ -8,7 +8,7 @@ import pytest
 
 from lmres.observer.metrics import CLASSES, METRICS, Figures, Metric
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
-from lmres.rendezvous.protocol.records import Keeping, Lease
+from lmres.rendezvous.protocol.records import Lease, VaultSummary
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 
 ROOT = Path(__file__).parents[3]
@@ -27,7 +27,7 @@ PLAN = Plan(
     dismissed={},
     cause=Cause(failure_class="node_lost", node_id="a", incarnation="y", host="h", detail="lost", step=7),
 )
-KEEPING = Keeping(
+KEEPING = VaultSummary(
     memory_bytes=10, memory_limit_bytes=100, safe_step=5, copies=2, copies_wanted=2, overhead={"steps": 0.01, "?": 1.0}
 )
 

@@ -233,14 +233,14 @@ def test_in_a_large_run_agents_that_do_not_decide_freeze_too() -> None:
     nodes = nodes_of(engine, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJ", min_nodes=34)
     let_tell(nodes, ms=3000)
     assert generation(nodes[0]) == 1
-    far = next(n for n in nodes if n.agent.ledger.observer_index() is None)
+    far = next(n for n in nodes if n.agent.cache.observer_index() is None)
     for node in nodes[:34]:
         node.starts()
         node.see(holdings=None)
     let_tell(nodes, ms=500)
     crash(far)
     let_tell(nodes, ms=250)
-    assert {orders.freeze(n.outcome) for n in nodes if n.agent.ledger.observer_index() is None} == {1}
+    assert {orders.freeze(n.outcome) for n in nodes if n.agent.cache.observer_index() is None} == {1}
     let_tell(nodes, ms=1500)
     assert generation(far) == 2
 

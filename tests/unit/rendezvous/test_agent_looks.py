@@ -5,7 +5,7 @@ from dataclasses import replace
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS
 from lmres.rendezvous.protocol.records import Evidence, HostHealth
-from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
@@ -17,11 +17,11 @@ WATCH_MS = 1_500
 def sees(
     node: Node, rank: int, *, alarm: bool, entered: int = 10, phase: str = "collective", quiet_ms: int = 9_000
 ) -> None:
-    before = node.inputs.get("sighting")
+    before = node.inputs.get("hang_report")
     mark = OpMark(number=entered, op="allreduce", shape="", step=5)
     waits = phase == "collective"
-    group = GroupSight(name="0", ranks=(0, 1, 2), entered=entered, left=entered - waits, recent=(mark,))
-    worker = WorkerSight(
+    group = GroupObservation(name="0", ranks=(0, 1, 2), entered=entered, left=entered - waits, recent=(mark,))
+    worker = WorkerObservation(
         rank=rank,
         local_rank=0,
         pid=1,
@@ -32,7 +32,7 @@ def sees(
         groups=(group,),
         timeout_ms=WATCH_MS,
     )
-    sighting = Sighting(
+    hang_report = HangReport(
         generation=1,
         node_id=node.name,
         incarnation="",
@@ -41,7 +41,7 @@ def sees(
         timeout_ms=WATCH_MS,
         workers=(worker,),
     )
-    node.see(sighting=sighting)
+    node.see(hang_report=hang_report)
 
 
 def finds(node: Node, *, reaction: str, weight: str = "primary") -> None:

@@ -11,7 +11,7 @@ from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import decode, encode, to_plain
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Streak, Strike
-from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
 
 CAUSE = Cause(
     failure_class="user_exception",
@@ -65,14 +65,14 @@ RECORDS: tuple[Any, ...] = (
         pid_start=2,
         failure_domain="rack",
     ),
-    records.Door(node_id="a", incarnation="a.1"),
+    records.RegistrationFence(node_id="a", incarnation="a.1"),
     records.Lease(incarnation="a.1", counter=3, step=None),
     records.Gone(node_id="a", incarnation="a.1", how="lost", reason="quiet", by="b"),
     records.Hold(node_id="a", kind="drain", generation=3, reason="m"),
     records.StopRequest(reason="enough"),
     records.Rehearsal(number=1, generation=2, reason="asked"),
     records.Declined(number=1, reason="not protected"),
-    records.Leaving(node_id="a", incarnation="a.1", reason="SIGTERM", within_ms=30_000),
+    records.PreemptionNotice(node_id="a", incarnation="a.1", reason="SIGTERM", within_ms=30_000),
     records.Saved(generation=2, node_id="a", incarnation="a.1", step=5, origin=2, problem="no space"),
     records.Refused(node_id="e", host="host-e", reason="another policy"),
     records.LastOutput(generation=2, node_id="a", incarnation="a.1", lines=("step 7", "loss 0.5")),
@@ -87,10 +87,10 @@ RECORDS: tuple[Any, ...] = (
     records.Recovered(generation=2, node_id="a", cause="c", phases={"detect_s": 0.25, "stop_s": None}),
     records.Finished(outcome="succeeded", exit_code=0, reason="r", generation=2),
     records.Banned(step=5, origin=2, reason="not finite"),
-    records.Parted(node_id="b", incarnation="i", by="a", by_incarnation="j", number=2, back=True),
+    records.PeerLoss(node_id="b", incarnation="i", by="a", by_incarnation="j", number=2, back=True),
     records.HostHealth(node_id="a", incarnation="a.1", fit=False, reason="no link"),
     records.Paused(generation=2, node_id="a", incarnation="a.1", reach=8, step=7),
-    Sighting(
+    HangReport(
         generation=2,
         node_id="a",
         incarnation="a.1",
@@ -98,7 +98,7 @@ RECORDS: tuple[Any, ...] = (
         alarm=True,
         timeout_ms=3000,
         workers=(
-            WorkerSight(
+            WorkerObservation(
                 rank=0,
                 local_rank=0,
                 pid=7,
@@ -107,7 +107,7 @@ RECORDS: tuple[Any, ...] = (
                 phase_ms=3100,
                 quiet_ms=3100,
                 groups=(
-                    GroupSight(
+                    GroupObservation(
                         name="0",
                         ranks=(0, 1),
                         entered=4,
@@ -220,21 +220,21 @@ def test_numbers_that_are_not_finite_are_refused(number: str) -> None:
 @pytest.mark.parametrize("text", ["", "null", "[]", "7", '"x"', "{", "\x00", "{}", '{"record":7}', '{"record":"Door"}'])
 def test_junk_is_refused(text: str) -> None:
     with pytest.raises(RecordError):
-        decode(records.Door, text)
+        decode(records.RegistrationFence, text)
 
 
 @pytest.mark.parametrize("depth", [50, 500, 5_000, 100_000])
 def test_deep_nesting_is_refused(depth: int) -> None:
     deep = "[" * depth + "]" * depth
     with pytest.raises(RecordError):
-        decode(records.Door, deep)
+        decode(records.RegistrationFence, deep)
     with pytest.raises(RecordError):
-        decode(records.Door, '{"record":"Door","node_id":' + deep + ',"incarnation":"a"}')
+        decode(records.RegistrationFence, '{"record":"Door","node_id":' + deep + ',"incarnation":"a"}')
 
 
 def test_messages_stay_short() -> None:
     with pytest.raises(RecordError) as caught:
-        decode(records.Door, '{"record":"Door","incarnation":"a","node_id":[' + "1," * 100_000 + "1]}")
+        decode(records.RegistrationFence, '{"record":"Door","incarnation":"a","node_id":[' + "1," * 100_000 + "1]}")
     assert len(str(caught.value)) < 300
 
 

@@ -24,15 +24,15 @@ class Bench:
         self.events: list[dict[str, Any]] = []
         self.pokes = 0
         view = SimpleNamespace(head=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
-        agent = SimpleNamespace(view=view, me=None, ledger=SimpleNamespace(leases=None))
-        crew = SimpleNamespace(
+        agent = SimpleNamespace(view=view, me=None, cache=SimpleNamespace(leases=None))
+        worker_group = SimpleNamespace(
             generation=3, add_evidence=lambda cause, weight, at_ms, **more: self.evidence.append((cause, more))
         )
         events = SimpleNamespace(
             emit=lambda event, generation, **fields: self.events.append({"event": event, **fields})
         )
         shared = context(agent=agent, events=events, attach=False, poke=self.poke)
-        self.detectors = Detectors(shared, crew)  # type: ignore[arg-type]
+        self.detectors = Detectors(shared, worker_group)  # type: ignore[arg-type]
 
     def poke(self) -> None:
         self.pokes += 1

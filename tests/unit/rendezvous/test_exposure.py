@@ -5,11 +5,11 @@ from collections.abc import Callable
 import pytest
 
 from lmres.rendezvous.protocol.exposure import PATIENCE_MS, Change, Exposure
-from lmres.rendezvous.protocol.records import Keeping
+from lmres.rendezvous.protocol.records import VaultSummary
 
 
 def keeping(safe=None, interval=0, memory=0):
-    return Keeping(
+    return VaultSummary(
         memory_bytes=memory, memory_limit_bytes=0, safe_step=safe, copies=2, copies_wanted=2, interval_steps=interval
     )
 

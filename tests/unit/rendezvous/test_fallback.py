@@ -13,7 +13,7 @@ from lmres.rendezvous.protocol.planner.fallback import (
     NOT_EXACT,
     ending_code,
     has_no_progress,
-    next_rung,
+    next_fallback,
 )
 from tests.golden.story import started
 
@@ -28,7 +28,7 @@ def cause(type_name="ValueError", **more):
 
 
 def after(failure, before=None, *, streak=NEW, state=(30, 1), head=HEAD, **more):
-    return next_rung(replace(head, fallback=before or Fallback()), failure, streak, state, limit=3, **more)
+    return next_fallback(replace(head, fallback=before or Fallback()), failure, streak, state, limit=3, **more)
 
 
 FAILED_WAYS = {
@@ -55,8 +55,8 @@ def test_a_way_back_is_tried_twice_and_then_directly_without_spending_a_restart(
 
 
 def test_a_new_step_resets_the_count():
-    rung = after(cause(step=31), Fallback(failures=2, direct=True))
-    assert (rung.fallback, rung.is_counted) == (Fallback(), True)
+    choice = after(cause(step=31), Fallback(failures=2, direct=True))
+    assert (choice.fallback, choice.is_counted) == (Fallback(), True)
 
 
 @pytest.mark.parametrize("failure", [None, cause(exception=None, exit_status=-9, on_way_back=True)])
@@ -70,8 +70,8 @@ def test_the_programs_own_failure_never_leads_down():
 
 
 def test_an_older_state_gets_all_attempts_after_a_damaged_one():
-    rung = after(cause(DAMAGED), Fallback(failures=2, direct=True), state=(20, 1))
-    assert (rung.fallback, rung.is_counted) == (Fallback(), False)
+    choice = after(cause(DAMAGED), Fallback(failures=2, direct=True), state=(20, 1))
+    assert (choice.fallback, choice.is_counted) == (Fallback(), False)
 
 
 @pytest.mark.parametrize("type_name", [MISMATCH, NOT_EXACT])
@@ -85,10 +85,10 @@ def test_the_policy_exact_has_no_direct_restore():
 
 
 def test_a_replica_that_finds_no_way_to_the_others_comes_to_an_end():
-    head, rung, counted = replace(HEAD, recovery_step=0, recovery_origin=0), None, []
+    head, choice, counted = replace(HEAD, recovery_step=0, recovery_origin=0), None, []
     for _ in range(5):
-        rung = after(cause(NO_WAY_BACK, step=0), rung and rung.fallback, head=head, state=(0, 0))
-        counted.append(rung.is_counted)
+        choice = after(cause(NO_WAY_BACK, step=0), choice and choice.fallback, head=head, state=(0, 0))
+        counted.append(choice.is_counted)
     assert counted == [False, False, False, True, True]
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from lmres.policy.schema import Detection, Policy, Straggler
 from lmres.rendezvous.agent.detectors import hang_monitor, watched_worker
-from lmres.rendezvous.agent.detectors.hang_monitor import MAX_SIGHTING_BYTES, HangMonitor
+from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
@@ -21,7 +21,7 @@ from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.process import WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.reports import Reported
-from lmres.scout.hangs.report import GroupSight, OpMark, Phase, RankPace, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, Phase, RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import History
 from lmres.store.tcp import wire
 from tests.contract.test_worker_group import context
@@ -111,7 +111,7 @@ class Scene:
     def __init__(self, *, slot: int = 0, setting: float | str = 3.0, action: str = "report", ranks: int = 2) -> None:
         me = os.getpid()
         self.workers = [Worker(r, me + r, Page(view(1, T0))) for r in (0, 1)]
-        self.crew = FakeCrew(Monitor(self.workers))
+        self.worker_group = FakeCrew(Monitor(self.workers))
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.pokes = 0
         straggler = Straggler(action=cast(Any, action))
@@ -127,8 +127,8 @@ class Scene:
         self.now_ms = T0
 
     def watch(self, generation: int, *, slot: int = 0, ranks: int = 2) -> HangMonitor:
-        crew = cast(WorkerGroup, self.crew)
-        return HangMonitor(self.context, crew, generation, slot=slot, ranks=ranks, history=self.history)
+        worker_group = cast(WorkerGroup, self.worker_group)
+        return HangMonitor(self.context, worker_group, generation, slot=slot, ranks=ranks, history=self.history)
 
     def _poke(self) -> None:
         self.pokes += 1
@@ -146,9 +146,9 @@ class Scene:
             self.scouting.turn(self.now_ms)
 
     @property
-    def sighting(self) -> Sighting:
-        assert self.scouting.sighting is not None
-        return self.scouting.sighting
+    def hang_report(self) -> HangReport:
+        assert self.scouting.hang_report is not None
+        return self.scouting.hang_report
 
     def off(self) -> list[dict[str, Any]]:
         return [fields for event, fields in self.events if event == "protection_off"]
@@ -157,22 +157,22 @@ class Scene:
 def test_nothing_is_reported_while_all_workers_make_progress() -> None:
     scene = Scene()
     scene.go(10_000, 0, 1)
-    assert scene.scouting.sighting is None and scene.pokes == 0
+    assert scene.scouting.hang_report is None and scene.pokes == 0
 
 
 def test_a_quiet_worker_raises_an_alarm_until_it_moves_again() -> None:
     scene = Scene()
     scene.go(1_000, 0, 1)
     scene.go(2_750, 0)
-    assert scene.scouting.sighting is None
+    assert scene.scouting.hang_report is None
     scene.go(500, 0)
-    first = scene.sighting
+    first = scene.hang_report
     assert (first.alarm, first.number, first.timeout_ms, first.node_id) == (True, 1, 3_000, "a")
     assert [w.quiet_ms >= 3_000 for w in first.workers] == [False, True]
     scene.go(1_000, 0)
-    assert scene.sighting is first, "once"
+    assert scene.hang_report is first, "once"
     scene.go(250, 0, 1)
-    assert (scene.sighting.alarm, scene.sighting.number) == (False, 2)
+    assert (scene.hang_report.alarm, scene.hang_report.number) == (False, 2)
     assert scene.pokes == 2
 
 
@@ -180,7 +180,7 @@ def test_an_alarm_is_repeated_after_the_same_time() -> None:
     scene = Scene()
     scene.go(3_500, 0)
     scene.go(3_000, 0)
-    assert (scene.sighting.alarm, scene.sighting.number) == (True, 2)
+    assert (scene.hang_report.alarm, scene.hang_report.number) == (True, 2)
 
 
 def test_a_repeated_request_is_answered_only_after_a_while() -> None:
@@ -189,12 +189,12 @@ def test_a_repeated_request_is_answered_only_after_a_while() -> None:
     scene.scouting.look(1)
     scene.scouting.look(2)
     scene.go(250, 0, 1)
-    assert (scene.sighting.alarm, scene.sighting.number) == (False, 1)
+    assert (scene.hang_report.alarm, scene.hang_report.number) == (False, 1)
     scene.scouting.look(1)
     scene.go(250, 0, 1)
-    assert scene.sighting.number == 1
+    assert scene.hang_report.number == 1
     scene.go(500, 0, 1)
-    assert scene.sighting.number == 2
+    assert scene.hang_report.number == 2
 
 
 def test_the_first_step_gets_more_time() -> None:
@@ -202,7 +202,7 @@ def test_the_first_step_gets_more_time() -> None:
     for w in scene.workers:
         w.progress.view = view(1, T0, phase="collective", started=False)
     scene.go(60_000)
-    assert scene.scouting.sighting is None
+    assert scene.scouting.hang_report is None
 
 
 @pytest.mark.parametrize("why", ["ended", "excused", "stopping", "unarmed", "older"])
@@ -215,13 +215,13 @@ def test_a_worker_that_is_not_watched_raises_no_alarm(why: str) -> None:
         case "excused":
             second.reported.failed = True
         case "stopping":
-            scene.crew.stopping = True
+            scene.worker_group.stopping = True
         case "unarmed":
             second.progress.view = view(1, T0, armed=False)
         case "older":
-            scene.crew.generation = 2
+            scene.worker_group.generation = 2
     scene.go(20_000, 0)
-    assert scene.scouting.sighting is None
+    assert scene.scouting.hang_report is None
 
 
 def test_the_report_includes_workers_that_have_ended() -> None:
@@ -230,8 +230,8 @@ def test_the_report_includes_workers_that_have_ended() -> None:
     scene.workers[1].status = -6
     scene.scouting.look(1)
     scene.go(250, 0)
-    assert scene.sighting.workers[1].state == "Z"
-    assert scene.sighting.workers[1].step == 7
+    assert scene.hang_report.workers[1].state == "Z"
+    assert scene.hang_report.workers[1].step == 7
 
 
 def test_a_broken_page_is_reported_once_and_the_other_rank_stays_watched() -> None:
@@ -242,8 +242,8 @@ def test_a_broken_page_is_reported_once_and_the_other_rank_stays_watched() -> No
     (off,) = scene.off()
     assert (off["adapter"], off["parts"], off["rank"]) == ("scout", ["hang", "straggler"], 0)
     assert "junk" in off["reason"]
-    assert scene.sighting.alarm
-    assert "junk" in scene.sighting.workers[0].blind and not scene.sighting.workers[1].blind
+    assert scene.hang_report.alarm
+    assert "junk" in scene.hang_report.workers[0].blind and not scene.hang_report.workers[1].blind
 
 
 def test_a_program_without_torch_is_reported_once() -> None:
@@ -281,9 +281,9 @@ def test_auto_learns_from_pauses_that_ended() -> None:
     scene.go(1_000, 0, 1)
     assert 20_000 <= scene.history.longest_ms <= 20_500
     scene.go(150_000, 0)
-    assert scene.scouting.sighting is None
+    assert scene.scouting.hang_report is None
     scene.go(60_000, 0)
-    assert scene.sighting.alarm and scene.sighting.auto
+    assert scene.hang_report.alarm and scene.hang_report.auto
 
 
 @pytest.mark.parametrize("phase", ["collective", "checkpoint_io"])
@@ -320,13 +320,13 @@ def test_a_false_alarm_is_learned_from_when_the_workers_are_stopped(how: str) ->
     scene.go(1_000, 0, 1)
     in_phase(scene, "collective", 0)
     scene.go(601_000)
-    assert scene.sighting.alarm
+    assert scene.hang_report.alarm
     match how:
         case "stopping":
-            scene.crew.stopping = True
+            scene.worker_group.stopping = True
             scene.go(1_000)
         case "next":
-            scene.crew.generation = 2
+            scene.worker_group.generation = 2
             scene.go(1_000)
         case "closed":
             scene.scouting.close()
@@ -338,7 +338,7 @@ def test_a_pause_without_an_alarm_is_not_recorded_at_the_end() -> None:
     scene = Scene(setting="auto")
     scene.go(1_000, 0, 1)
     scene.go(100_000, 0)
-    scene.crew.stopping = True
+    scene.worker_group.stopping = True
     scene.go(1_000, 0)
     assert scene.history.longest_ms < 1_000
 
@@ -351,7 +351,7 @@ def test_a_program_that_trains_in_another_thread_makes_progress() -> None:
             assert w.progress.view is not None
             w.progress.view = replace(w.progress.view, step=5 + n, step_ns=scene.now_ms * MS)
         scene.go(500)
-    assert scene.scouting.sighting is None
+    assert scene.scouting.hang_report is None
 
 
 def test_with_auto_the_watch_begins_after_three_steps() -> None:
@@ -359,10 +359,10 @@ def test_with_auto_the_watch_begins_after_three_steps() -> None:
     in_phase(scene, "collective", 0, 1)
     scene.go(250, 0, 1)
     scene.go(100_000)
-    assert scene.scouting.sighting is None
+    assert scene.scouting.hang_report is None
     scene.go(500, 0, 1)
     scene.go(61_000)
-    assert scene.sighting.alarm
+    assert scene.hang_report.alarm
 
 
 def test_paces_count_from_the_first_step() -> None:
@@ -403,9 +403,9 @@ def test_stragglers_are_judged_on_slot_0(slot: int, action: str, reaction: str) 
     scene = Scene(slot=slot, action=action, ranks=3)
     goes_slowly(scene, 3)
     if slot:
-        assert scene.crew.evidence == []
+        assert scene.worker_group.evidence == []
         return
-    ((cause, how),) = scene.crew.evidence
+    ((cause, how),) = scene.worker_group.evidence
     assert (cause.failure_class, cause.node_id, cause.host, cause.rank) == ("straggler", "b", "host-b", 1)
     assert how == reaction and "computing" in cause.detail
 
@@ -413,7 +413,7 @@ def test_stragglers_are_judged_on_slot_0(slot: int, action: str, reaction: str) 
 def test_with_two_ranks_no_straggler_is_replaced() -> None:
     scene = Scene(action="replace")
     goes_slowly(scene, 2)
-    assert [how for _, how in scene.crew.evidence] == ["report"]
+    assert [how for _, how in scene.worker_group.evidence] == ["report"]
 
 
 @pytest.mark.parametrize(("again", "reaction"), [("b", "report"), ("c", "replace")])
@@ -421,7 +421,7 @@ def test_a_slot_that_is_slow_again_with_another_node_is_not_replaced_again(again
     scene = Scene(action="replace", ranks=3)
     scene.scouting.in_place_of_slow = frozenset(again)
     goes_slowly(scene, 3)
-    assert [how for _, how in scene.crew.evidence] == [reaction]
+    assert [how for _, how in scene.worker_group.evidence] == [reaction]
 
 
 def plan(generation: int, nodes: str, failure_class: str, action: Any) -> Plan:
@@ -456,10 +456,10 @@ def test_the_plans_show_which_slots_were_taken_from_slow_nodes() -> None:
 def test_a_report_on_thousands_of_ranks_fits_and_keeps_the_most_useful_ones() -> None:
     ranks = tuple(range(8_192))
     marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1]", step=n) for n in range(1, 17))
-    groups = tuple(GroupSight(name=str(n), ranks=ranks, entered=16, left=16, recent=marks) for n in range(4))
+    groups = tuple(GroupObservation(name=str(n), ranks=ranks, entered=16, left=16, recent=marks) for n in range(4))
     made = of_many(8, groups, ("train.py:1 main",))
     cut = hang_monitor._fitting(made)
-    assert len(hang_monitor.encode(cut)) <= MAX_SIGHTING_BYTES
+    assert len(hang_monitor.encode(cut)) <= MAX_REPORT_BYTES
     assert all(g.ranks == () and g.recent[-1].number == 16 and g.entered == 16 for w in cut.workers for g in w.groups)
     assert all(w.stack for w in cut.workers)
     small = of_many(2, tuple(replace(g, ranks=(0, 1)) for g in groups), ("train.py:1 main",))
@@ -471,45 +471,45 @@ def test_all_agents_can_read_the_reports_of_all_nodes_of_a_large_run() -> None:
     scene = Scene(ranks=nodes)
     marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1]", step=n) for n in range(1, 17))
     groups = tuple(
-        GroupSight(name=str(n), ranks=tuple(range(2_048)), entered=16, left=15, recent=marks) for n in range(8)
+        GroupObservation(name=str(n), ranks=tuple(range(2_048)), entered=16, left=15, recent=marks) for n in range(8)
     )
     for worker in scene.workers:
         worker.progress.view = replace(worker.progress.view, groups=groups)
     scene.go(5_000)
-    assert scene.sighting.alarm and all(len(w.groups) == len(groups) for w in scene.sighting.workers)
-    record = wire.encode_frame(hang_monitor.encode(scene.sighting))
+    assert scene.hang_report.alarm and all(len(w.groups) == len(groups) for w in scene.hang_report.workers)
+    record = wire.encode_frame(hang_monitor.encode(scene.hang_report))
     assert len(record) * nodes <= wire.MAX_FRAME_BYTES
 
 
 def test_every_report_fits_into_a_record() -> None:
     mark = OpMark(number=1, op="\u0101" * 32, shape="\u0101" * 40, step=1)
-    groups = tuple(GroupSight(name="\u0101" * 64, ranks=(), entered=1, left=0, recent=(mark,)) for _ in range(16))
+    groups = tuple(GroupObservation(name="\u0101" * 64, ranks=(), entered=1, left=0, recent=(mark,)) for _ in range(16))
     without_groups = hang_monitor._fitting(of_many(64, groups, ("x" * 300,)))
-    assert len(hang_monitor.encode(without_groups)) <= MAX_SIGHTING_BYTES
+    assert len(hang_monitor.encode(without_groups)) <= MAX_REPORT_BYTES
     assert all(w.stack and not w.groups for w in without_groups.workers)
     bare = hang_monitor._fitting(of_many(256, groups, ("\u0101" * 300,) * 3))
-    assert len(hang_monitor.encode(bare)) <= MAX_SIGHTING_BYTES
+    assert len(hang_monitor.encode(bare)) <= MAX_REPORT_BYTES
     assert len(bare.workers) == 256 and not any(w.stack or w.groups for w in bare.workers)
 
 
-def of_many(count: int, groups: tuple[GroupSight, ...], stack: tuple[str, ...]) -> Sighting:
-    worker = WorkerSight(
+def of_many(count: int, groups: tuple[GroupObservation, ...], stack: tuple[str, ...]) -> HangReport:
+    worker = WorkerObservation(
         rank=0, local_rank=0, pid=1, step=1, phase="user", phase_ms=0, quiet_ms=0, groups=groups, stack=stack
     )
     many = tuple(replace(worker, rank=r) for r in range(count))
-    return Sighting(generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=1, workers=many)
+    return HangReport(generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=1, workers=many)
 
 
 def test_an_unknown_phase_does_not_make_the_record_unreadable() -> None:
     made = of_many(1, (), ())
     newer = replace(made, workers=(replace(made.workers[0], phase="dreaming"),))
-    assert decode(Sighting, hang_monitor.encode(newer)) == newer
+    assert decode(HangReport, hang_monitor.encode(newer)) == newer
 
 
 def test_a_large_sighting_is_cut() -> None:
     marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1, 2, 3]", step=n) for n in range(1, 17))
-    groups = tuple(GroupSight(name=str(n), ranks=(0, 1), entered=16, left=16, recent=marks) for n in range(16))
-    worker = WorkerSight(
+    groups = tuple(GroupObservation(name=str(n), ranks=(0, 1), entered=16, left=16, recent=marks) for n in range(16))
+    worker = WorkerObservation(
         rank=0,
         local_rank=0,
         pid=1,
@@ -521,9 +521,9 @@ def test_a_large_sighting_is_cut() -> None:
         stack=tuple("x" * 2_000 for _ in range(40)),
     )
     many = tuple(replace(worker, rank=r) for r in range(16))
-    made = Sighting(generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=1, workers=many)
+    made = HangReport(generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=1, workers=many)
     cut = hang_monitor._fitting(made)
-    assert len(hang_monitor.encode(cut)) <= MAX_SIGHTING_BYTES
+    assert len(hang_monitor.encode(cut)) <= MAX_REPORT_BYTES
     assert all(g.recent[-1].number == 16 for w in cut.workers for g in w.groups)
 
 
@@ -539,7 +539,7 @@ def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation() 
     assert "ZeroDivisionError" in scene.off()[0]["reason"]
     scene.scouting.look(1)
     scene.workers[0].progress = Page(view(1, time.monotonic_ns() // MS))
-    scene.crew.generation = 2
+    scene.worker_group.generation = 2
     scene.scouting = scene.watch(2)
     scene.scouting.start()
     assert scene.events[-1][0] == "protection_armed" or _soon(lambda: len(scene.events) == 3)

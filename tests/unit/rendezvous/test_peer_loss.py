@@ -6,7 +6,7 @@ import pytest
 
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
-from lmres.rendezvous.protocol.records import Gone, Member, Parted
+from lmres.rendezvous.protocol.records import Gone, Member, PeerLoss
 from lmres.store.api import Range, Txn
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
@@ -35,13 +35,13 @@ def ring(names: str, *, deaf: str = "") -> dict[str, str]:
 
 def report(node: Node, name: str, number: int = 1, *, back: bool = False) -> Node:
     """Let a node report that its connections to another one broke, or work again."""
-    parted = Parted(node_id=name, incarnation=f"{name}.1", by="", by_incarnation="", number=number, back=back)
+    parted = PeerLoss(node_id=name, incarnation=f"{name}.1", by="", by_incarnation="", number=number, back=back)
     return node.see(parted=(parted,))
 
 
-def notes(engine: StoreEngine) -> list[Parted]:
-    reads = engine.apply(Txn(success=(Range(prefix=KEYS.of(Parted)),))).reads[0]
-    return [decode(Parted, e.value) for e in reads]
+def notes(engine: StoreEngine) -> list[PeerLoss]:
+    reads = engine.apply(Txn(success=(Range(prefix=KEYS.of(PeerLoss)),))).reads[0]
+    return [decode(PeerLoss, e.value) for e in reads]
 
 
 def loss(node: Node, name: str) -> Gone | None:
@@ -141,7 +141,7 @@ def test_a_late_heartbeat_prevents_the_loss() -> None:
     for node in (a, c):
         report(node, "b").round(after_ms=10)
     c.now_ms = b.now_ms = a.now_ms = a.now_ms + 3 * INTERVAL // 2
-    a.agent.ledger.leases.observe((), a.now_ms - INTERVAL)  # it has looked all the time
+    a.agent.cache.leases.observe((), a.now_ms - INTERVAL)  # it has looked all the time
     steps = a.begin()
     txn = next(steps)
     result = engine.apply(txn)
@@ -198,10 +198,10 @@ def test_forged_reports_do_not_count() -> None:
     engine = StoreEngine()
     a, _, c = running(engine, "a", "b", standbys=("c",))
     made = {"node_id": "b", "incarnation": "b.1", "number": 1}
-    put(engine, KEYS.of(Parted, "b", "b"), Parted(by="b", by_incarnation="b.1", **made))
-    put(engine, KEYS.of(Parted, "b", "x"), Parted(by="c", by_incarnation="c.1", **made))
-    put(engine, KEYS.of(Parted, "b", "y"), Parted(by="y", by_incarnation="y.1", **made))
-    put(engine, KEYS.of(Parted, "b", "z"), '{"record":"Parted"}')
+    put(engine, KEYS.of(PeerLoss, "b", "b"), PeerLoss(by="b", by_incarnation="b.1", **made))
+    put(engine, KEYS.of(PeerLoss, "b", "x"), PeerLoss(by="c", by_incarnation="c.1", **made))
+    put(engine, KEYS.of(PeerLoss, "b", "y"), PeerLoss(by="y", by_incarnation="y.1", **made))
+    put(engine, KEYS.of(PeerLoss, "b", "z"), '{"record":"Parted"}')
     report(a, "b")
     let(a, c, ms=TIMEOUT - 2 * INTERVAL)
     assert loss(a, "b") is None

@@ -36,7 +36,7 @@ class Agent:
         number = len(self.plans) + 1
         plan = replace(self._first, generation=number, from_generation=number - 1, recovery_step=restores)
         self.plans.append(replace(plan, steps_made=made, fallback=fallback or Fallback()))
-        self.crew = SimpleNamespace(
+        self.worker_group = SimpleNamespace(
             generation=number, started_ms=now_ms(), stopped_ms=None, step=0 if attached else None, has_failure=False
         )
         self.reports.follow(self.plans[-1])
@@ -45,14 +45,14 @@ class Agent:
     def say(self, kind="", ranks=(0, 1), **fields):
         for rank in ranks if kind else ():
             self.reports.worker_note(len(self.plans), rank, {"kind": kind, **fields})
-        self.reports.look(self.crew)
+        self.reports.look(self.worker_group)
         return self
 
     def returns(self, level, step, reason=""):
         return self.say("returned", level=level, step=step, reason=reason).say("first_step", step=step + 1)
 
     def waits_long(self):
-        self.crew.started_ms -= 2 * recoveries.FIRST_STEP_MS
+        self.worker_group.started_ms -= 2 * recoveries.FIRST_STEP_MS
         return self.say()
 
     def told(self, event, *names):

@@ -2,7 +2,7 @@
 
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Door, Hold, Keys, Member, Ready
+from lmres.rendezvous.protocol.records import Hold, Keys, Member, Ready, RegistrationFence
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
 from tests.golden.story import Story, started
@@ -125,10 +125,10 @@ def test_order_of_arrival_does_not_change_the_view() -> None:
 
 def test_the_door_names_the_last_agent_to_register() -> None:
     view = View(keys=KEYS)
-    door = Door(node_id="a", incarnation="a.1")
-    view.apply((StoreEntry(key=KEYS.of(Door), value=encode(door), create_revision=1, mod_revision=3),), 3)
-    assert view.holds(door)
-    assert view.revision_of(Door) == 3
+    fence = RegistrationFence(node_id="a", incarnation="a.1")
+    view.apply((StoreEntry(key=KEYS.of(RegistrationFence), value=encode(fence), create_revision=1, mod_revision=3),), 3)
+    assert view.holds(fence)
+    assert view.revision_of(RegistrationFence) == 3
 
 
 def test_node_ids_with_a_common_prefix_are_different_nodes() -> None:

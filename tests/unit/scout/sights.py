@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from lmres.scout.hangs.report import GroupSight, OpMark, Sighting, WorkerSight
+from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
 
 TIMEOUT_MS = 3_000
 QUIET_MS = 3_100
@@ -28,8 +28,8 @@ def group(
     ranks: Sequence[int] = (),
     name: str = "0",
     recent: tuple[OpMark, ...] | None = None,
-) -> GroupSight:
-    return GroupSight(
+) -> GroupObservation:
+    return GroupObservation(
         name=name,
         ranks=tuple(ranks),
         entered=entered,
@@ -38,11 +38,11 @@ def group(
     )
 
 
-def worker(rank: int, *groups: GroupSight, **fields: Any) -> WorkerSight:
+def worker(rank: int, *groups: GroupObservation, **fields: Any) -> WorkerObservation:
     """Return a worker that was quiet for longer than its timeout. It waits if it entered an operation and has not left
     it."""
     waits = any(g.entered > g.left for g in groups)
-    made = WorkerSight(
+    made = WorkerObservation(
         rank=rank,
         local_rank=0,
         pid=100 + rank,
@@ -61,10 +61,10 @@ def node(rank: int) -> str:
     return "abcdefghijklmnopqrstuvwxyz"[rank]
 
 
-def sights(*workers: WorkerSight) -> list[Sighting]:
+def sights(*workers: WorkerObservation) -> list[HangReport]:
     """Put each worker on its own node: rank 0 on a, rank 1 on b."""
     return [
-        Sighting(
+        HangReport(
             generation=1,
             node_id=node(w.rank),
             incarnation="i",

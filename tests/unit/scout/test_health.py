@@ -10,12 +10,12 @@ from lmres.scout.health.verdict import (
     Cpu,
     Disk,
     Gpu,
+    HealthMessage,
     HealthVerdict,
     Judge,
     MemoryReading,
     Network,
     Reading,
-    Said,
     clock_reading,
     command_reading,
     cpu_reading,
@@ -249,7 +249,7 @@ def test_a_skipped_check_is_reported_once_and_changes_nothing() -> None:
     nothing = health.skipped("command", "it did not end")
     assert judge.take([nothing], 0) == (
         HealthVerdict(),
-        (Said(check="command", kind="skipped", text="it did not end"),),
+        (HealthMessage(check="command", kind="skipped", text="it did not end"),),
     )
     assert judge.take([nothing], 1) == (HealthVerdict(), ())
     _, said = judge.take([good("command")], 2)

@@ -9,17 +9,17 @@ from types import FrameType
 import pytest
 
 from lmres.scout.hangs.localize import Localized, localize
-from lmres.scout.hangs.report import OpMark, Phase, Sighting, WorkerSight
+from lmres.scout.hangs.report import HangReport, OpMark, Phase, WorkerObservation
 from tests.unit.scout.sights import TIMEOUT_MS, group, marks, sights, worker
 
 ALL = (0, 1, 2, 3)
 
 
-def waiting(rank: int, number: int = 10, **fields: object) -> WorkerSight:
+def waiting(rank: int, number: int = 10, **fields: object) -> WorkerObservation:
     return worker(rank, group(number, number - 1, ranks=ALL), **fields)
 
 
-def late(rank: int, number: int = 9, **fields: object) -> WorkerSight:
+def late(rank: int, number: int = 9, **fields: object) -> WorkerObservation:
     return worker(rank, group(number, ranks=ALL), **fields)
 
 
@@ -81,7 +81,7 @@ def test_only_the_process_state_of_a_blind_rank_counts() -> None:
 # -- desync -----------------------------------------------------------------------------------------------------------
 
 
-def with_ops(rank: int, ops: list[tuple[str, str, int]], **fields: object) -> WorkerSight:
+def with_ops(rank: int, ops: list[tuple[str, str, int]], **fields: object) -> WorkerObservation:
     recent = tuple(OpMark(number=i + 1, op=op, shape=shape, step=step) for i, (op, shape, step) in enumerate(ops))
     count = len(ops)
     return worker(rank, group(count, count - 1, ranks=ALL, recent=recent), **fields)
@@ -136,7 +136,7 @@ def test_equal_operations_in_different_steps() -> None:
     assert "operation number 4" in found.detail
 
 
-def uneven(rank: int, **fields: object) -> WorkerSight:
+def uneven(rank: int, **fields: object) -> WorkerObservation:
     """Rank 3 has completed a step without the others."""
     ops = [("allreduce", GRADS, n + (rank == 3 and n > 2)) for n in range(6)]
     return with_ops(rank, ops, **fields)
@@ -185,7 +185,7 @@ def test_a_majority_of_the_reports_is_no_majority_of_the_group() -> None:
 
 
 def test_uneven_lists_and_sends_are_no_desync() -> None:
-    def one(rank: int) -> WorkerSight:
+    def one(rank: int) -> WorkerObservation:
         recent = (
             OpMark(number=1, op="alltoall_", shape=f"float32[{rank + 1}]", step=1),
             OpMark(number=0, op="send" if rank % 2 else "recv_", shape="float32[4]", step=1),
@@ -309,7 +309,7 @@ def test_a_rank_that_progresses_but_never_arrives_is_at_fault_in_the_end() -> No
     assert not after(4 * TIMEOUT_MS).excused
 
 
-def auto(*workers: WorkerSight) -> Localized:
+def auto(*workers: WorkerObservation) -> Localized:
     """Use the timeout of a policy with ``auto``."""
     return localize([replace(s, auto=True) for s in sights(*workers)])
 
@@ -498,7 +498,7 @@ AFTER_AN_EVALUATION = [
 """``entered``, ``left`` and phase of a rank that has arrived where the others wait, in operations 47 to 49."""
 
 
-def after_a_wait(rank: int, seen: tuple[int, int, str], quiet_ms: int) -> WorkerSight:
+def after_a_wait(rank: int, seen: tuple[int, int, str], quiet_ms: int) -> WorkerObservation:
     entered, left, phase = seen
     return worker(rank, group(entered, left, ranks=ALL[:3]), phase=phase, quiet_ms=quiet_ms)
 
@@ -544,7 +544,7 @@ def calls_per_rank(size: int) -> float:
         )
         for rank in range(size)
     ]
-    made = Sighting(
+    made = HangReport(
         generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=TIMEOUT_MS, workers=tuple(workers)
     )
     calls = 0

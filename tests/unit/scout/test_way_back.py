@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from lmres.scout.hangs.localize import localize
-from lmres.scout.hangs.report import Phase, Sighting, WorkerSight
+from lmres.scout.hangs.report import HangReport, Phase, WorkerObservation
 from lmres.scout.hangs.timeout import History, timeout_ms, way_back_ms
 
 QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
@@ -42,10 +42,10 @@ def test_what_may_be_slower_this_time_keeps_its_limit(phase: Phase, in_loop: boo
 
 def is_excused(*workers: dict[str, Any], auto: bool = True) -> bool:
     sights = tuple(
-        WorkerSight(rank=rank, local_rank=rank, pid=1, step=9, phase_ms=0, **fields)
+        WorkerObservation(rank=rank, local_rank=rank, pid=1, step=9, phase_ms=0, **fields)
         for rank, fields in enumerate(workers)
     )
-    report = Sighting(
+    report = HangReport(
         generation=2, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=60_000, workers=sights, auto=auto
     )
     return localize([report]).excused

@@ -22,7 +22,7 @@ from lmres.gemini.vault.services import Services
 
 OUT_OF_REACH_S = 2.0
 UNREACHABLE = "cannot be reached"
-"""Says in ``Keeping.problem`` that another vault does not answer."""
+"""Says in ``VaultSummary.problem`` that another vault does not answer."""
 _ANNOUNCE_AGAIN_S = 1.0
 _MAX_KEYS = 8
 

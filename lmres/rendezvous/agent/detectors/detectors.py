@@ -32,16 +32,16 @@ CLOSE_S = 2.0
 
 
 class Detectors:
-    def __init__(self, context: AgentContext, crew: WorkerGroup) -> None:
+    def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
         self._policy = context.policy
         self._agent = context.agent
-        self._crew = crew
+        self._worker_group = worker_group
         self._corruption: queue.SimpleQueue[tuple[int, Mapping[str, Any]]] = queue.SimpleQueue()
         self._judge_works = True
         self._on = context.attach and context.policy.detection.enabled
-        self._fitness = HealthMonitor(context, crew) if self._on else None
-        self._scouting: HangMonitor | None = None
+        self._health_monitor = HealthMonitor(context, worker_group) if self._on else None
+        self._hang_monitor: HangMonitor | None = None
         self._history = History()
 
     def start(self) -> None:
@@ -49,8 +49,8 @@ class Detectors:
         if self._on and not Checkpointing.of(self._policy).enabled:
             reason = "replicas are not compared, because no states are captured (see checkpoint, workers.resume)"
             self._context.events.emit("protection_off", 0, adapter="corruption", parts=["corruption"], reason=reason)
-        if self._fitness is not None:
-            self._fitness.start()
+        if self._health_monitor is not None:
+            self._health_monitor.start()
 
     def worker_env(self) -> dict[str, str]:
         return {WATCH_VARIABLE: "1"} if self._on else {}
@@ -59,27 +59,38 @@ class Detectors:
         """Watch the next workers, which belong to this plan."""
         if not self._on:
             return
-        if self._scouting is not None:
-            self._scouting.close()
+        if self._hang_monitor is not None:
+            self._hang_monitor.close()
         ranks = len(plan.active) * self._context.local_world_size
         restores = plan.recovery_step > 0 and self._context.replica is None  # a replica waits for the others
-        self._scouting = HangMonitor(
-            self._context, self._crew, plan.generation, slot=slot, ranks=ranks, history=self._history, restores=restores
+        self._hang_monitor = HangMonitor(
+            self._context,
+            self._worker_group,
+            plan.generation,
+            slot=slot,
+            ranks=ranks,
+            history=self._history,
+            restores=restores,
         )
-        self._scouting.start()
+        self._hang_monitor.start()
 
     def follow(self, outcome: Outcome) -> None:
         """Pass on the result of a round. Called by the control thread."""
         self._judge_corruption()
-        plan, leases = outcome.plan, self._agent.ledger.leases
-        if self._fitness is not None and plan is not None:
-            self._fitness.follow(plan.generation)
-        scouting = self._scouting
-        if scouting is not None and plan is not None and outcome.slot == 0 and plan.generation == scouting.generation:
-            if scouting.in_place_of_slow is None:
-                scouting.in_place_of_slow = in_place_of_slow(self._agent.view.plans_after(0))
-            mine = {self._agent.me.node_id: scouting.paces}
-            scouting.all_paces = {n.node_id: leases.seen(n.node_id).lease.paces for n in plan.active} | mine
+        plan, leases = outcome.plan, self._agent.cache.leases
+        if self._health_monitor is not None and plan is not None:
+            self._health_monitor.follow(plan.generation)
+        hang_monitor = self._hang_monitor
+        if (
+            hang_monitor is not None
+            and plan is not None
+            and outcome.slot == 0
+            and plan.generation == hang_monitor.generation
+        ):
+            if hang_monitor.in_place_of_slow is None:
+                hang_monitor.in_place_of_slow = in_place_of_slow(self._agent.view.plans_after(0))
+            mine = {self._agent.me.node_id: hang_monitor.paces}
+            hang_monitor.all_paces = {n.node_id: leases.seen(n.node_id).lease.paces for n in plan.active} | mine
 
     def report_corruption(self, found: Mapping[str, Any]) -> None:
         """Accept a report of this node's vault that replicas differ. Called in the vault's thread.
@@ -100,16 +111,16 @@ class Detectors:
                     self._judge_works = False
                     self._context.events.emit(
                         "protection_off",
-                        self._crew.generation,
+                        self._worker_group.generation,
                         adapter="corruption",
                         parts=["corruption"],
                         reason=f"a corruption report of the vault could not be processed: {error!r}",
                     )
 
     def _add_charges(self, found: Mapping[str, Any], at_ms: int) -> None:
-        view, crew = self._agent.view, self._crew
+        view, worker_group = self._agent.view, self._worker_group
         plan = view.head()
-        if plan is None or plan.generation != crew.generation or plan.origin != found["origin"]:
+        if plan is None or plan.generation != worker_group.generation or plan.origin != found["origin"]:
             return  # the report belongs to an older generation
         charges = corruption.charges(
             found,
@@ -120,7 +131,7 @@ class Detectors:
             replace=self._policy.detection.corruption.action == "replace",
         )
         for charge in charges:
-            crew.add_evidence(
+            worker_group.add_evidence(
                 charge.cause,
                 "primary",
                 at_ms,
@@ -132,22 +143,22 @@ class Detectors:
 
     def look(self, generation: int) -> None:
         """Another agent asked for a report on our workers."""
-        if self._scouting is not None:
-            self._scouting.look(generation)
+        if self._hang_monitor is not None:
+            self._hang_monitor.look(generation)
 
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
-        health = self._fitness.record if self._fitness is not None else None
-        sighting = self._scouting.sighting if self._scouting is not None else None
-        return tuple(fact for fact in (health, sighting) if fact is not None)
+        health = self._health_monitor.record if self._health_monitor is not None else None
+        hang_report = self._hang_monitor.hang_report if self._hang_monitor is not None else None
+        return tuple(fact for fact in (health, hang_report) if fact is not None)
 
     @property
     def paces(self) -> tuple[RankPace, ...]:
-        return self._scouting.paces if self._scouting is not None else ()
+        return self._hang_monitor.paces if self._hang_monitor is not None else ()
 
     def close(self) -> None:
-        if self._scouting is not None:
-            self._scouting.close(CLOSE_S)
-        if self._fitness is not None:
-            self._fitness.close()
+        if self._hang_monitor is not None:
+            self._hang_monitor.close(CLOSE_S)
+        if self._health_monitor is not None:
+            self._health_monitor.close()

@@ -4,7 +4,8 @@ A thread reads the workers' progress pages and ``/proc``. After an alarm it also
 handler in C runs in the worker. Rules:
 
 1. Only this thread changes what is known about the workers. The control thread requests a report (``look``), passes on
-   the paces that other agents report (``all_paces``) and reads the results (``sighting``, ``paces``). It never waits.
+   the paces that other agents report (``all_paces``) and reads the results (``hang_report``, ``paces``). It never
+   waits.
 2. A worker raises an alarm when it makes no progress for longer than its timeout (``lmres.scout.hangs.timeout``). The
    alarm is repeated after each further timeout and ends when the worker moves. Whether a rank hangs, and which one, is
    decided from the reports of all nodes (``lmres.scout.hangs.localize``).
@@ -34,7 +35,14 @@ from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.workers.stacks import MAX_WAIT_S, read_stacks
 from lmres.scout.consensus import ranks
-from lmres.scout.hangs.report import MAX_RECENT, MAX_STACK_LINES, GroupSight, RankPace, Sighting, WorkerSight
+from lmres.scout.hangs.report import (
+    MAX_RECENT,
+    MAX_STACK_LINES,
+    GroupObservation,
+    HangReport,
+    RankPace,
+    WorkerObservation,
+)
 from lmres.scout.hangs.timeout import History, timeout_ms
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
 
@@ -53,11 +61,11 @@ STACKS_S = 1.0
 """Time limit for reading the stacks of all workers of this node."""
 UNARMED_MS = 120_000
 """A program that has not imported torch by then is taken for one without torch."""
-MAX_SIGHTING_BYTES = 256 << 10
-LEAST_SIGHTING_BYTES = 32 << 10
+MAX_REPORT_BYTES = 256 << 10
+LEAST_REPORT_BYTES = 32 << 10
 MAX_ALARM_BYTES = 4 << 20
 """The limit for the reports of all nodes together. Every agent reads all of them, so in a large run each one must be
-shorter. ``LEAST_SIGHTING_BYTES`` is enough for the process groups of eight workers."""
+shorter. ``LEAST_REPORT_BYTES`` is enough for the process groups of eight workers."""
 
 
 class HangMonitor:
@@ -67,7 +75,7 @@ class HangMonitor:
     def __init__(
         self,
         context: AgentContext,
-        crew: WorkerGroup,
+        worker_group: WorkerGroup,
         generation: int,
         *,
         slot: int,
@@ -78,7 +86,7 @@ class HangMonitor:
         """``ranks``: number of ranks on all nodes. ``history``: of the program's pauses, kept for the next
         generation. ``restores``: the workers begin with a captured state."""
         self.generation = generation
-        self.sighting: Sighting | None = None
+        self.hang_report: HangReport | None = None
         """The newest report; None if there was no alarm and no request."""
         self.paces: tuple[RankPace, ...] = ()
         """Paces of the ranks on this node, since their start."""
@@ -88,7 +96,7 @@ class HangMonitor:
         """Nodes that have taken the slot of a slow node. Set before ``all_paces``."""
         self._context = context
         self._detection = context.policy.detection
-        self._crew = crew
+        self._worker_group = worker_group
         self._ranks = ranks
         self._nodes = max(1, ranks // context.local_world_size)
         self._history = history
@@ -153,17 +161,19 @@ class HangMonitor:
 
     def turn(self, at_ms: int) -> None:
         """Check all workers of this node once."""
-        crew = self._crew
-        if crew.stopping or crew.generation != self.generation:
+        worker_group = self._worker_group
+        if worker_group.stopping or worker_group.generation != self.generation:
             self._learn_at_end()
-        if crew.generation != self.generation:
+        if worker_group.generation != self.generation:
             return
-        for worker in crew.monitor.workers(self.generation):
+        for worker in worker_group.monitor.workers(self.generation):
             seen = self._seen.setdefault(
                 worker.pid, WatchedWorker(worker, at_ms, self._history, restores=self._restores)
             )
-            self._look_at(seen, at_ms, excused=crew.stopping or worker.reported.failed or worker.reported.holding)
-        if crew.stopping:
+            self._look_at(
+                seen, at_ms, excused=worker_group.stopping or worker.reported.failed or worker.reported.holding
+            )
+        if worker_group.stopping:
             return
         self.paces = tuple(p for s in self._seen.values() if not s.ended and (p := s.pace) is not None)
         self._update_alarm(at_ms)
@@ -206,7 +216,7 @@ class HangMonitor:
     def _emit(self, event: str, **fields: Any) -> None:
         self._context.events.emit(event, self.generation, adapter=ADAPTER, **fields)
 
-    # -- sightings ----------------------------------------------------------------------------------------------------
+    # -- reports ------------------------------------------------------------------------------------------------------
 
     def _update_alarm(self, at_ms: int) -> None:
         """Publish a report if the alarm has changed or another agent has asked."""
@@ -234,19 +244,19 @@ class HangMonitor:
         overdue = [s.timeout_ms for s in self._seen.values() if s.overdue]
         me = self._context.me
         self._number += 1
-        sights = [s.sight(at_ms, self._stacks.get(pid, ())) for pid, s in self._seen.items()]
-        self.sighting = _fitting(
-            Sighting(
+        observations = [s.observation(at_ms, self._stacks.get(pid, ())) for pid, s in self._seen.items()]
+        self.hang_report = _fitting(
+            HangReport(
                 generation=self.generation,
                 node_id=me.node_id,
                 incarnation=me.incarnation,
                 number=self._number,
                 alarm=alarm,
                 timeout_ms=min(overdue, default=base_ms),
-                workers=tuple(sorted(sights, key=lambda w: w.rank)),
+                workers=tuple(sorted(observations, key=lambda w: w.rank)),
                 auto=self._detection.hang_timeout_s == "auto",
             ),
-            max(LEAST_SIGHTING_BYTES, min(MAX_SIGHTING_BYTES, MAX_ALARM_BYTES // self._nodes)),
+            max(LEAST_REPORT_BYTES, min(MAX_REPORT_BYTES, MAX_ALARM_BYTES // self._nodes)),
         )
         self._reported_ms = at_ms
         self._context.poke()
@@ -284,7 +294,7 @@ class HangMonitor:
         )
         wanted = self._detection.straggler.action == "replace" and self._ranks > 2
         helps = wanted and slow.node_id not in (self.in_place_of_slow or ())
-        self._crew.add_evidence(cause, "primary", at_ms, reaction="replace" if helps else "report")
+        self._worker_group.add_evidence(cause, "primary", at_ms, reaction="replace" if helps else "report")
 
 
 def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
@@ -298,29 +308,29 @@ def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
     return frozenset(n.node_id for n in plans[-1].active if n.slot in slots) if plans else frozenset()
 
 
-def _fitting(sighting: Sighting, most_bytes: int = MAX_SIGHTING_BYTES) -> Sighting:
+def _fitting(hang_report: HangReport, most_bytes: int = MAX_REPORT_BYTES) -> HangReport:
     """Shorten a report that is too large for a record.
 
     The oldest operations and the outermost frames are removed first, then the ranks of groups, the groups, the stacks.
     """
-    for cut in _cuts(sighting):
+    for cut in _cuts(hang_report):
         if len(encode(cut)) <= most_bytes:
             break
     return cut
 
 
-def _cuts(sighting: Sighting) -> Iterator[Sighting]:
+def _cuts(hang_report: HangReport) -> Iterator[HangReport]:
     """Yield the report in ever shorter versions."""
 
-    def cut(marks: int, lines: int, *, ranks: bool = True, groups: bool = True) -> Sighting:
-        def of_group(g: GroupSight) -> GroupSight:
+    def cut(marks: int, lines: int, *, ranks: bool = True, groups: bool = True) -> HangReport:
+        def of_group(g: GroupObservation) -> GroupObservation:
             return replace(g, recent=g.recent[-marks:], ranks=g.ranks if ranks else ())
 
-        def of_worker(w: WorkerSight) -> WorkerSight:
+        def of_worker(w: WorkerObservation) -> WorkerObservation:
             stack = tuple(line[:300] for line in w.stack[-lines:]) if lines else ()
             return replace(w, groups=tuple(map(of_group, w.groups)) if groups else (), stack=stack)
 
-        return replace(sighting, workers=tuple(map(of_worker, sighting.workers)))
+        return replace(hang_report, workers=tuple(map(of_worker, hang_report.workers)))
 
     yield cut(MAX_RECENT, MAX_STACK_LINES)
     yield cut(8, 20)

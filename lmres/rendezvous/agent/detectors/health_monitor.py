@@ -15,7 +15,7 @@ from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.records import HostHealth
 from lmres.scout.health.probes.run import CheckedHost, Checks
-from lmres.scout.health.verdict import HealthVerdict, Judge, Reading, Said
+from lmres.scout.health.verdict import HealthMessage, HealthVerdict, Judge, Reading
 
 log = logging.getLogger("lmres")
 
@@ -24,9 +24,9 @@ CLOSE_S = 2.0
 
 
 class HealthMonitor:
-    def __init__(self, context: AgentContext, crew: WorkerGroup) -> None:
+    def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
-        self._crew = crew
+        self._worker_group = worker_group
         self._settings = context.policy.detection.health
         self._verdict = HealthVerdict()
         self._was_unfit = False
@@ -41,7 +41,7 @@ class HealthMonitor:
             },
             on_spawn=context.guardian.register,
             on_gone=context.guardian.unregister,
-            is_busy=lambda: crew.alive,
+            is_busy=lambda: worker_group.alive,
         )
         self._checks: Checks | None = None
         self._first_round = threading.Event()
@@ -133,7 +133,7 @@ class HealthMonitor:
         self._emit("protection_armed", adapter="health", parts=checks, reason=reason)
         log.info("health of this host: checking %s %s", ", ".join(checks), reason)
 
-    def _report(self, message: Said) -> None:
+    def _report(self, message: HealthMessage) -> None:
         if message.kind == "warning":
             log.warning("health of this host: %s", message.text)
             self._emit("health_warning", check=message.check, detail=message.text)
@@ -150,4 +150,4 @@ class HealthMonitor:
         self._first_round.set()
 
     def _emit(self, event: str, **fields: Any) -> None:
-        self._context.events.emit(event, self._crew.generation, **fields)
+        self._context.events.emit(event, self._worker_group.generation, **fields)

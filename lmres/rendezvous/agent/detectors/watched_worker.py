@@ -7,7 +7,7 @@ from typing import Literal
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
-from lmres.scout.hangs.report import RankPace, WorkerSight
+from lmres.scout.hangs.report import RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import History, Quiet, teaches, timeout_ms, way_back_ms
 
 _SURE_STATES = frozenset("TtZX")
@@ -144,11 +144,11 @@ class WatchedWorker:
             waiting_us=max(0, waiting) // 1000,
         )
 
-    def sight(self, at_ms: int, stack: tuple[str, ...]) -> WorkerSight:
+    def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
         """Return this worker's part of the node's report."""
         place, view = self.worker.place, self.view
         blind = self.problem if view is None or self.problem else "" if view.armed else "its page has no entries"
-        return WorkerSight(
+        return WorkerObservation(
             rank=place.rank,
             local_rank=place.local_rank,
             pid=self.worker.pid,

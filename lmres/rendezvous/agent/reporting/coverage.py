@@ -18,7 +18,7 @@ from lmres.rendezvous.protocol.exposure import Change, Exposure
 from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Keeping, Unprotected
+from lmres.rendezvous.protocol.records import Unprotected, VaultSummary
 from lmres.scout.consensus import ranks
 
 log = logging.getLogger("lmres")
@@ -49,7 +49,7 @@ class Coverage:
         self.record: Unprotected | None = None
         """For the store; None while this generation has always been protected."""
 
-    def follow(self, plan: Plan, keeping: Keeping | None) -> None:
+    def follow(self, plan: Plan, keeping: VaultSummary | None) -> None:
         """Begin anew with the generation of this plan."""
         if not self._is_wanted:
             return
@@ -95,34 +95,34 @@ class Coverage:
                 exposure.suspect(reason)
             self._publish()
 
-    def look(self, crew: WorkerGroup, keeping: Keeping | None, now_ms: int) -> None:
+    def look(self, worker_group: WorkerGroup, keeping: VaultSummary | None, now_ms: int) -> None:
         """Apply the rule. Called after each round."""
         with self._lock:
-            plan, exposure, started_ms = self._plan, self._exposure, crew.started_ms
-            if plan is None or exposure is None or started_ms is None or crew.generation != plan.generation:
+            plan, exposure, started_ms = self._plan, self._exposure, worker_group.started_ms
+            if plan is None or exposure is None or started_ms is None or worker_group.generation != plan.generation:
                 return
-            if crew.stopping or crew.has_failure:
+            if worker_group.stopping or worker_group.has_failure:
                 return
             if plan.fallback.hands_off and not plan.recovery_step:  # reported when the workers were started
                 exposure.end(HANDS_OFF)
-            elif absent := self._absent(crew, now_ms - started_ms, is_watched=not plan.fallback.hands_off):
+            elif absent := self._absent(worker_group, now_ms - started_ms, is_watched=not plan.fallback.hands_off):
                 self._report(exposure.end(NOT_ATTACHED.format(ranks(absent))))
             elif self._no_vault and keeping is None:
                 exposure.end(self._no_vault)
             me, known = self._context.me.node_id, self._context.agent.view.by_node(Unprotected, plan.generation)
             is_explained = any(record.reason for node_id, record in known.items() if node_id != me)
-            own = [worker.place.rank for worker in crew.monitor.workers(plan.generation)]
-            step = crew.step if self._has_stepped else None
+            own = [worker.place.rank for worker in worker_group.monitor.workers(plan.generation)]
+            step = worker_group.step if self._has_stepped else None
             self._report(exposure.look(now_ms, step, keeping, own, is_explained=is_explained))
             self._publish()
 
-    def _absent(self, crew: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
+    def _absent(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
         """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""
-        is_over = crew.succeeded == crew.generation
+        is_over = worker_group.succeeded == worker_group.generation
         needs_torch = is_watched and self._context.policy.detection.enabled and (is_over or age_ms > UNARMED_MS)
         return [
             worker.place.rank
-            for worker in crew.monitor.workers(crew.generation)
+            for worker in worker_group.monitor.workers(worker_group.generation)
             if (not worker.reported.attached and (is_over or age_ms > ATTACH_MS))
             or (needs_torch and worker.reported.unwatched is None)  # the watch reports as soon as torch is imported
         ]

@@ -122,19 +122,19 @@ class Recoveries:
             self.records = tuple(_with_level(r, now) if r.generation == generation else r for r in self.records)
         self._context.poke()
 
-    def look(self, crew: WorkerGroup) -> None:
+    def look(self, worker_group: WorkerGroup) -> None:
         """Note the times of the attempt, and report it when the new workers have completed their first step."""
         with self._lock:
-            attempt, marks, started_ms = self._attempt, self._marks, crew.started_ms
+            attempt, marks, started_ms = self._attempt, self._marks, worker_group.started_ms
             if attempt is None or marks is None:
                 return
-            if crew.generation < marks.generation and crew.stopped_ms is not None:
-                marks.stopped_ms = crew.stopped_ms
-            if crew.generation != marks.generation or started_ms is None:
+            if worker_group.generation < marks.generation and worker_group.stopped_ms is not None:
+                marks.stopped_ms = worker_group.stopped_ms
+            if worker_group.generation != marks.generation or started_ms is None:
                 return
             marks.started_ms = started_ms
-            self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or crew.step is None)
-            is_late = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not crew.has_failure
+            self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or worker_group.step is None)
+            is_late = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not worker_group.has_failure
             if marks.first_step_ms is not None or not self._context.attach or is_late:
                 self._complete(attempt, marks)
 

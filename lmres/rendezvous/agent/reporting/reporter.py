@@ -14,7 +14,7 @@ from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.reporting.coverage import Coverage
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
-from lmres.rendezvous.protocol.records import Keeping
+from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.rendezvous.protocol.rounds import End, Note, Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.consensus import ranks
@@ -45,29 +45,29 @@ class AgentReporter:
         unprotected = self._coverage.record
         return self._recoveries.records if unprotected is None else (*self._recoveries.records, unprotected)
 
-    def report(self, outcome: Outcome, crew: WorkerGroup, keeping: Keeping | None) -> None:
+    def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None) -> None:
         """Report what a round has changed. ``keeping``: the last status of the vault."""
         for note in outcome.notes:
             self._report_note(note)
         self._report_standing(outcome)
-        self._report_started(outcome, crew)
-        self._recoveries.look(crew)
+        self._report_started(outcome, worker_group)
+        self._recoveries.look(worker_group)
         plan = outcome.plan
         if plan is not None and plan.action != "stop" and self._followed < plan.generation:
             self._followed = plan.generation
             self._recoveries.follow(plan)
-            self._recoveries.look(crew)
+            self._recoveries.look(worker_group)
             self._coverage.follow(plan, keeping)
-        self._coverage.look(crew, keeping, now_ms())
+        self._coverage.look(worker_group, keeping, now_ms())
         if outcome.end is not None:
             self._report_end(outcome.end)
 
-    def report_warm(self, outcome: Outcome, crew: WorkerGroup, ready: int) -> None:
+    def report_warm(self, outcome: Outcome, worker_group: WorkerGroup, ready: int) -> None:
         """Report once in a generation that all warm workers are ready, so that the next start is fast."""
         plan = outcome.plan
         if plan is None or self._warm_reported == plan.generation or ready < self._context.local_world_size:
             return
-        started = crew.generation == plan.generation and crew.started_ms is not None
+        started = worker_group.generation == plan.generation and worker_group.started_ms is not None
         if started or outcome.standing == "standby":  # otherwise this start is about to use them
             self._warm_reported = plan.generation
             self._events.emit("warm_workers_ready", plan.generation, workers=ready)
@@ -119,17 +119,22 @@ class AgentReporter:
             early = self._agent.view.generation == 0
             log.log(logging.WARNING if outcome.alert else logging.INFO if early else logging.DEBUG, "%s", shown)
 
-    def _report_started(self, outcome: Outcome, crew: WorkerGroup) -> None:
+    def _report_started(self, outcome: Outcome, worker_group: WorkerGroup) -> None:
         plan, slot = outcome.plan, outcome.slot
-        if crew.started_ms is None or plan is None or slot is None or plan.generation != crew.generation:
+        if (
+            worker_group.started_ms is None
+            or plan is None
+            or slot is None
+            or plan.generation != worker_group.generation
+        ):
             return
-        if self._started_reported < crew.generation:
-            self._started_reported = crew.generation
-            size, pids = self._context.local_world_size, crew.pids()
+        if self._started_reported < worker_group.generation:
+            self._started_reported = worker_group.generation
+            size, pids = self._context.local_world_size, worker_group.pids()
             world_nodes = self._replica.world_nodes if self._replica else None
             self._events.emit(
                 "generation_started",
-                crew.generation,
+                worker_group.generation,
                 slot=self._replica.slot(slot) if self._replica else slot,
                 world_size=(world_nodes or len(plan.active)) * size,
                 ranks=[self._first_rank + slot * size + local_rank for local_rank in sorted(pids)],

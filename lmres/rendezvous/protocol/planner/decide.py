@@ -191,9 +191,9 @@ def decide(
     if unclear:  # a live agent repairs its registration with its next heartbeat
         return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
     spare, others_wait = len(candidates(view, ())), policy.on_no_standby != "fail"
-    parting = preemption.farewell(view, head, spare=spare, phase=observed.leaving, others_wait=others_wait)
-    if parting is not None:
-        return _part(rules, head, parting)
+    shutdown = preemption.shutdown(view, head, spare=spare, phase=observed.leaving, others_wait=others_wait)
+    if shutdown is not None:
+        return _shut_down(rules, head, shutdown)
     done = view.by_node(Done, head.generation)
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in head.active):
         reason = f"all {len(head.active)} nodes of generation {head.generation} ended with exit code 0"
@@ -341,26 +341,26 @@ def _start(rules: _Rules) -> Decision:
     return Commit(plan=named(resumed(plan, state)), settle="now")
 
 
-def _part(rules: _Rules, head: Plan, parting: preemption.Farewell) -> Decision:
+def _shut_down(rules: _Rules, head: Plan, shutdown: preemption.Shutdown) -> Decision:
     """Decide for nodes that leave without a replacement.
 
     No step is lost if all workers first pause at the same step and its state is kept.
     """
-    if parting.gathering:
-        return Wait(reason=parting.reason)
+    if shutdown.gathering:
+        return Wait(reason=shutdown.reason)
     view, observed, kept = rules.view, rules.observed, rules.checkpointing
     made = max(observed.step, head.recovery_step)
-    has_use = made > head.recovery_step and (kept.directory is not None if parting.whole else kept.enabled)
+    has_use = made > head.recovery_step and (kept.directory is not None if shutdown.whole else kept.enabled)
     broken = bool(blame.witnesses(view, head, frozenset(view.by_node(Done, head.generation))))
     pause = has_use and not broken and observed.leaving in ("gather", "pause") and pausing.is_possible(view, head)
-    moving = rules.wait_for_pause(head, parting.reason) if pause else None
+    moving = rules.wait_for_pause(head, shutdown.reason) if pause else None
     if moving is not None:
         return moving
-    if not parting.whole:
+    if not shutdown.whole:
         return Wait(
-            reason=f"{parting.reason}; not enough standbys are there to take over", pause=pause, going=parting.nodes
+            reason=f"{shutdown.reason}; not enough standbys are there to take over", pause=pause, going=shutdown.nodes
         )
-    plan = stop_plan(head, parting.reason, ExitCode.TRAINING_FAILED, None, head.streak)
+    plan = stop_plan(head, shutdown.reason, ExitCode.TRAINING_FAILED, None, head.streak)
     if kept.directory is None:
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
     waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None
@@ -491,17 +491,17 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     run_ms = head.run_ms + observed.generation_ms
     clear = blame.is_clear(first, found)
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
-    rung = _next_rung(rules, head, first, streak, state)
+    choice = _next_fallback(rules, head, first, streak, state)
     if (
         first is not None
-        and rung.is_counted
+        and choice.is_counted
         and fallback.has_no_progress(first.cause, streak, limit=policy.no_progress_limit)
     ):
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         plan = stop_plan(head, reason, ExitCode.NO_PROGRESS, first.cause, streak, clear=clear)
         return Commit(plan=_keeping(rules, head, plan, state, _made(rules, head, first)), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
-    charged = blame.charged_node(first, head, lost) if rung.is_counted else None
+    charged = blame.charged_node(first, head, lost) if choice.is_counted else None
     strikes = blame.next_strikes(head, first, charged if clear else None, run_ms, policy)
     vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
     return _fill(
@@ -513,25 +513,25 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
             clear=clear,
             charged=charged,
             strikes=strikes,
-            streak=rung.streak,
+            streak=choice.streak,
             run_ms=run_ms,
             vacancies=vacancies,
             state=state,
-            fallback=rung.fallback,
+            fallback=choice.fallback,
         ),
     )
 
 
-def _next_rung(
+def _next_fallback(
     rules: _Rules, head: Plan, first: blame.FaultWitness | None, streak: Streak, state: Resume | None
-) -> fallback.Rung:
+) -> fallback.FallbackChoice:
     cause = first.cause if first is not None else None
     if fallback.is_consequence(head, cause):
-        return fallback.same_rung(head)
+        return fallback.same_fallback(head)
     if state is None:
-        return fallback.Rung(fallback=Fallback(), streak=streak)
+        return fallback.FallbackChoice(fallback=Fallback(), streak=streak)
     limit, exact = rules.policy.no_progress_limit, rules.checkpointing.exact
-    return fallback.next_rung(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
+    return fallback.next_fallback(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
 
 
 def _made(rules: _Rules, head: Plan, first: blame.FaultWitness | None) -> int:

@@ -49,7 +49,7 @@ _SIGNALS_FROM_OUTSIDE = frozenset({-signal.SIGKILL, -signal.SIGTERM, -signal.SIG
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rung:
+class FallbackChoice:
     """How the next generation starts.
 
     ``is_counted``: the failure is the program's or its node's, so it spends a restart and may end the run.
@@ -60,9 +60,9 @@ class Rung:
     is_counted: bool = True
 
 
-def next_rung(
+def next_fallback(
     head: Plan, cause: Cause | None, streak: Streak, state: tuple[int, int], *, limit: int, exact: bool = False
-) -> Rung:
+) -> FallbackChoice:
     """Return how the workers start after this first cause; None if nothing has failed.
 
     ``streak`` includes this failure. ``state``: step and origin of the newest restorable state. ``limit``: the number
@@ -73,16 +73,16 @@ def next_rung(
     failures = 0 if has_stepped else before.failures
     same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
     if cause is None or (cause.in_set_up and head.recovery_step and not _is_ours(cause)):
-        return Rung(fallback=same, streak=streak)  # no state has been touched
+        return FallbackChoice(fallback=same, streak=streak)  # no state has been touched
     if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
         # The agent has banned that state. The older one gets all attempts.
-        return Rung(fallback=Fallback(own_failure=before.own_failure), streak=Streak(), is_counted=False)
+        return FallbackChoice(fallback=Fallback(own_failure=before.own_failure), streak=Streak(), is_counted=False)
     follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
     if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and head.recovery_step):
         failures = MAX_FAILURES - 1  # another attempt would end in the same way
     elif failures >= MAX_FAILURES or not way_back_failed(head, cause, streak, limit=limit):
-        return Rung(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
+        return FallbackChoice(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
     return _one_down(head, cause, streak, failures + 1, exact=exact)
 
 
@@ -93,8 +93,8 @@ def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit
     return replace(same, own_failure=own, hands_off=streak.count == limit - 1)
 
 
-def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> Rung:
-    """Return the rung after a failed way back, which is number ``failures`` in a row."""
+def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
+    """Return the fallback after a failed way back, which is number ``failures`` in a row."""
     own, was_back = head.fallback.own_failure, came_back(cause, streak)
     # Failed ways back do not interrupt the count of the program's own failure, or the two would take turns for ever.
     own_streak = head.streak if own and head.streak.signature == own else None
@@ -103,11 +103,11 @@ def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact:
         fallback = Fallback(
             failures=failures, direct=is_last and not exact, hands_off=is_last and exact and was_back, own_failure=own
         )
-        return Rung(fallback=fallback, streak=own_streak or streak, is_counted=False)
+        return FallbackChoice(fallback=fallback, streak=own_streak or streak, is_counted=False)
     if was_back:  # if it comes once more without a restore and without our parts, the run ends
         reason = f"the same failure follows each restore: {cause.headline()}"
         fallback = Fallback(reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or own)
-        return Rung(fallback=fallback, streak=streak, is_counted=False)
+        return FallbackChoice(fallback=fallback, streak=streak, is_counted=False)
     if _is_ours(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
         cause = replace(cause, detail=cause.exception.message)  # the detail has only its beginning
     reason = cause.headline()
@@ -116,7 +116,7 @@ def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact:
     elif "does not fit" not in reason:
         reason = f"the state of step {head.recovery_step} does not fit the program: {reason}"
     fallback = Fallback(reason=reason, failures=failures, own_failure=own)
-    return Rung(fallback=fallback, streak=own_streak or Streak(), is_counted=False)
+    return FallbackChoice(fallback=fallback, streak=own_streak or Streak(), is_counted=False)
 
 
 def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
@@ -156,10 +156,10 @@ def is_consequence(head: Plan, cause: Cause | None) -> bool:
     return _has_raised(cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
 
 
-def same_rung(head: Plan) -> Rung:
-    """Return the rung of the newest plan again. What was captured since then is not given up."""
+def same_fallback(head: Plan) -> FallbackChoice:
+    """Return the fallback of the newest plan again. What was captured since then is not given up."""
     fallback = replace(head.fallback, reason="", begins_again=False, steps_made=0)
-    return Rung(fallback=fallback, streak=head.streak, is_counted=False)
+    return FallbackChoice(fallback=fallback, streak=head.streak, is_counted=False)
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:

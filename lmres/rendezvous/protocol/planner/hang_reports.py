@@ -15,7 +15,7 @@ from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.records import Done, Evidence
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.localize import Localized, localize
-from lmres.scout.hangs.report import Sighting, WorkerSight
+from lmres.scout.hangs.report import HangReport, WorkerObservation
 
 LOOK_MS = 2_000
 
@@ -23,9 +23,9 @@ LOOK_MS = 2_000
 def alarmed(view: View, head: Plan) -> int | None:
     """Return the revision of the first active alarm in this generation, or None."""
     revisions = [
-        view.revision_of(Sighting, head.generation, node_id)
-        for node_id, sighting in _of_active(view, head).items()
-        if sighting.alarm
+        view.revision_of(HangReport, head.generation, node_id)
+        for node_id, hang_report in _of_active(view, head).items()
+        if hang_report.alarm
     ]
     return min(revisions, default=None)
 
@@ -35,18 +35,18 @@ def is_wanted(view: View, head: Plan) -> bool:
     return _since(view, head) > 0
 
 
-def sighted(view: View, head: Plan) -> dict[str, Sighting]:
+def reported_workers(view: View, head: Plan) -> dict[str, HangReport]:
     """Return the reports since the first alarm or failure, by node id.
 
     Older reports do not count, because the ranks have moved since.
     """
     since, reports = _since(view, head), _of_active(view, head)
-    return {n: s for n, s in reports.items() if view.revision_of(Sighting, head.generation, n) >= since}
+    return {n: s for n, s in reports.items() if view.revision_of(HangReport, head.generation, n) >= since}
 
 
 def unseen(view: View, head: Plan, done: frozenset[str]) -> tuple[str, ...]:
     """Return the active nodes that are alive, still train, and have not reported yet."""
-    reports = sighted(view, head)
+    reports = reported_workers(view, head)
     return tuple(
         n.node_id
         for n in head.active
@@ -56,7 +56,7 @@ def unseen(view: View, head: Plan, done: frozenset[str]) -> tuple[str, ...]:
 
 def localized(view: View, head: Plan) -> Localized:
     """Find the suspects in the reports received so far."""
-    reports, done = sighted(view, head), view.by_node(Done, head.generation)
+    reports, done = reported_workers(view, head), view.by_node(Done, head.generation)
     config = view.config
     size = config.local_world_size if config is not None else 1
     unheard = {
@@ -69,15 +69,15 @@ def localized(view: View, head: Plan) -> Localized:
 
 def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
     """Return the verdict in the form of a witness."""
-    sights = {w.rank: (s, w) for s in sighted(view, head).values() for w in s.workers}
+    observations = {w.rank: (s, w) for s in reported_workers(view, head).values() for w in s.workers}
     alone = found.suspects[0] if found.verdict == "attributed" and len(found.suspects) == 1 else None
-    place = sights.get(alone.rank) if alone is not None else None
+    place = observations.get(alone.rank) if alone is not None else None
     node_id = alone.node_id if alone is not None else _common_node(found)
     member = view.member(node_id) if node_id else None
     node = next((n for n in head.active if n.node_id == node_id), None)
-    step = _step(sights)
-    is_stopped = any(sights[s.rank][1].state in ("T", "t") for s in found.suspects if s.rank in sights)
-    lowest = min((sights[s.rank][1].step for s in found.suspects if s.rank in sights), default=step)
+    step = _step(observations)
+    is_stopped = any(observations[s.rank][1].state in ("T", "t") for s in found.suspects if s.rank in observations)
+    lowest = min((observations[s.rank][1].step for s in found.suspects if s.rank in observations), default=step)
     cause = Cause(
         failure_class=found.failure_class,
         node_id=node_id,
@@ -88,7 +88,7 @@ def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
         local_rank=place[1].local_rank if place is not None else None,
         pid=place[1].pid if place is not None else None,
         step=step,
-        detect_ms=max((w.quiet_ms for _, w in sights.values()), default=None),
+        detect_ms=max((w.quiet_ms for _, w in observations.values()), default=None),
         suspects=found.suspects,
         on_way_back=not is_stopped and lowest is not None and lowest <= head.recovery_step,
     )
@@ -105,13 +105,13 @@ def _common_node(found: Localized) -> str:
     return nodes.pop() if len(nodes) == 1 and found.verdict == "attributed" else ""
 
 
-def _step(sights: dict[int, tuple[Sighting, WorkerSight]]) -> int | None:
-    return max((w.step for _, w in sights.values()), default=None)
+def _step(observations: dict[int, tuple[HangReport, WorkerObservation]]) -> int | None:
+    return max((w.step for _, w in observations.values()), default=None)
 
 
-def _of_active(view: View, head: Plan) -> dict[str, Sighting]:
+def _of_active(view: View, head: Plan) -> dict[str, HangReport]:
     """Return the reports of active nodes, without nodes whose workers have succeeded."""
-    reports, done = view.by_node(Sighting, head.generation), view.by_node(Done, head.generation)
+    reports, done = view.by_node(HangReport, head.generation), view.by_node(Done, head.generation)
     return {
         n.node_id: reports[n.node_id]
         for n in head.active

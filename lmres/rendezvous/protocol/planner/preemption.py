@@ -129,7 +129,7 @@ def was_told_to_end(view: View) -> bool:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Farewell:
+class Shutdown:
     """Nodes leave and no standby can take over. ``whole``: the run ends with them. ``gathering``: this is not known
     yet."""
 
@@ -139,7 +139,7 @@ class Farewell:
     gathering: bool = False
 
 
-def farewell(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Farewell | None:
+def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Shutdown | None:
     """Return which nodes leave, or None if none does or standbys take over.
 
     ``spare``: the number of available standbys. ``others_wait``: nodes that were not told to end wait for a new
@@ -147,22 +147,22 @@ def farewell(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
     """
     stop = view.stop_request()
     if stop is not None:
-        return Farewell(reason=f"stopped by the operator: {stop.reason}", whole=True)
+        return Shutdown(reason=f"stopped by the operator: {stop.reason}", whole=True)
     nodes = told_to_leave(view, head)
     if not nodes:
         return None
     reasons = {notice.reason for n in nodes if (notice := view.leaving(n)) is not None}
     what = f"{', '.join(nodes)}: {', '.join(sorted(reasons))}"
     if phase == "gather" and any(m.node_id not in nodes for m in view.live_members()):
-        return Farewell(reason=f"{what}; waiting to see whether the whole job was told to end", gathering=True)
+        return Shutdown(reason=f"{what}; waiting to see whether the whole job was told to end", gathering=True)
     if len(nodes) <= spare:
         return None
     if all(n.node_id in nodes for n in head.active if view.is_live(n.node_id, n.incarnation)):
-        return Farewell(reason=f"the job was told to end ({what})", nodes=nodes, whole=True)
+        return Shutdown(reason=f"the job was told to end ({what})", nodes=nodes, whole=True)
     if not others_wait:
         reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
-        return Farewell(reason=reason, nodes=nodes, whole=True)
-    return Farewell(reason=what, nodes=nodes)
+        return Shutdown(reason=reason, nodes=nodes, whole=True)
+    return Shutdown(reason=what, nodes=nodes)
 
 
 # -- the last plan ----------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Transcripts of decisions about the way back: the ladder, a new job that finds files, rehearsals."""
+"""Transcripts of decisions about the way back: the fallbacks, a new job that finds files, rehearsals."""
 
 from collections.abc import Callable
 from typing import Any
@@ -46,7 +46,7 @@ def _from_files(times: int, *exception: str, **more: Any) -> Story:
     return story
 
 
-# -- the ladder -------------------------------------------------------------------------------------------------------
+# -- the fallbacks ----------------------------------------------------------------------------------------------------
 
 
 def way_back_fails_and_the_program_starts_by_itself() -> Story:

@@ -1,0 +1,69 @@
+"""The tag and the key of each record in the store. Agents of earlier versions use them, so they never change."""
+
+import json
+
+import pytest
+
+from lmres.quorum.epoch import Epoch
+from lmres.rendezvous.protocol.codec import decode, encode, tag_of
+from lmres.rendezvous.protocol.records import PLACES, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
+from lmres.scout.hangs.report import HangReport
+
+KEYS = {
+    "Banned": "reg/banned/{step}/{origin}",
+    "Declined": "reg/declined/{number}",
+    "Done": "reg/done/{generation}/{node_id}",
+    "Door": "reg/door",
+    "Evidence": "reg/evidence/{generation}/{reporter}/{number}",
+    "Finished": "ctl/finished",
+    "Formed": "ctl/formed/{generation}",
+    "Gone": "reg/gone/{node_id}",
+    "Hold": "reg/hold/{node_id}",
+    "Holdings": "reg/holdings/{node_id}",
+    "HostHealth": "reg/health/{node_id}",
+    "LastOutput": "reg/output/{generation}/{node_id}",
+    "Leaving": "reg/leaving/{node_id}",
+    "Member": "reg/member/{node_id}",
+    "Parted": "reg/parted/{node_id}/{by}",
+    "Paused": "reg/paused/{generation}/{node_id}",
+    "Plan": "ctl/plan/{generation}",
+    "ProgramImports": "reg/imports/{node_id}",
+    "Ready": "reg/ready/{generation}/{node_id}",
+    "Recovered": "reg/recovered/{generation}/{node_id}",
+    "Refused": "reg/refused/{node_id}",
+    "Rehearsal": "reg/rehearsal",
+    "RunConfig": "reg/config",
+    "Saved": "reg/saved/{generation}/{node_id}",
+    "Sighting": "reg/sighting/{generation}/{node_id}",
+    "StopRequest": "reg/stop",
+    "Unprotected": "reg/unprotected/{generation}/{node_id}",
+}
+
+
+def test_each_record_keeps_its_tag_and_its_key():
+    found = [(tag_of(kind), "/".join([at.path, *(f"{{{p}}}" for p in at.parts)])) for kind, at in PLACES.items()]
+    assert sorted(found) == sorted(KEYS.items())
+
+
+def test_leases_and_the_list_of_agents_keep_their_tags_and_their_keys():
+    keys = Keys(run="r")
+    assert (tag_of(Lease), keys.lease("a")) == ("Lease", "/lmres/r/lease/a")
+    assert (tag_of(Epoch), keys.quorum_agents) == ("Epoch", "/lmres/r/quorum/agents")
+
+
+@pytest.mark.parametrize(
+    ("kind", "tag", "fields"),
+    [
+        (RegistrationFence, "Door", {}),
+        (PreemptionNotice, "Leaving", {"reason": "SIGTERM", "within_ms": 5}),
+        (PeerLoss, "Parted", {"by": "b", "by_incarnation": "j", "number": 1, "refused": False, "back": False}),
+        (
+            HangReport,
+            "Sighting",
+            {"generation": 1, "number": 1, "alarm": True, "timeout_ms": 5, "workers": [], "auto": False},
+        ),
+    ],
+)
+def test_a_class_with_a_tag_reads_and_writes_that_tag(kind, tag, fields):
+    stored = {"record": tag, "node_id": "a", "incarnation": "i", **fields}
+    assert json.loads(encode(decode(kind, json.dumps(stored)))) == stored
