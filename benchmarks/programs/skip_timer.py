@@ -5,7 +5,7 @@ from pathlib import Path
 from time import thread_time
 from typing import Any
 
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.frameworks.interface import Framework
 
 
 class SkipTimer(Framework):
@@ -17,5 +17,7 @@ class SkipTimer(Framework):
             file = Path(os.environ["TIMES_DIR"], f"skipped-{os.environ['RANK']}")
             file.write_text(str(1000 * (ended_s - began_s) / (last - first)))
 
-        engine.on_skipping.append(lambda _: changes.append((engine.steps, thread_time())))
-        engine.on_arrival.append(write)
+        hooks = getattr(engine, "hooks", None)  # an older version, to compare with, has none
+        skipping, ended = (hooks.skipping, hooks.ended) if hooks else (engine.on_skipping, engine.on_arrival)
+        skipping.append(lambda _: changes.append((engine.steps, thread_time())))
+        ended.append(write)

@@ -43,7 +43,7 @@ class Session:
     def protected(self) -> bool:
         """Whether the training state is being captured."""
         attachment = self._inner.attachment
-        return attachment is not None and attachment.engine.keeper is not None
+        return attachment is not None and attachment.engine.checkpointer is not None
 
     def mark_progress(self) -> None:
         """Report progress during long work without optimizer steps, so that it is not taken for a hang."""
@@ -60,7 +60,7 @@ class Session:
         attachment = self._inner.attachment
         if attachment is None:
             return
-        known = attachment.keeper.states.setdefault(name, obj)
+        known = attachment.checkpointer.states.setdefault(name, obj)
         if known is not obj:
             raise ValueError(f"add_state({name!r}): this name is already used for another object")
 
@@ -68,7 +68,7 @@ class Session:
         """Capture the state at the next training forward. Call this in the same step on all ranks."""
         attachment = self._inner.attachment
         if attachment is not None:
-            attachment.keeper.capture_next = True
+            attachment.checkpointer.capture_next = True
 
 
 def check_addable(name: str, obj: Any) -> None:

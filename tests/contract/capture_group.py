@@ -18,6 +18,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.capture.state import State
+from lmres.adapters.frameworks import builtin
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
 
@@ -126,6 +127,7 @@ def misfit(make: Callable[[], Case], folder: Path, rank: int) -> str:
 
 
 def main() -> None:
+    builtin.register()
     folder, rank = Path(sys.argv[1]), int(sys.argv[2])
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/meeting", rank=rank, world_size=WORLD)

@@ -1,12 +1,14 @@
-"""Tests of vaults play workers, whose connection to the vault ends only with their process."""
+"""The fixtures that several contract tests share."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from lmres.gemini.client import worker as client
+from tests.contract.resume_kit import Nursery, Start, Trial
 
 
 @pytest.fixture(autouse=True)
@@ -16,3 +18,15 @@ def workers_end(leaves_nothing: None) -> Iterator[None]:
     yield
     for worker in set(client._live) - before:
         worker.close()
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    found = Nursery()
+    yield found
+    found.close()
+
+
+@pytest.fixture
+def program(nursery: Nursery, tmp_path: Path) -> Start:
+    return lambda name, *arguments, ranks=1: Trial(nursery, tmp_path, name, *arguments, ranks=ranks)

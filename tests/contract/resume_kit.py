@@ -406,18 +406,18 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         adapter=job["adapter"],
     )
     settings = replace(settings, **job["settings"])
-    watched = os.environ.pop("KIT_WATCHED", "")
-    if watched == "first":
-        _watch(note("watch"))
-    attachment = build(settings, vault, restored, report, lambda step: None)
-    if watched == "second":
-        _watch(note("watch"))
 
     def fail(error: Exception) -> None:
         note("failure")(str(error), type(error).__name__)
         os._exit(1)
 
-    attachment.engine.on_failure = fail
+    watched = os.environ.pop("KIT_WATCHED", "")
+    if watched == "first":
+        _watch(note("watch"))
+    attachment = build(settings, vault, restored, report, lambda step: None, on_failure=fail)
+    if watched == "second":
+        _watch(note("watch"))
+
     if os.environ.pop("KIT_SESSION", ""):
         worker.current = lambda: SimpleNamespace(attachment=attachment)
     return attachment
@@ -511,3 +511,6 @@ class FileVault:
 
 if __name__ == "__main__":
     serve()
+
+
+Start = Callable[..., Trial]

@@ -3,27 +3,13 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.contract.resume_kit import PROGRAMS, Life, Nursery, Trial
+from tests.contract.resume_kit import PROGRAMS, Life, Start
 
-Start = Callable[..., Trial]
 NEW_JOB = {"is_new_job": True}
-
-
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    found = Nursery()
-    yield found
-    found.close()
-
-
-@pytest.fixture
-def program(nursery: Nursery, tmp_path: Path) -> Start:
-    return lambda name, *arguments, ranks=1: Trial(nursery, tmp_path, name, *arguments, ranks=ranks)
 
 
 def rates(life: Life) -> dict[int, list[float]]:

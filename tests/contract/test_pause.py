@@ -24,7 +24,7 @@ sys.path[:0] = [{root!r}]
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.bootstrap.attach import attach
 from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT
-from lmres.adapters.bootstrap.protect import Reporter
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.resume import pause as pausing
 from lmres.adapters.resume.pause import CanNotSave, WorkerPause
 attach(os.environ["LMRES_WORKER_FDS"])

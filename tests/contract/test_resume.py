@@ -3,26 +3,11 @@ interrupted."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.contract.resume_kit import Nursery, Trial
-
-Start = Callable[..., Trial]
-
-
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    found = Nursery()
-    yield found
-    found.close()
-
-
-@pytest.fixture
-def program(nursery: Nursery, tmp_path: Path) -> Start:
-    return lambda name, *arguments, ranks=1: Trial(nursery, tmp_path, name, *arguments, ranks=ranks)
+from tests.contract.resume_kit import Nursery, Start, Trial
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])

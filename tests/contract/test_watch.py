@@ -39,13 +39,6 @@ def one(tmp_path: Path) -> Iterator[Worker]:
     made.close()
 
 
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    made = Nursery()
-    yield made
-    made.close()
-
-
 def group(worker: Worker, name: str = "0") -> GroupObservation:
     return next(g for g in worker.view().groups if g.name == name)
 

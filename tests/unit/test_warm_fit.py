@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.adapters.bootstrap import protect
-from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
+from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 from lmres.rendezvous.workers import warm_fit
 from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES, Launch
 
@@ -15,7 +14,7 @@ def difference(started: dict[str, str], wanted: dict[str, str]) -> str | None:
 
 
 def test_the_variables_of_a_launch_may_differ() -> None:
-    assert {protect.VARIABLE, WATCH_VARIABLE} <= LAUNCH_VARIABLES, "what an agent adds to each launch"
+    assert {CHECKPOINT_VARIABLE, WATCH_VARIABLE} <= LAUNCH_VARIABLES, "what an agent adds to each launch"
     started = {**dict.fromkeys(LAUNCH_VARIABLES, "1"), "A": "1"}
     for name in LAUNCH_VARIABLES:
         for wanted in ({**started, name: "2"}, {k: v for k, v in started.items() if k != name}):

@@ -1,7 +1,7 @@
 """Load lmres into an unchanged worker: a ``sitecustomize`` module at the front of PYTHONPATH.
 
 The agent calls ``bootstrap_env``, and the worker's interpreter then imports ``onpath/sitecustomize.py``. That module
-removes its folder from the path, runs the user's own ``sitecustomize``, and attaches to the agent (``session``) if this
+removes its folder from the path, runs the user's own ``sitecustomize``, and attaches to the agent (``attach``) if this
 process is the worker itself. Programs that are not Python, and interpreters that ignore PYTHONPATH (``python -I``,
 ``-E``, ``-S``), run without lmres.
 

@@ -1,4 +1,4 @@
-"""Install the engine, its patches and the state keeper in this process, before any code of the program runs."""
+"""Install the engine, its patches and the checkpointer in this process, before any code of the program runs."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import atexit
 import os
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from lmres.adapters import frameworks
-from lmres.adapters.frameworks import own
+from lmres.adapters.frameworks import builtin, own
 from lmres.adapters.resume import reads_env
 from lmres.adapters.resume.checkpointer import Checkpointer
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.findings import Findings
 from lmres.adapters.resume.limits import Limits
 from lmres.adapters.resume.patches import (
     caches,
@@ -28,10 +28,10 @@ from lmres.adapters.resume.patches import (
 )
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.writes import outputs, suppress, tensorboard
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.untraced import untraced
-
-if TYPE_CHECKING:
-    from lmres.adapters.bootstrap.protect import Reporter
+from lmres.adapters.spi.engine import Position
+from lmres.errors import ResumeError
 
 PROGRESS_EVERY_S = 5.0
 LIMIT_S = 30.0
@@ -41,16 +41,16 @@ LIMIT_S = 30.0
 class Attachment:
     """Holds what was installed in this process."""
 
-    def __init__(self, engine: ResumeEngine, keeper: Checkpointer, muted: suppress.Effects) -> None:
+    def __init__(self, engine: ResumeEngine, checkpointer: Checkpointer, suppressor: suppress.Suppressor) -> None:
         self.engine = engine
-        self.keeper = keeper
-        self.effects = muted
+        self.checkpointer = checkpointer
+        self.suppressor = suppressor
 
     def settle(self) -> None:
         """Clean up after the program has failed: restore its output, and finish the current capture. A capture shows
         whether the state is finite, and that must be known before the failure is reported."""
         if self.engine.skipping:
-            self.effects.say(f"lmres: the program failed during fast-forward, after step {self.engine.steps}")
+            self.suppressor.say(f"lmres: the program failed during fast-forward, after step {self.engine.steps}")
         self.engine.end_return()
         self.engine.before_step()
 
@@ -61,47 +61,52 @@ def build(
     restored: Any,
     report: Reporter,
     on_step: Callable[[int], None],
+    *,
+    on_failure: Callable[[ResumeError], None],
+    on_aside: Callable[[], None] | None = None,
 ) -> Attachment:
     """Install everything. ``vault`` is a ``WorkerVault``; ``restored`` is the state it gave for this worker start.
-    Raises StateError when the state cannot be read."""
+    ``ResumeEngine`` describes the callbacks. Raises StateError when the state cannot be read."""
+    builtin.register()
+    findings, inner_step = Findings(), steps.InnerStep()
     engine = ResumeEngine(
         resume_step=settings.resume_step if restored is not None else 0,
+        resume=settings.resume,
         on_step=on_step,
         on_problem=report.off,
+        on_failure=on_failure,
+        on_aside=on_aside,
         limit=Limits(LIMIT_S),
     )
     for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step, ResumeEngine.read):
         untraced(ours.__code__, all_below=True)
-    engine.jump = settings.resume == "env"
-    engine.begins_late = settings.resume == "framework"
-    engine.may_jump = settings.resume in ("auto", "framework")
     if settings.resume in ("auto", "framework"):
         reads_env.watch(engine)
     scalars.install(engine)
-    forwards = compute.install(engine)
-    for framework in frameworks.FRAMEWORKS:
+    forwards = compute.install(engine, inner_step)
+    for framework in builtin.FRAMEWORKS:
         framework.install(engine, forwards)
-    steps.install(engine)
+    steps.install(engine, inner_step)
     collectives.install(engine)
-    orders.install(engine)
+    orders.install(engine, findings)
     caches.install(engine)
     tensorboard.install(engine)
     noted = loaders.install(engine)
     cycles.install(noted)
     compilers.install(engine)
-    muted = suppress.Effects(engine)
+    suppressor = suppress.Suppressor(engine)
     if engine.resume_step or settings.steps_made:
         loads.watch(engine)
-    keeper = Checkpointer(engine, settings, vault, restored, noted, report)
-    keeper.prepare()
-    outputs.Outputs(engine, muted)
-    engine.keeper = keeper
+    checkpointer = Checkpointer(engine, settings, vault, restored, noted, report, findings)
+    checkpointer.prepare()
+    outputs.Outputs(engine, suppressor, findings)
+    engine.protect_with(checkpointer)
     if settings.adapter is not None:
         own.add(settings.adapter, engine, forwards)
     atexit.register(engine.ended)
     os.register_at_fork(after_in_child=lambda: _pass_through(engine))
-    ResumeReporter(engine, muted)
-    return Attachment(engine, keeper, muted)
+    ResumeReporter(engine, suppressor)
+    return Attachment(engine, checkpointer, suppressor)
 
 
 def _pass_through(engine: ResumeEngine) -> None:
@@ -113,19 +118,19 @@ def _pass_through(engine: ResumeEngine) -> None:
 class ResumeReporter:
     """Logs the progress of fast-forward on standard error: its start, a line every few seconds, and its end."""
 
-    def __init__(self, engine: ResumeEngine, muted: suppress.Effects) -> None:
+    def __init__(self, engine: Position, suppressor: suppress.Suppressor) -> None:
         self._engine = engine
-        self._muted = muted
+        self._suppressor = suppressor
         self._began = self._told = 0.0
         self._first = 0
-        engine.on_return.append(self._begin)
-        engine.on_arrival.append(self._end)
-        engine.on_skipped = self._skipped
+        engine.hooks.began.append(self._begin)
+        engine.hooks.ended.append(self._end)
+        engine.hooks.skipped.append(self._skipped)
 
     def _begin(self) -> None:
         self._began = self._told = time.monotonic()
         self._first = self._engine.steps
-        self._muted.say(
+        self._suppressor.say(
             f"lmres: returning to step {self._engine.resume_step}: the program's loop repeats the steps from"
             f" {self._first} on without computing them, and its output is suppressed"
         )
@@ -134,8 +139,8 @@ class ResumeReporter:
         now = time.monotonic()
         if now - self._told >= PROGRESS_EVERY_S:
             self._told = now
-            self._muted.say(f"lmres: returning to step {self._engine.resume_step}: step {step} reached")
+            self._suppressor.say(f"lmres: returning to step {self._engine.resume_step}: step {step} reached")
 
     def _end(self) -> None:
         steps = self._engine.steps - self._first
-        self._muted.say(f"lmres: {steps} steps skipped in {time.monotonic() - self._began:.2f} s")
+        self._suppressor.say(f"lmres: {steps} steps skipped in {time.monotonic() - self._began:.2f} s")

@@ -11,7 +11,14 @@ import sys
 
 from lmres.adapters.bootstrap import crash, protect
 from lmres.adapters.runtime import steps
-from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE, WATCH_VARIABLE, WorkerSession, connect, report_unwatched
+from lmres.adapters.runtime.agent_link import (
+    CHECKPOINT_VARIABLE,
+    REPLICA_VARIABLE,
+    WATCH_VARIABLE,
+    WorkerSession,
+    connect,
+    report_unwatched,
+)
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.runtime.log_output import say
 
@@ -36,7 +43,7 @@ def attach(numbers: str) -> None:
     hook = crash.install(session)
     session.send(b'{"kind": "attached", "python": "%d.%d.%d", "pid": %d}' % (*sys.version_info[:3], os.getpid()))
     # These are only for this process, not for its children.
-    state, watch = os.environ.pop(protect.VARIABLE, None), os.environ.pop(WATCH_VARIABLE, None)
+    state, watch = os.environ.pop(CHECKPOINT_VARIABLE, None), os.environ.pop(WATCH_VARIABLE, None)
     replica = os.environ.pop(REPLICA_VARIABLE, None)
 
     def with_torch(_: ModuleType) -> None:
@@ -44,9 +51,11 @@ def attach(numbers: str) -> None:
         try:
             counter = steps.install(session, hook.renew)
             if replica is not None:
-                from pkgutil import resolve_name  # the package with this function is built on this one
+                from pkgutil import resolve_name
 
-                resolve_name("lmres.quorum.transparent.worker:attach")(replica, state, session, counter)
+                function, _space, settings = replica.partition(" ")
+                session.named_modules.append(function.partition(":")[0])
+                resolve_name(function)(settings, state, session, counter)
             elif state is not None:
                 protect.attach(state, session, counter)
             if watch is not None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.frameworks import framework_of
+from lmres.adapters.spi.registry import framework_of
 
 _CODE = (
     types.FunctionType,

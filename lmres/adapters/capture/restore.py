@@ -26,8 +26,8 @@ from lmres.adapters.capture.rng import set_rng, unpack
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, local, quiet, spec_of, without_replica
 from lmres.adapters.capture.values import decode
-from lmres.adapters.frameworks import framework_of
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
 
 __all__ = ["Loaded", "Misfit", "apply", "read"]

@@ -22,6 +22,7 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import State
 from lmres.adapters.enabled.files import Ranks, StateFiles, interval, say
 from lmres.adapters.enabled.rounds import LoopRounds
+from lmres.adapters.frameworks import builtin
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.untraced import untraced
@@ -43,10 +44,11 @@ def enable(
     place = Path(directory).absolute()
     worker = attached.current()
     if worker is not None and worker.attachment is not None:
-        worker.attachment.engine.jump = True  # the program starts its loop at ``resume_step`` itself
+        worker.attachment.engine.expect_jump()  # the program starts its loop at ``resume_step`` itself
         return Session(worker)
     if Session.enabled is not None:
         raise ValueError("lmres.enable was already called: name all models and optimizers in one call")
+    builtin.register()
     parameter = next((p for each in models for p in each.parameters()), torch.empty(0))
     Session.enabled = session = EnabledSession(models, optimizers, StateFiles(place, Ranks(parameter.device)))
     os.register_at_fork(after_in_child=session.detach)

@@ -12,13 +12,10 @@ import shutil
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
 
 class Accelerate(Framework):
@@ -30,11 +27,11 @@ class Accelerate(Framework):
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
         return bool(getattr(state, "_shared_state", None))
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         self.after_import(engine, "accelerate.accelerator", lambda module: _count_saves(engine, module.Accelerator))
 
 
-def _count_saves(engine: ResumeEngine, kind: Any) -> None:
+def _count_saves(engine: Engine, kind: Any) -> None:
     original = kind.save_state
 
     @functools.wraps(original)

@@ -7,24 +7,23 @@ saved of its callbacks. Other values that the program keeps in callbacks start a
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.spi.engine import Loop
 
 _SAVED = "checkpoints of the framework"
 _KEPT = 4
 
 
-def saved(engine: ResumeEngine, path: Any) -> None:
+def saved(engine: Loop, path: Any) -> None:
     """Note that the framework has saved a complete checkpoint here. The last few are known after a restart."""
     name = str(Path(path).absolute())
     engine.learned[_SAVED] = [*(each for each in engine.learned.get(_SAVED, ()) if each != name), name][-_KEPT:]
 
 
-def to_begin_with(engine: ResumeEngine) -> str | None:
+def to_begin_with(engine: Loop) -> str | None:
     """Return the checkpoint at which the framework must begin. None: it begins as the program says.
 
     All ranks must call this together, and all must have the checkpoint, so it is None if the hosts do not share the

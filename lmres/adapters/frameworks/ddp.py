@@ -9,15 +9,12 @@
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from torch.nn.parallel import DistributedDataParallel
 
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
 
 class Ddp(Framework):
@@ -28,7 +25,7 @@ class Ddp(Framework):
     def manages(self, module: Any) -> bool:
         return isinstance(module, DistributedDataParallel)
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         from torch.distributed import is_available
 
         if not is_available():

@@ -18,15 +18,13 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import torch
 
+from lmres.adapters.resume.patches.wrap import shield, stand_in
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
 _MODULE = "deepspeed.runtime.engine"
 _ADAM = "deepspeed.ops.adam.cpu_adam"
@@ -42,9 +40,7 @@ class DeepSpeed(Framework):
     def manages(self, module: Any) -> bool:
         return hasattr(type(module), "zero_optimization_stage")
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
-        from lmres.adapters.resume.patches.wrap import shield, stand_in  # they need this package
-
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         def watch(module: ModuleType) -> None:
             kind = module.DeepSpeedEngine
             _show_parameters(engine, kind)
@@ -82,10 +78,10 @@ class DeepSpeed(Framework):
         return root.module
 
 
-def _show_parameters(engine: ResumeEngine, kind: Any) -> None:
+def _show_parameters(engine: Engine, kind: Any) -> None:
     def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:
         optimizer = self.optimizer
-        if engine.outside() and engine.keeper is not None and (problem := _problem_of(self)):
+        if engine.outside() and engine.checkpointer is not None and (problem := _problem_of(self)):
             engine.refuse(problem)
         if not engine.outside() or not hasattr(optimizer, "_set_fp32_optimizer_param_groups"):
             return torch.nn.Module.__call__(self, *args, **kwargs)
@@ -112,7 +108,7 @@ def _problem_of(engine: Any) -> str:
     return f"DeepSpeed's {name} changes the state while the program computes, so it cannot be captured" if name else ""
 
 
-def _count_steps(engine: ResumeEngine, kind: Any) -> None:
+def _count_steps(engine: Engine, kind: Any) -> None:
     step = kind.step
 
     @functools.wraps(step)
@@ -138,7 +134,7 @@ def _count_steps(engine: ResumeEngine, kind: Any) -> None:
     kind.step = counted
 
 
-def _keep_norm(engine: ResumeEngine, kind: Any) -> None:
+def _keep_norm(engine: Engine, kind: Any) -> None:
     """Provide a norm of the gradients after a checkpoint was loaded, where DeepSpeed has none. If the program returns
     to the step of this checkpoint, the captured norm needs a place."""
     load = kind.load_checkpoint

@@ -16,8 +16,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.sharding import SHARDED, is_flattened, is_sharded
 
-SHARDED = "it is sharded"
 _MARK = "FSDPModule"
 """The class that ``fully_shard`` puts in front of a module's own class."""
 _BY_ROWS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.Embedding)
@@ -110,15 +110,6 @@ class Fsdp2(Framework):
         if kind is nn.Embedding:
             vars(layer).update(num_embeddings=len(held["weight"]), padding_idx=None)
         return layer
-
-
-def is_sharded(parameter: Any) -> bool:
-    return hasattr(parameter, "_local_tensor")
-
-
-def is_flattened(module: Any) -> bool:
-    """Return whether FSDP1 keeps the module's parameters as pieces of a larger one."""
-    return any(getattr(parameter, "_fsdp_flattened", False) for parameter in module._parameters.values())
 
 
 def _parameters_of(module: Any) -> list[Any]:

@@ -17,16 +17,14 @@ import itertools
 import threading
 from collections.abc import Iterator
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.frameworks.lightning_table import keep_table
+from lmres.adapters.resume.variables.frames import leave_out
 from lmres.adapters.runtime.any_source import any_source
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
 _NO_LINE = 0
@@ -44,9 +42,7 @@ class Lightning(Framework):
     def inner(self, root: Any) -> Any:
         return root._forward_module.module
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
-        from lmres.adapters.resume.variables.frames import leave_out  # it needs this package
-
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         numbers = itertools.count(1)
 
         def loggers(module: ModuleType) -> None:
@@ -58,7 +54,7 @@ class Lightning(Framework):
                 keep_table(engine, module._ExperimentWriter)
 
         def jump(module: ModuleType) -> None:
-            from lmres.adapters.frameworks.lightning_jump import let_jump  # it needs this package
+            from lmres.adapters.frameworks.lightning_jump import let_jump  # only with this framework
 
             if module.pl.__version__.startswith(f"{self.versions[1]}."):  # older loops count in other ways
                 let_jump(engine, module)
@@ -82,7 +78,7 @@ class Lightning(Framework):
                 self.after_import(engine, name, loggers)
 
 
-def _redirect(engine: ResumeEngine, forwards: Forwards, kind: Any) -> None:
+def _redirect(engine: Engine, forwards: Forwards, kind: Any) -> None:
     original = kind.__call__
     main = threading.get_ident()
 
@@ -113,7 +109,7 @@ def _any_rank_tells(kind: Any) -> None:
         kind._broadcast_sigterm_tensor = any_source()(kind._broadcast_sigterm_tensor)
 
 
-def _keep_version(engine: ResumeEngine, kind: Any, numbers: Iterator[int]) -> None:
+def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
     original = kind._get_next_version
 
     @functools.wraps(original)
@@ -126,7 +122,7 @@ def _keep_version(engine: ResumeEngine, kind: Any, numbers: Iterator[int]) -> No
     kind._get_next_version = _get_next_version
 
 
-def _log_names(engine: ResumeEngine, kind: Any) -> None:
+def _log_names(engine: Engine, kind: Any) -> None:
     """Log whether the file of a checkpoint existed. During fast-forward, files of later steps exist too. A file from a
     step that is repeated does not count, so that it is written again."""
     original = kind.file_exists

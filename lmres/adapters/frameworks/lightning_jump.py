@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lmres.adapters.resume.jump import LoopJump, foreign_class, is_first_loop, loader_problem
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.spi.engine import Loop
 
 _REMEMBERING = ("ModelCheckpoint", "EarlyStopping", "LearningRateMonitor")
 """Callbacks whose attributes are part of the position."""
@@ -25,7 +23,7 @@ _KNOWN = (
 
 
 class LightningJump(LoopJump):
-    def __init__(self, engine: ResumeEngine, trainer: Any, set_epoch: Any) -> None:
+    def __init__(self, engine: Loop, trainer: Any, set_epoch: Any) -> None:
         super().__init__(engine, trainer.lightning_module, trainer.world_size)
         self._trainer = trainer
         self._fit, self._loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
@@ -115,7 +113,7 @@ def _remembers(callback: Any) -> bool:
     return kind is foreign_class(callback) and kind.__name__ in _REMEMBERING and "lightning" in kind.__module__
 
 
-def let_jump(engine: ResumeEngine, module: Any) -> None:
+def let_jump(engine: Loop, module: Any) -> None:
     """Patch the loops. ``module`` is that of the loop over the epochs."""
     outer, inner, set_epoch = module._FitLoop, module._TrainingEpochLoop, module._set_sampler_epoch
     fit, begin, step = outer.run, inner.on_run_start, inner.advance

@@ -13,13 +13,12 @@ import csv
 import functools
 import weakref
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.spi.engine import Memory
 
 
-def keep_table(engine: ResumeEngine, kind: Any) -> None:
+def keep_table(engine: Memory, kind: Any) -> None:
     """Patch ``kind``, the class that writes the table."""
     create, save, check = kind.__init__, kind.save, getattr(kind, "_check_log_dir_exists", None)
     continuing = weakref.WeakSet[Any]()  # writers of an earlier process's table, until their first write
@@ -57,7 +56,7 @@ def _count_name(writer: Any) -> str:
     return f"rows of {writer.metrics_file_path}"
 
 
-def _continue_table(engine: ResumeEngine, writer: Any) -> None:
+def _continue_table(engine: Memory, writer: Any) -> None:
     """Give the writer the columns of its table, and remove the rows that it will write again."""
     files, path, name = writer._fs, writer.metrics_file_path, _count_name(writer)
     with files.open(path, "r", newline="") as table:

@@ -18,15 +18,14 @@ import functools
 import importlib
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import torch
 
+from lmres.adapters.resume.patches.wrap import stand_in
+from lmres.adapters.resume.variables.frames import leave_out
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
 
 class Megatron(Framework):
@@ -38,11 +37,9 @@ class Megatron(Framework):
     def manages(self, module: Any) -> bool:
         return "bucket_groups" in vars(module)
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
-        from lmres.adapters.resume.variables.frames import leave_out  # it needs this package
-
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         self.after_import(engine, "megatron.core", leave_out)
-        patches: dict[str, Callable[[ResumeEngine, Any], None]] = {
+        patches: dict[str, Callable[[Engine, Any], None]] = {
             "distributed.param_and_grad_buffer": _skip_exchange,
             "pipeline_parallel.schedules": _skip_backwards,
             "tensor_parallel.random": self._keep_state,
@@ -93,7 +90,7 @@ class Megatron(Framework):
     def replay_copy(self, module: Any, *, dtype: Any, device: Any) -> Any:
         return LinearProduct(module.weight)
 
-    def _keep_state(self, engine: ResumeEngine, module: Any) -> None:
+    def _keep_state(self, engine: Engine, module: Any) -> None:
         original = module.initialize_rng_tracker
 
         def initialize_rng_tracker(*args: Any, **kwargs: Any) -> None:
@@ -115,9 +112,7 @@ class LinearProduct(torch.nn.Module):  # type: ignore[misc]
         return torch.matmul(input_, self.weight.t())
 
 
-def _skip_exchange(engine: ResumeEngine, module: Any) -> None:
-    from lmres.adapters.resume.patches.wrap import stand_in  # it needs this package
-
+def _skip_exchange(engine: Engine, module: Any) -> None:
     def finish(self: Any, *args: Any, **kwargs: Any) -> None:
         self.param_gather_dispatched = False  # the next real forward gathers the parameters
 
@@ -126,9 +121,7 @@ def _skip_exchange(engine: ResumeEngine, module: Any) -> None:
         stand_in(engine, kind, name, fake, must_exist=True)
 
 
-def _skip_backwards(engine: ResumeEngine, module: Any) -> None:
-    from lmres.adapters.resume.patches.wrap import stand_in  # it needs this package
-
+def _skip_backwards(engine: Engine, module: Any) -> None:
     for name in ("custom_backward", "deallocate_output_tensor"):
         stand_in(engine, module, name, _nothing, must_exist=True)
 
@@ -137,12 +130,12 @@ def _nothing(*args: Any, **kwargs: Any) -> None:
     return None
 
 
-def _count_overflows(engine: ResumeEngine, module: Any) -> None:
+def _count_overflows(engine: Engine, module: Any) -> None:
     for kind in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
         kind.step = _counted(engine, kind.step)
 
 
-def _counted(engine: ResumeEngine, original: Any) -> Any:
+def _counted(engine: Engine, original: Any) -> Any:
     @functools.wraps(original)
     def step(self: Any, *args: Any, **kwargs: Any) -> Any:
         attempts = engine.attempts
@@ -155,7 +148,7 @@ def _counted(engine: ResumeEngine, original: Any) -> Any:
     return step
 
 
-def _hold_back_saves(engine: ResumeEngine, module: Any) -> None:
+def _hold_back_saves(engine: Engine, module: Any) -> None:
     """Save nothing during fast-forward. Megatron writes its files in processes of its own, where nothing is patched."""
     original = module.save
 
@@ -178,7 +171,7 @@ class _Ignored(list[Any]):
         """Do nothing."""
 
 
-def _refuse_fsdp(engine: ResumeEngine, module: Any) -> None:
+def _refuse_fsdp(engine: Engine, module: Any) -> None:
     create = module.FullyShardedDataParallel.__init__
 
     @functools.wraps(create)

@@ -14,17 +14,13 @@ import os
 import pkgutil
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-from lmres.adapters import frameworks
+from lmres.adapters.spi import registry
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
 
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
-
-def add(name: str, engine: ResumeEngine, forwards: Forwards) -> None:
+def add(name: str, engine: Engine, forwards: Forwards) -> None:
     """Put the adapter ``package.module:Class`` before the built-in ones. If that fails, protection ends."""
     try:
         with _program_path():
@@ -33,7 +29,7 @@ def add(name: str, engine: ResumeEngine, forwards: Forwards) -> None:
             raise TypeError("it is not a subclass of lmres.adapters.frameworks.interface.Framework")
         adapter = kind()
         adapter.install(engine, forwards)
-        frameworks.FRAMEWORKS = (adapter, *frameworks.FRAMEWORKS)
+        registry.add(adapter)
     except (Exception, SystemExit) as error:
         engine.refuse(f"the adapter {name} of the policy cannot be used: {error!r}")
 

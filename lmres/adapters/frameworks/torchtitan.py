@@ -12,15 +12,13 @@ from __future__ import annotations
 
 import functools
 import pickle
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
+from lmres.adapters.resume.patches.wrap import shield
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
 POSITION_EVERY = 16
 """Steps between two notes. A data loader may need milliseconds to give its state."""
@@ -32,9 +30,7 @@ class TorchTitan(Framework):
     packages: ClassVar = {"torchtitan": "torchtitan"}
     versions = ("0.3", "0.3")
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
-        from lmres.adapters.resume.patches.wrap import shield  # it needs this package
-
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         optimizers = "torchtitan.components.optimizer.optimizer"
         self.after_import(
             engine, optimizers, lambda module: shield(engine, module, "init_optim_state", must_exist=True)
@@ -70,12 +66,12 @@ def _parts(trainer: Any) -> tuple[Any, ...]:
     return trainer, trainer.lr_schedulers, trainer.dataloader
 
 
-def _keep_position(engine: ResumeEngine, kind: Any) -> None:
+def _keep_position(engine: Engine, kind: Any) -> None:
     train, should_continue = kind.train, kind.should_continue_training
 
     @functools.wraps(should_continue)
     def note(self: Any) -> Any:
-        if engine.phase == "live" and engine.keeper is not None and self.step % POSITION_EVERY == 0:
+        if engine.phase == "live" and engine.checkpointer is not None and self.step % POSITION_EVERY == 0:
             try:
                 position = engine.guarded(lambda: pickle.dumps([part.state_dict() for part in _parts(self)]))
                 engine.learned[_POSITION] = [engine.steps, self.step, position.hex()]
@@ -100,13 +96,13 @@ def _keep_position(engine: ResumeEngine, kind: Any) -> None:
     kind.train, kind.should_continue_training = begin, note
 
 
-def _jump(engine: ResumeEngine, trainer: Any) -> None:
+def _jump(engine: Engine, trainer: Any) -> None:
     """Set the trainer to the captured position, unless its own checkpoint is as new."""
     if (
         engine.phase != "setup"
-        or engine.keeper is None
+        or engine.checkpointer is None
         or _POSITION not in engine.learned
-        or engine.keeper.has_new_settings()
+        or engine.checkpointer.has_new_settings()
     ):
         return
     step, trainers_step, position = engine.learned[_POSITION]
@@ -114,4 +110,4 @@ def _jump(engine: ResumeEngine, trainer: Any) -> None:
         with engine.ours:
             for part, state in zip(_parts(trainer), pickle.loads(bytes.fromhex(position)), strict=True):
                 part.load_state_dict(state)
-        engine.keeper.start_step = step
+        engine.checkpointer.start_at(step)

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import functools
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from lmres.adapters.frameworks import checkpoints
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
 
 
 class Transformers(Framework):
@@ -23,9 +20,9 @@ class Transformers(Framework):
     versions = ("4.57", "5.27")
     jump_versions = ("5.27", "5.27")  # the jump needs inner methods of the Trainer that older ones lack
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         def jump(module: Any) -> None:
-            from lmres.adapters.frameworks.transformers_jump import let_jump  # it needs this package
+            from lmres.adapters.frameworks.transformers_jump import let_jump  # only with this framework
 
             if not self.version_remark(self.jump_versions):
                 let_jump(engine, module.Trainer)
@@ -36,8 +33,8 @@ class Transformers(Framework):
             self.after_import(engine, "transformers.trainer", lambda module: _begin_late(engine, module.Trainer))
 
 
-def _begin_late(engine: ResumeEngine, kind: Any) -> None:
-    from lmres.adapters.resume.jump import EVERY_STEPS, agreed_step, is_first_loop  # it needs this package
+def _begin_late(engine: Engine, kind: Any) -> None:
+    from lmres.adapters.resume.jump import EVERY_STEPS, agreed_step, is_first_loop  # only with this framework
 
     train, save = kind.train, kind._save_checkpoint
 

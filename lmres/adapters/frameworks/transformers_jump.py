@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from lmres.adapters.resume.jump import LoopJump, foreign_class, is_first_loop, loader_problem
 from lmres.adapters.resume.variables.frames import is_program
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.spi.engine import Loop
 
 _OF_TRAINER = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 _OF_STATE = (
@@ -40,7 +38,7 @@ class _LeaveEpoch(Exception):
 
 
 class TrainerJump(LoopJump):
-    def __init__(self, engine: ResumeEngine, trainer: Any, loader: Any) -> None:
+    def __init__(self, engine: Loop, trainer: Any, loader: Any) -> None:
         super().__init__(engine, trainer.model, trainer.args.world_size)
         self._trainer = trainer
         self._loader = loader
@@ -155,7 +153,7 @@ def _pass_once(owner: Any, name: str) -> None:
     setattr(owner, name, method)
 
 
-def let_jump(engine: ResumeEngine, kind: Any) -> None:
+def let_jump(engine: Loop, kind: Any) -> None:
     """Patch ``kind``, the class of the Trainer."""
     loop, run, fetch = kind._inner_training_loop, kind._run_epoch, kind.get_batch_samples
     jumps: dict[int, TrainerJump] = {}

@@ -15,9 +15,9 @@ from typing import Any
 import torch
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.frameworks import PLAIN, framework_of
-from lmres.adapters.frameworks.fsdp2 import SHARDED, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.registry import PLAIN, framework_of
+from lmres.adapters.spi.sharding import SHARDED, is_flattened, is_sharded
 
 LARGEST_SHARE = 0.25
 _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "ParameterList", "ParameterDict"})

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Any
 
 PATIENCE = 8
 TRIES = 3
@@ -48,10 +49,10 @@ class Boundaries:
         self._step = -1
         self._stepless = 0
 
-    def never_come(self) -> bool:
-        """Count a training forward before the first optimizer step. Return whether there are too many."""
+    def count_stepless(self) -> int:
+        """Count a training forward before the first optimizer step. Return how many there have been."""
         self._stepless += 1
-        return self._stepless >= STEPLESS_FORWARDS
+        return self._stepless
 
     def begin(self, step: int, after: int) -> bool:
         """Add a boundary after a step of this optimizer. Return whether to capture there, at most once per step."""
@@ -82,7 +83,22 @@ class Boundaries:
     def hopeless(self) -> bool:
         return self._discarded >= TRIES
 
-    def void(self) -> list[int]:
+    def take_void(self) -> list[int]:
         """Return the captured steps that turned out not to be restorable since the last call."""
         found, self._void = self._void, []
         return found
+
+
+class ForwardUse:
+    """A hook on the outputs of one forward, called when a backward uses them. It may run in another thread."""
+
+    __slots__ = ("_born", "_boundaries", "is_over")
+
+    def __init__(self, boundaries: Boundaries) -> None:
+        self._boundaries = boundaries
+        self._born = boundaries.number
+        self.is_over = False
+
+    def __call__(self, gradient: Any) -> None:
+        self.is_over = True
+        self._boundaries.used(self._born)

@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -19,12 +19,12 @@ from lmres.adapters.capture.equals import equals
 from lmres.adapters.capture.fingerprint import Late
 from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import ProgramSnapshot
-from lmres.adapters.frameworks import PLAIN, framework_of, managed, remarks, version_problem
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
 from lmres.adapters.resume import ranks, tuning
 from lmres.adapters.resume.contents import ProgramContents, command_numbers
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.findings import Findings
 from lmres.adapters.resume.journal import Mark, ResumeJournal, marks_left
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.pace import CapturePace
@@ -35,10 +35,9 @@ from lmres.adapters.resume.restore import Restorer
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.spi.registry import PLAIN, framework_of, managed, remarks, version_problem
 from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
-
-if TYPE_CHECKING:
-    from lmres.adapters.bootstrap.protect import Reporter
 
 RESERVE_ROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
@@ -76,20 +75,21 @@ class Checkpointer:
         restored: Any,
         loaders: Loaders,
         report: Reporter,
+        findings: Findings,
     ) -> None:
-        """Create the keeper. ``vault`` is a ``WorkerVault``. ``restored`` is the state it has for this worker start,
+        """``vault`` is a ``WorkerVault``. ``restored`` is the state it has for this worker start,
         None at the first."""
         self.capture_next = False
         """Capture at the next boundary, whatever the interval."""
-        self.start_step = 0
-        """Set by an adapter that has moved its framework's loop to this step, but not the parameters."""
+        self._start_step = 0
+        self._findings = findings
         self._engine = engine
         self._settings = settings
         self._vault = vault
         self._restored, self._lacks_tensors = restored, False
         self._loaders = loaders
         self._report = report
-        self._standing = WorkerPause(report)
+        self._pause = WorkerPause(report)
         self._saved_step = self._nonfinite_step = -1
         self._copier = Copier()
         self._collector = Collector()
@@ -114,9 +114,8 @@ class Checkpointer:
         self._late: deque[tuple[ResumeJournal, int, Late]] = deque()
         self._armed = False
         self._contents = ProgramContents(engine, loaders, rng.pack(rng.get_rng()))
-        self._verdict = Verdict(engine, self._contents, settings, report)
-        self._arrival = Restorer(engine, self._contents, loaders, settings, self._verdict)
-        engine.roots.on_drop = engine.optimizers.on_drop = self._release
+        self._verdict = Verdict(engine, self._contents, settings, report, findings)
+        self._restorer = Restorer(engine, self._contents, loaders, settings, self._verdict)
 
     # -- the start of a process ----------------------------------------------------------------------------------------
 
@@ -128,9 +127,9 @@ class Checkpointer:
     def prepare(self) -> None:
         """Prepare before any code of the program runs. Raises StateError."""
         if self._restored is None:
-            self._engine.journal = ResumeJournal(self._vault.log)
+            self._engine.record_in(ResumeJournal(self._vault.log))
         else:
-            self._arrival.prepare(self._restored, self._vault.log)
+            self._restorer.prepare(self._restored, self._vault.log)
             self._verdict.expect(self._vault.log, self._restored.log_length)
 
     def begun(self) -> None:
@@ -138,11 +137,19 @@ class Checkpointer:
         self._contents.begin(self._contents.walk())
         self._verdict.begun()
 
+    def start_at(self, step: int) -> None:
+        """Note that an adapter has moved its framework's loop to this step, but not the parameters."""
+        self._start_step = step
+
+    def note_difference(self, reason: str) -> None:
+        """Note why the run will differ from the one before the restart."""
+        self._findings.differences.append(reason)
+
     def has_new_settings(self) -> bool:
         """Return whether optimizers, schedulers or the command line have other numbers than in the state to restore."""
         if self._restored is None:
             return False
-        then = self._arrival.captured
+        then = self._restorer.captured
         is_typed = bool(then.first_shapes) and then.values.numbers != command_numbers()  # format 1 has neither
         return is_typed or bool(tuning.changes(then.built, tuning.built_settings(self._engine)))
 
@@ -150,39 +157,39 @@ class Checkpointer:
         """Return whether this is a new job whose set-up has made another whole number, such as its epochs."""
         if not self._settings.is_new_job:
             return False
-        then, now = self._arrival.captured.values, self._contents.first_values
+        then, now = self._restorer.captured.values, self._contents.first_values
         counts = (path for path, value in then.first.items() if type(value) is int and then.is_settled(path))
         return self.has_new_settings() or any(now.get(p, then.first[p]) != then.first[p] for p in counts)
 
     def is_at_beginning(self) -> bool:
         """Return whether the program's loop begins where it began before the restart."""
-        replay, then = self._engine.replay, self._arrival.captured.values
+        reader, then = self._engine.reader, self._restorer.captured.values
         now = self._contents.walk().values
-        return replay is not None and is_at_beginning(replay.marks, first=then.first, then=then.last, now=now)
+        return reader is not None and is_at_beginning(reader.marks, first=then.first, then=then.last, now=now)
 
     def find_start(self) -> Mark | None:
         """Return where the program begins, which may be later than the log. None: its loop is not repeated. Raises
         ResumeError."""
-        engine, replay = self._engine, self._engine.replay
-        assert replay is not None
+        engine, reader = self._engine, self._engine.reader
+        assert reader is not None
         if problem := self._version_problem():
             engine.refuse(problem)
         if not engine.is_followed:
-            self._arrival.check_model()
+            self._restorer.check_model()
         if self._settings.direct and not engine.is_followed:
-            engine.differences.append(
+            self.note_difference(
                 "the program's loop could not be repeated, so it begins again, with the restored weights"
             )
             return None
-        step = self.start_step or self._step_of_program(replay.marks)
+        step = self._start_step or self._step_of_program(reader.marks)
         if self._restored is not None:  # else the log is that of another replica
             ranks.tell(step)
-        found = [mark for mark in replay.marks if mark.step == step]
-        mark = replay.choose_start(found[-1 if engine.has_loaded or self.start_step else 0] if found else None)
+        found = [mark for mark in reader.marks if mark.step == step]
+        mark = reader.choose_start(found[-1 if engine.has_loaded or self._start_step else 0] if found else None)
         if mark is None and step == UNKNOWN:
-            engine.differences.append("the loop goes on from a checkpoint of the program whose step is not known")
+            self.note_difference("the loop goes on from a checkpoint of the program whose step is not known")
             return None
-        return mark or Mark(step, 0, engine.iterators, replay.start, replay.start)
+        return mark or Mark(step, 0, engine.iterators, reader.start, reader.start)
 
     def _step_of_program(self, marks: Sequence[Mark]) -> int:
         engine, fingerprints = self._engine, self._contents.fingerprints()
@@ -209,8 +216,8 @@ class Checkpointer:
         then = Counted(0, {}, {})
         if self._restored is not None:
             is_counted = any(framework_of(root).steps_made(root) is not None for root in engine.roots)
-            made = None if is_counted else self._arrival.captured.step_of_optimizers()
-            then = self._arrival.captured.counted._replace(made=made)
+            made = None if is_counted else self._restorer.captured.step_of_optimizers()
+            then = self._restorer.captured.counted._replace(made=made)
         now = self.counted()._replace(made=self.step_of_optimizers())
         step = start_of(marks, alike, then, now, engine.resume_step)
         if step is None and (beginning in alike or not (alike or has_stepped)):
@@ -253,7 +260,7 @@ class Checkpointer:
         if self._player is not None:
             self._player.forget()
 
-    def _release(self) -> None:
+    def release(self) -> None:
         """Release the tensors of a model or an optimizer that the program has dropped, since it may need their memory
         at once. This may run at any moment, also in another thread."""
         self._contents.forget()
@@ -267,7 +274,8 @@ class Checkpointer:
     def go_on(self, step: int) -> None:
         """Continue without the captured state: the program is at a later step of its own checkpoint."""
         restored = self._restored
-        journal = self._engine.journal = ResumeJournal(self._vault.log, restored.log_length)
+        journal = ResumeJournal(self._vault.log, restored.log_length)
+        self._engine.record_in(journal)
         journal.void()
         self._loaders.forget_batches()
         self._verdict.elsewhere(step, restored.step)
@@ -320,8 +328,8 @@ class Checkpointer:
             self._guarded(self._send_pace)
         if player is not None and player.is_due(step):
             self._replay(player, step, arguments)
-        if self._standing.is_asked(step):
-            self._guarded(lambda: self._standing.stand(step, lambda: self._save(step, arguments)))
+        if self._pause.is_asked(step):
+            self._guarded(lambda: self._pause.stand(step, lambda: self._save(step, arguments)))
 
     def _prepare(self) -> None:
         """Prepare the vault's memory half-way to the next capture, which would otherwise miss its step."""
@@ -453,7 +461,7 @@ class Checkpointer:
             copy=self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own),
             blocked_s=blocked_s,
         )
-        self._engine.after_step.append(self._verdict.log_result)
+        self._engine.after_next_step(self._verdict.log_result)
         if self._copier.blocking:  # the program changes parameters before its optimizer steps
             self._seal()
 
@@ -524,7 +532,7 @@ class Checkpointer:
 
     def counted_before(self) -> Counted | None:
         """Return the counters in the state to restore, None if there is none."""
-        return self._arrival.captured.counted if self._restored is not None else None
+        return self._restorer.captured.counted if self._restored is not None else None
 
     def snapshot(self, arguments: tuple[Any, Any] = ((), {})) -> ProgramSnapshot:
         """Return the present state, without a copy. ``arguments``: those of the forward that begins."""
@@ -534,28 +542,28 @@ class Checkpointer:
 
     def keep_variables(self) -> None:
         """See ``Restorer.keep_variables``."""
-        self._arrival.keep_variables()
+        self._restorer.keep_variables()
 
     def take(self, restored: Any, equal: Mapping[str, torch.Tensor]) -> None:
         """Restore the state of another replica at the end of fast-forward. See ``Restorer.take``."""
         self._restored, self._lacks_tensors = restored, bool(equal)
-        self._arrival.take(restored, equal)
+        self._restorer.take(restored, equal)
 
     def put_loaders_back(self) -> None:
         """See ``Restorer.put_loaders_back``."""
-        self._arrival.put_loaders_back()
+        self._restorer.put_loaders_back()
 
-    def arrive(self, step: int, arguments: tuple[Any, Any]) -> None:
+    def restore(self, step: int, arguments: tuple[Any, Any]) -> None:
         """Restore the state of ``step`` and check the program against it. Raises ResumeError."""
         began = time.perf_counter()
-        self._arrival.put(arguments)
-        restored, replay = self._restored, self._engine.replay
+        self._restorer.put(arguments)
+        restored, reader = self._restored, self._engine.reader
         self._restored = None
-        start = replay.start if replay is not None else 0
-        self._engine.journal = ResumeJournal(self._vault.log, restored.log_length, start)
+        start = reader.start if reader is not None else 0
+        self._engine.record_in(ResumeJournal(self._vault.log, restored.log_length, start))
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
             if not self._lacks_tensors:  # early, so that the next step can be captured
                 self._reserve(len(restored.shared), len(restored.own))
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)
         self._verdict.restored(step)
-        self._engine.after_step.append(self._verdict.log_result)
+        self._engine.after_next_step(self._verdict.log_result)

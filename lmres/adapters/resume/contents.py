@@ -1,7 +1,7 @@
 """Collect everything that belongs to a captured state, beside model and optimizer.
 
 These are the tensors, arrays and generators in the program's frames, the arguments of the current forward, the notes of
-the data loaders, and the plain values for the certificate.
+the data loaders, and the plain values that a restore compares.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture.fingerprint import Late, Sample
 from lmres.adapters.capture.rng import state_of
 from lmres.adapters.capture.state import State
-from lmres.adapters.frameworks import framework_of
 from lmres.adapters.resume import generators, tuning
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.loaders import Loaders
@@ -34,6 +33,7 @@ from lmres.adapters.resume.variables import frames
 from lmres.adapters.resume.variables.bundles import Bundles, bundle
 from lmres.adapters.resume.variables.constants import Constants
 from lmres.adapters.resume.variables.verify import same
+from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
 
 RNG_NOTES = "states of the generators"
@@ -130,7 +130,7 @@ class ProgramContents:
         return sample[1]
 
     @property
-    def living(self) -> dict[str, WeakRegistry]:
+    def registries(self) -> dict[str, WeakRegistry]:
         return {kind: getattr(self._engine, kind) for kind in KINDS}
 
     def forget(self) -> None:
@@ -182,7 +182,7 @@ class ProgramContents:
             "lost_times": self._engine.lost_times,
             "time": time.time(),
             "life": life(),
-            "living": {kind: [pair[:2] for pair in living.all()] for kind, living in self.living.items()},
+            "living": {kind: [pair[:2] for pair in each.all()] for kind, each in self.registries.items()},
         }
         return State(
             roots=tuple(self._engine.roots),

@@ -3,7 +3,7 @@
 Only the program's own loop knows its position. After a failure the loop therefore runs again, fast: forwards,
 backwards, optimizer steps, collectives and batch fetches are skipped, and nothing is written. When the program reads a
 scalar from a tensor, it gets the value from the log that was recorded before the restart. When the wanted step is
-reached, the state is restored, the program's variables are compared with the recorded ones (the certificate), and
+reached, the state is restored, the program's variables are compared with the recorded ones (``variables``), and
 training continues. The loop gets there by counting its steps, whatever path it takes. What differs lowers the level of
 the restore (``verdict``), and does not end it.
 
@@ -28,113 +28,201 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Protocol
 
-from lmres.adapters.frameworks import managed
-from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, Boundaries
-from lmres.adapters.resume.journal import JournalError, Mark, Replay, ResumeJournal, Unread, has_room
-from lmres.adapters.resume.ours import Ours
+from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries, ForwardUse
+from lmres.adapters.resume.interfaces import LOOP_BEGAN, SharedState
+from lmres.adapters.resume.journal import JournalError, JournalReader, Mark, ResumeJournal, Unread, has_room
 from lmres.adapters.resume.registry import Roots, WeakRegistry
+from lmres.adapters.resume.settings import Resume
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.steps import Rounds
+from lmres.adapters.spi.engine import Hooks, Phase
+from lmres.adapters.spi.registry import managed
 from lmres.errors import ResumeError, StateMismatch
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.checkpointer import Checkpointer
 
 BLIND_STEPS = 3
 MAX_REAL_STEPS = 16
 ASIDE = 1 << 30  # more than any depth of calls
 _NO_LINE = 0
 _OWN = -1
-LOOP_BEGAN = "time at which the loop first began"
 _FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which files get their times
 
-Phase = Literal["setup", "real", "skip", "live"]
+
+class Checkpoints(SharedState, Protocol):
+    """What the engine asks of the ``Checkpointer``, which documents the methods."""
+
+    def own_start(self) -> int: ...
+    def is_at_beginning(self) -> bool: ...
+    def find_start(self) -> Mark | None: ...
+    def begun(self) -> None: ...
+    def go_on(self, step: int) -> None: ...
+    def mark(self, step: int, iterators: int) -> None: ...
+    def at_boundary(self, step: int, arguments: tuple[Any, Any]) -> None: ...
+    def before_step(self, void: Sequence[int]) -> None: ...
+    def note_difference(self, reason: str) -> None: ...
+    def put_loaders_back(self) -> None: ...
+    def restore(self, step: int, arguments: tuple[Any, Any]) -> None: ...
+    def is_changed_job(self) -> bool: ...
+    def forget(self) -> None: ...
+    def release(self) -> None: ...
+
+
+class _Ours:
+    """Mark code as not the program's own while entered: patches pass through, and its reads are not logged.
+
+    Other threads change nothing, since patches pass through there anyway. A thread that gathers objects for a
+    checkpoint may take minutes, and the steps that the main thread makes meanwhile must be counted.
+    """
+
+    __slots__ = ("_engine", "_main")
+
+    def __init__(self, engine: ResumeEngine) -> None:
+        self._engine = engine
+        self._main = threading.get_ident()
+
+    def __enter__(self) -> None:
+        if threading.get_ident() == self._main:
+            self._engine.inside += 1
+
+    def __exit__(self, *error: object) -> None:
+        if threading.get_ident() == self._main:
+            self._engine.inside -= 1
 
 
 class ResumeEngine:
-    """Keeps the program's position and phase. All patches share it."""
+    """Keeps the program's position and phase.
 
-    def __init__(  # noqa: PLR0915
+    Only the engine assigns to its attributes. Frameworks, patches and quorum mode know it by the read-only interfaces
+    in ``spi.engine`` and ``interfaces``; the first describes the attributes that have no description here.
+    """
+
+    def __init__(
         self,
         *,
         resume_step: int,
         on_step: Callable[[int], None],
         on_problem: Callable[[str], None],
+        resume: Resume = "fast_forward",
+        on_failure: Callable[[ResumeError], None] | None = None,
+        on_aside: Callable[[], None] | None = None,
         limit: AbstractContextManager[None] | None = None,
     ) -> None:
-        """Create the engine. ``limit`` bounds the time of everything that ``guarded`` runs."""
-        self.limit: AbstractContextManager[None] = limit if limit is not None else nullcontext()
+        """``on_step`` gets each new step, ``on_problem`` why protection ends, ``on_failure`` why the way back failed.
+        With ``on_aside``, protection ends after the first step after the restore, and it is called. ``limit`` bounds
+        the time of everything that ``guarded`` runs."""
+        # Whose code runs. Patches read this, and the position, on every call.
         self.inside = 0
-        """Above 0 while code runs that is not the program's own. Patches check it on every call."""
-        self.ours = Ours(self)
-        self.skipping = False
-        self.logging = False
+        self.ours = _Ours(self)
+
+        # The position.
         self.phase: Phase = "setup"
+        self.skipping = self.logging = False
+        self.steps = self.attempts = self.iterators = 0
+        self.started_at: int | None = None
         self.evaluation_counts = False
         """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
-        self.steps = self.attempts = 0
+
+        # The way back.
         self.resume_step = resume_step
-        self.jump = False  # the program starts its loop at the wanted step itself, without fast-forward
-        self.is_jump_guessed = False  # because the program has read that step; it may also have printed it only
-        self.may_jump = False  # a framework's loop may leave out steps of fast-forward where that is certainly exact
-        self.begins_late = False  # it may also do so elsewhere, or begin at its own newest checkpoint
+        self.jump = resume == "env"
+        """The program starts its loop at the wanted step itself, without fast-forward."""
+        self.may_jump = resume in ("auto", "framework")
+        self.begins_late = resume == "framework"
         self.has_loaded = False
-        self.iterators = 0
+        """The program's set-up has loaded a file."""
+        self.is_followed = False
+        self.hooks = Hooks()
+
+        # The program's objects.
         self.roots = Roots()
-        self.optimizers = WeakRegistry()
-        self.schedulers = WeakRegistry()
-        self.scalers = WeakRegistry()
-        self.built: dict[tuple[WeakRegistry, int], dict[str, Any]] = {}
-        """The settings with which the set-up has built each optimizer and scheduler, by its number."""
-        self.differences: list[str] = []
-        """Why the run will differ from the one before the restart."""
-        self.after_step: list[Callable[[], None]] = []  # called once, after the next step
-        self.keeper: Checkpointer | None = None
+        self.optimizers, self.schedulers, self.scalers = WeakRegistry(), WeakRegistry(), WeakRegistry()
+
+        # What outlasts the process.
+        self.checkpointer: Checkpoints | None = None
         self.journal: ResumeJournal | None = None
-        self.replay: Replay | None = None
-        self.boundaries = Boundaries()
-        self.stepped_inside: Any = None
-        """The optimizer that stepped inside a call of torch, such as a backward with hooks."""
-        self.waiting_for_backward: list[Any] = []
-        """Real forwards whose backward must run before steps can be skipped."""
-        self.started_at: int | None = None  # the step at which the program's loop began in this process
+        """The log that a live program writes."""
+        self.reader: JournalReader | None = None
+        """The log that answers on the way back."""
         self.learned: dict[str, Any] = {}
-        """Plain values that the program has found outside, such as a free name for a folder. After a restart the
-        program must get them again, and not look for others."""
-        self.lost_times: list[tuple[float, float]] = []
+        self.lost_times: Sequence[tuple[float, float]] = []
         """For each restart, when the restored state was captured and when the next process began (Unix seconds)."""
-        self.on_return: list[Callable[[], None]] = []  # called when fast-forward begins
-        self.on_arrival: list[Callable[[], None]] = []  # called when fast-forward ends
-        self.on_restored: list[Callable[[], None]] = []  # called after that, if the state is in place
-        self.other_names: dict[str, str] = {}
-        """Texts that the program's variables had before the restart, each with the present one. Set at the restore."""
-        self.on_skipping: list[Callable[[bool], None]] = []  # called with True when skipping begins, False at its end
-        self._returning = False
-        self.on_skipped: Callable[[int], None] | None = None
-        self.on_failure: Callable[[ResumeError], None] | None = None
-        self.on_boundary: Callable[[int, tuple[Any, Any]], None] | None = None
-        """Called at each boundary of the live program, before it is logged, with the step and the arguments. Replicas
-        may average their parameters there, so it is called without protection too."""
-        self.on_change: Callable[[Any], None] | None = None
-        """Called before the parameters of the live program change, with the optimizer that steps next or None."""
-        self.is_followed = False  # other processes may repeat this one's steps alone, with its log
-        self.fetches = False  # fetch real batches during fast-forward, because its end is near
-        self.on_aside: Callable[[], None] | None = None
-        """If set, protection ends after the first step after the restore, and this is called."""
+
+        self._limit: AbstractContextManager[None] = limit if limit is not None else nullcontext()
         self._main = threading.get_ident()
-        self._on_step = on_step
-        self._on_problem = on_problem
+        self._on_step, self._on_problem, self._on_failure, self._on_aside = on_step, on_problem, on_failure, on_aside
+        self._on_boundary: Callable[[int, tuple[Any, Any]], None] | None = None
+        self._on_change: Callable[[Any], None] | None = None
+        self._after_step: list[Callable[[], None]] = []
+        self._boundaries = Boundaries()
+        self._waiting_for_backward: list[ForwardUse] = []
         self._rounds = Rounds()
         self._stepped_by = 0  # the number of the optimizer that stepped since the last boundary, 0 if none did
         self._real_since = 0
+        self._returning = self._is_jump_guessed = False
         self._refused: str | None = None
         self._error: ResumeError | None = None
+
+    # -- called by the checkpointer and the assembly -------------------------------------------------------------------
+
+    def protect_with(self, checkpointer: Checkpoints) -> None:
+        self.checkpointer = checkpointer
+        self.roots.on_drop = self.optimizers.on_drop = checkpointer.release
+
+    def record_in(self, journal: ResumeJournal) -> None:
+        self.journal = journal
+
+    def read_from(self, reader: JournalReader) -> None:
+        self.reader = reader
+
+    def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
+        """Take what the earlier processes knew, before any code of the program runs."""
+        self.learned, self.lost_times = learned, lost_times
+
+    def recall_iterators(self, count: int) -> None:
+        """Number the next iterators of data loaders as the process did whose state is restored."""
+        self.iterators = count
+
+    def after_next_step(self, call: Callable[[], None]) -> None:
+        self._after_step.append(call)
+
+    # -- called by quorum mode -----------------------------------------------------------------------------------------
+
+    def replicate(self, on_boundary: Callable[[int, tuple[Any, Any]], None], on_change: Callable[[Any], None]) -> None:
+        """Make this program a replica, whose steps others may repeat.
+
+        ``on_boundary`` is called at each boundary of the live program, before it is logged, with the step and the
+        arguments. Replicas may average their parameters there, so it is called without protection too. ``on_change``
+        is called before the parameters of the live program change, with the optimizer that steps next or None.
+        """
+        self._on_boundary, self._on_change, self.is_followed = on_boundary, on_change, True
+
+    def follow(self, reader: JournalReader) -> None:
+        """Repeat the steps of another replica with its log. ``aim_at`` tells how far, once the loop begins."""
+        self.journal, self.reader, self.resume_step = None, reader, 1
+
+    def aim_at(self, step: int) -> None:
+        """Change the step to return to: the other replicas train on."""
+        self.resume_step = step
+
+    # -- called by a framework's loop ----------------------------------------------------------------------------------
+
+    @property
+    def log_length(self) -> int:
+        return self.journal.length if self.journal is not None else 0
+
+    @contextmanager
+    def moving_loop(self, iterators: int) -> Iterator[None]:
+        self.iterators, self.logging = iterators, False
+        yield
+        self.logging = True
+
+    def jump_to(self, step: int, *, iterators: int, log_length: int) -> None:
+        self._go_to(Mark(step, 0, iterators, log_length, log_length))
 
     # -- called by the patches -----------------------------------------------------------------------------------------
 
@@ -155,6 +243,28 @@ class ResumeEngine:
             return False
         return any(captured < written < began for captured, began in self.lost_times)
 
+    def note_load(self) -> None:
+        """Note that the program's set-up loads a file, which may be its own checkpoint."""
+        self.has_loaded = True
+
+    def expect_jump(self, *, is_guess: bool = False) -> None:
+        """Note that the program starts its loop at the wanted step itself. ``is_guess``: it has only read that step,
+        perhaps to print it."""
+        self.jump = True
+        self._is_jump_guessed |= is_guess
+
+    def count_iterator(self) -> int:
+        """Return the number of a new iterator of a data loader."""
+        self.iterators += 1
+        return self.iterators
+
+    def watch_forward(self, *, needs_backward: bool) -> ForwardUse:
+        """Return a hook for the outputs of a real forward. ``needs_backward``: no step is skipped until it has run."""
+        use = ForwardUse(self._boundaries)
+        if needs_backward:
+            self._waiting_for_backward.append(use)
+        return use
+
     def forward(self, module: Any, arguments: tuple[Any, Any]) -> None:
         """Handle the start of a training forward of a root module. May raise ResumeError into the program."""
         if graphs.is_recording():
@@ -163,15 +273,19 @@ class ResumeEngine:
         if module in self.roots or not self.roots.contain(module):
             self.roots.use(module, self.steps)
         is_new = len(self.roots) > known
-        if is_new and self.keeper is not None:
-            self.keeper.forget()
+        if is_new and self.checkpointer is not None:
+            self.checkpointer.forget()
         if self._error is not None:
             raise self._error
         if self.phase == "setup":
             self._begin(arguments)
         elif self._stepped_by:
             self._boundary(arguments)
-        elif not self.attempts and self.boundaries.never_come() and self.keeper is not None:
+        elif (
+            not self.attempts
+            and self._boundaries.count_stepless() >= STEPLESS_FORWARDS
+            and self.checkpointer is not None
+        ):
             self.give_up(STEPLESS)
         if is_new and self.skipping and _needs_real_step(module):
             self.phase = "real"
@@ -191,21 +305,22 @@ class ResumeEngine:
             return
         self.steps = self._rounds.count + (self.started_at or 0)
         self.evaluation_counts = self.evaluation_counts or self.phase == "setup" or previous != 0
-        if self.phase == "setup" and self.keeper is not None and self.steps >= BLIND_STEPS:
+        if self.phase == "setup" and self.checkpointer is not None and self.steps >= BLIND_STEPS:
             self.give_up(
                 f"{self.steps} optimizer steps ran without a training forward of a module: the forward is probably"
                 " inside a compiled or transformed function. Compile the module instead, or let the program start its"
                 " loop at LMRES_RESUME_STEP"
             )
-        if self.after_step:
+        if self._after_step:
             self._call_after_step()
         if self.phase in ("live", "setup"):
             self._on_step(self.steps)
-        elif self.on_skipped is not None and self.skipping:
-            self.on_skipped(self.steps)
+        elif self.skipping:
+            for call in self.hooks.skipped:
+                call(self.steps)
 
     def _call_after_step(self) -> None:
-        calls, self.after_step = self.after_step, []
+        calls, self._after_step = self._after_step, []
         for call in calls:
             self._tried(f"step {self.steps} cannot be recorded", call)
 
@@ -215,17 +330,17 @@ class ResumeEngine:
             self._fail(f"after step {self.steps} a backward needs a forward from before that step")
 
     def before_step(self, optimizer: Any = None) -> None:
-        if self.on_change is not None and self.phase == "live":
-            self.on_change(optimizer)
-        if self.keeper is not None and not graphs.is_recording():
-            self.keeper.before_step(self.boundaries.void())
+        if self._on_change is not None and self.phase == "live":
+            self._on_change(optimizer)
+        if self.checkpointer is not None and not graphs.is_recording():
+            self.checkpointer.before_step(self._boundaries.take_void())
 
     def read(self, original: Callable[..., Any], arguments: tuple[Any, ...], site: int) -> Any:
         """Return one value that the program reads from a tensor: logged when live, from the log during fast-forward."""
-        if self.replay is not None and self.phase != "live":
+        if self.reader is not None and self.phase != "live":
             try:
-                return self.replay.scalar(site)
-            except Unread:  # the certificate shows whether that matters
+                return self.reader.scalar(site)
+            except Unread:  # the comparison of the variables shows whether that matters
                 pass
         self.inside += 1  # like ``ours``, but faster: programs may read hundreds of values in a step
         try:
@@ -249,23 +364,23 @@ class ResumeEngine:
     def has_room(self, size: int) -> bool:
         """Return whether the log has room for the elements of an array (``size`` bytes) that the program reads."""
         length = self.journal.length - self.journal.start if self.journal is not None else 0
-        if self.replay is not None:
-            if self.replay.lacks_arrays:
+        if self.reader is not None:
+            if self.reader.lacks_arrays:
                 return False
-            length = self.replay.position - self.replay.start
+            length = self.reader.position - self.reader.start
         return has_room(length, self.steps, size)
 
     def logged_generators(self) -> bytes | None:
         """Return the generator states that were recorded at this point before the restart; None when live."""
-        return self.replay.generators() if self.replay is not None and self.phase in ("real", "skip") else None
+        return self.reader.generators() if self.reader is not None and self.phase in ("real", "skip") else None
 
     def log_generators(self, packed: bytes) -> None:
-        if self.journal is not None and self.phase == "live" and self.keeper is not None:
+        if self.journal is not None and self.phase == "live" and self.checkpointer is not None:
             self._log(self.journal.generators, packed)
 
     def guarded(self, call: Callable[..., Any], *arguments: Any) -> Any:
         """Run internal code: its reads are not logged, and its time is limited."""
-        with self.limit, self.ours:
+        with self._limit, self.ours:
             return call(*arguments)
 
     def as_program(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -282,10 +397,10 @@ class ResumeEngine:
         """Handle the first training forward, which ends the program's set-up."""
         self.learned.setdefault(LOOP_BEGAN, time.clock_gettime(_FILE_CLOCK))
         self._rounds, self._stepped_by = Rounds(), 0
-        if self.keeper is not None and self._refused is not None and not self.resume_step:
+        if self.checkpointer is not None and self._refused is not None and not self.resume_step:
             self.give_up(self._refused)
-        keeper = self.keeper
-        if keeper is None:
+        checkpointer = self.checkpointer
+        if checkpointer is None:
             self.phase = "live"
             self._report_boundary(arguments)
             return
@@ -294,9 +409,9 @@ class ResumeEngine:
             self._report_boundary(arguments)
             self.started_at = self.steps
             try:
-                self.started_at += self._unlimited(keeper.own_start)
+                self.started_at += self._unlimited(checkpointer.own_start)
                 self.steps = self.started_at
-                self.guarded(keeper.begun)
+                self.guarded(checkpointer.begun)
             except Exception as error:
                 pass_on(error)
                 self.give_up(f"the program's variables cannot be inspected: {error!r}")
@@ -304,27 +419,27 @@ class ResumeEngine:
             self._mark()
             return
         try:
-            self._return(keeper, arguments)
+            self._return(checkpointer, arguments)
         except ResumeError as error:
             raise self.fail(error) from error.__cause__
         except Exception as error:
             pass_on(error)
             raise self._fail(f"the way back could not begin: {error!r}") from error
 
-    def _return(self, keeper: Checkpointer, arguments: tuple[Any, Any]) -> None:
+    def _return(self, checkpointer: Checkpoints, arguments: tuple[Any, Any]) -> None:
         """Choose the way back, at the first training forward. Raises ResumeError."""
-        if self.is_jump_guessed and self.guarded(keeper.is_at_beginning):
+        if self._is_jump_guessed and self.guarded(checkpointer.is_at_beginning):
             self.jump = False
         mark = None
         if not self.jump:
-            if self.replay is not None:
-                self.replay.open()
-            mark = self._unlimited(keeper.find_start)
+            if self.reader is not None:
+                self.reader.open()
+            mark = self._unlimited(checkpointer.find_start)
         if mark is None:  # the loop goes on from where it is
             self.jump = True
             self.started_at = self.steps = self.resume_step
-            self._tried("the program's variables cannot be inspected", keeper.begun)
-            self._arrive(arguments)
+            self._tried("the program's variables cannot be inspected", checkpointer.begun)
+            self._restore(arguments)
         elif mark.step > self.resume_step:
             self._use_own_checkpoint(mark.step)
         else:
@@ -345,35 +460,35 @@ class ResumeEngine:
             pass_on(error)
             self.give_up(str(error) if isinstance(error, JournalError) else f"{problem}: {error!r}")
 
-    def go_to(self, mark: Mark) -> None:
+    def _go_to(self, mark: Mark) -> None:
         """Continue fast-forward at this place in the log."""
         self.steps, self.iterators = mark.step, mark.iterators
         self._rounds.count = mark.step - (self.started_at or 0)
-        if self.replay is not None:
-            self.replay.go_to(mark)
+        if self.reader is not None:
+            self.reader.go_to(mark)
 
     def _return_from(self, mark: Mark, arguments: tuple[Any, Any]) -> None:
         """Go to the wanted step from this one, where the program begins."""
         self.started_at = mark.step
-        self.go_to(mark)
-        assert self.keeper is not None
-        self._tried("the program's variables cannot be inspected", self.keeper.begun)
-        if mark.step == self.resume_step and self._is_back():
-            self._arrive(arguments)
+        self._go_to(mark)
+        assert self.checkpointer is not None
+        self._tried("the program's variables cannot be inspected", self.checkpointer.begun)
+        if mark.step == self.resume_step and not self._read_on():
+            self._restore(arguments)
         else:
             self.phase = "real"
             self._real_since = self.steps
             self._returning = True
-            for call in self.on_return:
+            for call in self.hooks.began:
                 call()
             self._skip_if_due()
 
     def _use_own_checkpoint(self, step: int) -> None:
         """Continue from the program's own checkpoint, which is newer than the captured state."""
-        self.phase, self.replay = "live", None
-        assert self.keeper is not None
+        self.phase, self.reader = "live", None
+        assert self.checkpointer is not None
         self.started_at = self.steps = step
-        self._tried("the program's variables cannot be inspected", self.keeper.go_on, step)
+        self._tried("the program's variables cannot be inspected", self.checkpointer.go_on, step)
         self._mark()
         if self._refused is not None:
             self.give_up(self._refused)
@@ -382,34 +497,34 @@ class ResumeEngine:
         after, self._stepped_by = self._stepped_by, 0
         if self.phase == "live":
             self._report_boundary(arguments)
-            if self.on_aside is not None and self.resume_step and not self.after_step:  # the level is reported
+            if self._on_aside is not None and self.resume_step and not self._after_step:  # the level is reported
                 self.step_aside()
-                self.on_aside()
-        if self.keeper is None:
+                self._on_aside()
+        if self.checkpointer is None:
             return
         if self.phase == "live":
             self._mark()
-            is_fit = self.boundaries.begin(self.steps, after)
-            if self.boundaries.hopeless:
+            is_fit = self._boundaries.begin(self.steps, after)
+            if self._boundaries.hopeless:
                 self.give_up(CROSSED)
-            elif is_fit and self.keeper is not None:
-                self.keeper.at_boundary(self.steps, arguments)
+            elif is_fit and self.checkpointer is not None:
+                self.checkpointer.at_boundary(self.steps, arguments)
             return
-        if self.replay is not None:
-            self.replay.pass_mark(self.steps)
-        if self._is_back():
-            self._arrive(arguments)
+        if self.reader is not None:
+            self.reader.pass_mark(self.steps)
+        if not self._read_on():
+            self._restore(arguments)
         else:
             self._skip_if_due()
 
     def _report_boundary(self, arguments: tuple[Any, Any]) -> None:
-        if self.on_boundary is not None:
+        if self._on_boundary is not None:
             with self.ours:
-                self.on_boundary(self.steps, arguments)
+                self._on_boundary(self.steps, arguments)
 
-    def _is_back(self) -> bool:
-        """Return whether the log is used up: it ends at the boundary where the state was captured."""
-        return (self.replay is None or self.replay.is_over) and self.steps >= self.resume_step
+    def _read_on(self) -> bool:
+        """Go on in the log. Return False at its end, which is the boundary where the state was captured."""
+        return (self.reader is not None and self.reader.read_on()) or self.steps < self.resume_step
 
     def _skip_if_due(self) -> None:
         """Begin to skip steps once enough real ones are made.
@@ -420,8 +535,8 @@ class ResumeEngine:
         real = self.steps - self._real_since
         if self.skipping or real == 0:
             return
-        self.waiting_for_backward = [use for use in self.waiting_for_backward if not use.is_over]
-        waits = bool(self.waiting_for_backward) or any(map(_needs_real_step, self.roots))
+        self._waiting_for_backward = [use for use in self._waiting_for_backward if not use.is_over]
+        waits = bool(self._waiting_for_backward) or any(map(_needs_real_step, self.roots))
         if real < MAX_REAL_STEPS and waits:
             return
         self.phase = "skip"
@@ -430,32 +545,32 @@ class ResumeEngine:
     def _set_skipping(self, on: bool) -> None:
         if self.skipping != on:
             self.skipping = on
-            for call in self.on_skipping:
+            for call in self.hooks.skipping:
                 call(on)
 
-    def _arrive(self, arguments: tuple[Any, Any]) -> None:
-        assert self.keeper is not None
+    def _restore(self, arguments: tuple[Any, Any]) -> None:
+        assert self.checkpointer is not None
         self.end_return()
         if self._refused is not None:
             if self.is_followed:  # replicas must be equal
                 raise self._fail(self._refused)
-            self.differences.append(self._refused)
+            self.checkpointer.note_difference(self._refused)
         try:
-            self._unlimited(self.keeper.put_loaders_back)
-            self.guarded(self.keeper.arrive, self.steps, arguments)
+            self._unlimited(self.checkpointer.put_loaders_back)
+            self.guarded(self.checkpointer.restore, self.steps, arguments)
         except ResumeError as error:
             raise self.fail(error) from error.__cause__
         except Exception as error:
             raise self._fail(f"the state of step {self.steps} could not be restored: {error!r}") from error
-        for call in self.on_restored:
+        for call in self.hooks.restored:
             try:
                 self._unlimited(call)
             except Exception as error:
                 pass_on(error)
                 say(f"lmres: the program's earlier outputs may be incomplete: {error!r}")
-        is_marked = self.replay is None or not self.replay.marks or self.replay.marks[-1].step >= self.steps
+        is_marked = self.reader is None or not self.reader.marks or self.reader.marks[-1].step >= self.steps
         self.phase = "live"
-        self.replay = None
+        self.reader = None
         if not is_marked:  # another replica hands its log on before it marks the present step
             self._mark()
         if self._refused is not None:
@@ -464,20 +579,20 @@ class ResumeEngine:
     def step_aside(self) -> None:
         """Switch all patches off for the rest of this process."""
         self.inside = ASIDE
-        self.keeper = self.journal = None
+        self.checkpointer = self.journal = None
         self.logging = False
 
     def end_return(self) -> None:
         self._set_skipping(False)
         if self._returning:
             self._returning = False
-            for call in self.on_arrival:
+            for call in self.hooks.ended:
                 call()
 
     def _mark(self) -> None:
-        if self.journal is not None and self.keeper is not None:
+        if self.journal is not None and self.checkpointer is not None:
             self._tried(
-                f"step {self.steps} cannot be recorded in the log", self.keeper.mark, self.steps, self.iterators
+                f"step {self.steps} cannot be recorded in the log", self.checkpointer.mark, self.steps, self.iterators
             )
 
     def _fail(self, message: str) -> ResumeError:
@@ -488,8 +603,8 @@ class ResumeEngine:
         the error again, in case the program catches it."""
         self.end_return()
         is_new, self._error = error is not self._error, error
-        if is_new and self.on_failure is not None:
-            self.on_failure(error)
+        if is_new and self._on_failure is not None:
+            self._on_failure(error)
         return error
 
     def ended(self) -> None:
@@ -497,7 +612,11 @@ class ResumeEngine:
         self.roots.on_drop = self.optimizers.on_drop = None  # from now on Python drops everything
         if self._returning:
             with self.ours:  # a new job with fewer epochs is refused; without its loop it would train them once more
-                kind = StateMismatch if self.keeper is not None and self.keeper.is_changed_job() else ResumeError
+                kind = (
+                    StateMismatch
+                    if self.checkpointer is not None and self.checkpointer.is_changed_job()
+                    else ResumeError
+                )
             ended = f"the program ended after step {self.steps}, before it was back at step {self.resume_step}"
             self.fail(kind(f"{ended}: its loop is shorter than before the restart, or ends by the clock"))
 
@@ -513,7 +632,7 @@ class ResumeEngine:
         if self.is_returning or (self.phase == "setup" and self.started_at is not None and self.resume_step):
             self._refused = reason
             return
-        self.keeper = None
+        self.checkpointer = None
         self.journal = None
         self.logging = False
         self._on_problem(reason)

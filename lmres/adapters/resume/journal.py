@@ -68,7 +68,7 @@ def has_room(length: int, step: int, size: int) -> bool:
 
 
 class JournalError(Exception):
-    """The log is full, damaged, or not a log, so it cannot be replayed."""
+    """The log is full, damaged, or not a log, so it cannot be read."""
 
 
 class Unread(Exception):
@@ -189,11 +189,13 @@ class ResumeJournal:
         return at
 
 
-class Replay:
+class JournalReader:
     """Reads the first ``length`` bytes of a log, step by step."""
 
     lacks_arrays = False
     """The first release has logged the values of this step. It logged no large arrays."""
+    needs_batches = False
+    """The end is near, so fast-forward fetches real batches."""
 
     def __init__(self, memory: memoryview | bytes | bytearray, length: int) -> None:
         """Read the marks. Raises JournalError if the log is damaged."""
@@ -218,9 +220,9 @@ class Replay:
         """Return the offset that the log had at this point before the restart."""
         return self._at
 
-    @property
-    def is_over(self) -> bool:
-        return self._next == len(self.marks)
+    def read_on(self) -> bool:
+        """Get more of the log, if it grows elsewhere. Return False at its end."""
+        return self._next != len(self.marks)
 
     @property
     def is_in_order(self) -> bool:

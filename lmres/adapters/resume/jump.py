@@ -1,7 +1,7 @@
 """Shorten fast-forward: a framework's loop jumps to a position that was noted between two steps.
 
      steps 1 to 2 │ steps 3 .. P │ steps P+1 .. K │ step K+1
-     real         │ left out     │ fast-forward   │ state restored, certificate checked
+     real         │ left out     │ fast-forward   │ state restored, variables compared
 
 The position is small, and is captured with the state. The rules:
 
@@ -26,7 +26,7 @@ import sys
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -34,14 +34,11 @@ from lmres.adapters.capture import rng
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import with_code
 from lmres.adapters.resume import generators
-from lmres.adapters.resume.journal import Mark
 from lmres.adapters.resume.variables import frames
 from lmres.adapters.resume.variables.constants import trace_of
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.spi.engine import Loop
 
 FIRST_STEPS = (8, 16, 32, 64, 128)
 EVERY_STEPS = 256
@@ -63,7 +60,7 @@ _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
 class LoopJump(ABC):
     """Notes the positions of one loop, and jumps. A subclass knows the framework. ``ranks`` run this loop together."""
 
-    def __init__(self, engine: ResumeEngine, model: Any, ranks: int) -> None:
+    def __init__(self, engine: Loop, model: Any, ranks: int) -> None:
         self.engine = engine
         self.iterators = engine.iterators
         """How many iterators of data loaders were made before that of this epoch."""
@@ -98,7 +95,7 @@ class LoopJump(ABC):
         """Note the position if that is due. Call it before the batches of a step are fetched. If it returns a position,
         the caller must move the loop there, inside ``moving``."""
         engine = self.engine
-        if engine.steps == self._step or engine.started_at or engine.keeper is None:
+        if engine.steps == self._step or engine.started_at or engine.checkpointer is None:
             return None
         step = self._step = engine.steps
         if self._noted is not None:
@@ -116,10 +113,9 @@ class LoopJump(ABC):
     def moving(self) -> Iterator[None]:
         """Let the caller make the epoch's iterator and skip its batches. Then move the engine to the position too."""
         engine, noted = self.engine, self.engine.learned[_POSITION]
-        engine.iterators = self.iterators = noted["iterators before"]
-        engine.logging = False
-        yield
-        engine.logging = True
+        self.iterators = noted["iterators before"]
+        with engine.moving_loop(self.iterators):
+            yield
         random, schedules, groups = self._common
         with engine.ours:
             rng.set_rng(rng.unpack(random))
@@ -128,7 +124,7 @@ class LoopJump(ABC):
             for group, settings in zip(self._groups(), groups, strict=True):
                 group.update(settings)
         self._say(f"the loop jumped from step {engine.steps} to step {noted['step']}")
-        engine.go_to(Mark(noted["step"], 0, noted["iterators"], noted["log"], noted["log"]))
+        engine.jump_to(noted["step"], iterators=noted["iterators"], log_length=noted["log"])
         self._step = engine.steps
 
     def _tried(self, call: Any) -> Any:
@@ -142,7 +138,6 @@ class LoopJump(ABC):
 
     def _note(self) -> None:
         engine = self.engine
-        assert engine.journal is not None
         if self.history() > MAX_HISTORY:
             return
         problem = self.problem() or _file_problem() or self._change()
@@ -159,7 +154,7 @@ class LoopJump(ABC):
         else:
             self._noted = {
                 "step": engine.steps,
-                "log": engine.journal.length,
+                "log": engine.log_length,
                 "iterators": engine.iterators,
                 "iterators before": self.iterators,
                 "packed": packed,
@@ -168,7 +163,7 @@ class LoopJump(ABC):
     def _decide(self) -> Any:
         engine, found = self.engine, None
         noted = engine.learned.get(_POSITION)
-        if engine.keeper is not None and engine.keeper.has_new_settings():
+        if engine.checkpointer is not None and engine.checkpointer.has_new_settings():
             noted, engine.learned[_PROBLEM] = None, "its position has the old settings"
         if noted is not None and noted["step"] > engine.steps and self._tried(self._change) == "":
             packed, is_plain = noted["packed"], not engine.begins_late
@@ -186,7 +181,7 @@ class LoopJump(ABC):
         def write() -> None:
             say(f"lmres: {text}")
 
-        self.engine.on_arrival.append(write)
+        self.engine.hooks.ended.append(write)
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self.engine.optimizers for group in optimizer.param_groups]
@@ -226,12 +221,12 @@ class LoopJump(ABC):
         return {path: repr(value) for path, value in values.items()}
 
 
-def is_first_loop(engine: ResumeEngine) -> bool:
+def is_first_loop(engine: Loop) -> bool:
     """Return whether a loop that begins now may jump. A replica that joins others repeats their steps alone."""
     return engine.phase == "setup" and not engine.steps and engine.outside() and not engine.is_followed
 
 
-def agreed_step(engine: ResumeEngine, ranks: int, *, is_ready: bool = True) -> int:
+def agreed_step(engine: Loop, ranks: int, *, is_ready: bool = True) -> int:
     """Return the step of the position that all ranks have, 0 if there is none. All ranks must call this together."""
     steps = [engine.learned.get(_POSITION, {}).get("step", 0) if is_ready else 0]
     if ranks > 1:

@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import VaultAway
-
-if TYPE_CHECKING:
-    from lmres.adapters.bootstrap.protect import Reporter
 
 NEXT = 1
 STAND_S = 10.0

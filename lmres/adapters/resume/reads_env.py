@@ -10,20 +10,20 @@ import os
 import sys
 from typing import Any
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import SetupEngine
 
 NAMES = ("LMRES_RESUME_STEP", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP")
 _LIBRARY = (os.__file__, getattr(sys.modules.get("_collections_abc"), "__file__", ""))
 
 
-def watch(engine: ResumeEngine) -> None:
-    """Set ``engine.jump`` when the program reads the variable during its set-up."""
+def watch(engine: SetupEngine) -> None:
+    """Tell the engine when the program reads the variable during its set-up."""
     kind: Any = type(os.environ)
     original = kind.__getitem__
 
     def __getitem__(self: Any, key: Any) -> Any:
         if key in NAMES and engine.phase == "setup" and self is os.environ and _is_meant(key):
-            engine.jump = engine.is_jump_guessed = True
+            engine.expect_jump(is_guess=True)
         return original(self, key)
 
     kind.__getitem__ = __getitem__

@@ -16,6 +16,8 @@ class WeakRegistry:
     def __init__(self) -> None:
         self.count = 0
         """How many there have been."""
+        self.built: dict[int, dict[str, Any]] = {}
+        """The settings with which the program's set-up has built each one, by its number."""
         self._numbers: dict[int, int] = {}
         self._found: dict[int, weakref.ref[Any]] = {}
         self._used: dict[int, int] = {}

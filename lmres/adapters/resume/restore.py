@@ -23,7 +23,7 @@ from lmres.adapters.resume import generators, ranks, tuning
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.contents import ARGUMENT, ProgramContents, command_numbers, is_usable, offset_of, tensors_of
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.journal import Replay
+from lmres.adapters.resume.journal import JournalReader
 from lmres.adapters.resume.patches.loaders import Loaders
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.variables import frames
@@ -55,6 +55,7 @@ class Restorer:
         verdict: Verdict,
     ) -> None:
         self._engine, self._contents, self._loaders, self._verdict = engine, contents, loaders, verdict
+        self._findings = verdict.findings
         self._is_new_job, self._is_direct = settings.is_new_job, settings.direct
         self._is_others = self._has_own_iterators = False
         self._older: dict[str, torch.Tensor] = {}
@@ -68,14 +69,14 @@ class Restorer:
             captured = self.captured = Captured(restored, {})
         except (CaptureError, KeyError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
-        engine.replay = Replay(log, 0)
+        engine.read_from(JournalReader(log, 0))
         with self._part("the log of tensor reads"):
-            engine.replay = Replay(log, restored.log_length)
+            engine.read_from(JournalReader(log, restored.log_length))
         with self._part("the program's variables"):
             captured.read_notes()
         now = time.time()
-        engine.learned = captured.notes["learned"]
-        engine.lost_times = [*captured.notes["lost_times"], (captured.notes.get("time", now), now)]
+        lost_times = [*captured.notes["lost_times"], (captured.notes.get("time", now), now)]
+        engine.recall(captured.notes["learned"], lost_times)
         with self._part("the data order"):
             initial, notes = captured.generators_and_loaders()
             rng.set_rng(rng.unpack(initial))
@@ -91,7 +92,7 @@ class Restorer:
             pass_on(error)
             if self._is_others or isinstance(error, restore.OUT_OF_MEMORY):
                 raise
-            self._engine.differences.append(f"{what} could not be restored ({error!r:.200})")
+            self._findings.differences.append(f"{what} could not be restored ({error!r:.200})")
 
     def keep_variables(self) -> None:
         """Copy the tensors of the program's variables out of the stored state, before that of another replica replaces
@@ -128,7 +129,7 @@ class Restorer:
             return
         with self._part("the data order"):
             if (engine.started_at or self._loaders.is_misplaced) and (problem := self._loaders.put_back()):
-                engine.differences.append(f"the data order differs, because {problem}")
+                self._findings.differences.append(f"the data order differs, because {problem}")
                 self._has_own_iterators = not engine.started_at
 
     def put(self, arguments: tuple[Any, Any]) -> None:
@@ -142,7 +143,7 @@ class Restorer:
             held = comparison.held
             places = self._places(held, arguments)
             if is_compared and not engine.jump:
-                engine.differences += map(str, comparison.of_tensors(places))
+                self._findings.differences += map(str, comparison.of_tensors(places))
         afterwards = self._own_generators(held) if self._is_others else []
         with self._part("the new settings"):
             if keep_settings := self._weigh(differing):
@@ -158,8 +159,8 @@ class Restorer:
                 rng.set_state_of(held.generators[path], notes["python_generators"][path])
             for put_back in afterwards:
                 put_back()
-        if not self._has_own_iterators:
-            engine.iterators = int(notes.get("iterators", engine.iterators))
+        if not self._has_own_iterators and "iterators" in notes:
+            engine.recall_iterators(int(notes["iterators"]))
         del self.captured  # the state of another replica lies in this process's memory
 
     def _weigh(self, differing: Sequence[Difference]) -> Callable[[], None] | None:
@@ -174,12 +175,14 @@ class Restorer:
             then, now = self.captured.values.numbers, command_numbers()
             is_known = self.captured.first_shapes and not engine.jump  # format 1 has no numbers
             settings = tuning.changes({**dict.fromkeys(now, MISSING), **then}, now) if is_known else []
-        engine.other_names = {d.then: d.now for d in (*names, *settings) if type(d.then) is type(d.now) is str}
+        self._findings.other_names = {d.then: d.now for d in (*names, *settings) if type(d.then) is type(d.now) is str}
         # Within one job a set-up differs by chance more often than by the user's hand.
-        (engine.differences if self._is_new_job else verdict.doubts).extend(map(str, settings))
-        engine.differences += map(str, [*built, *one_of_each(d for d in differing if d.kind in ("loop", "derived"))])
+        (self._findings.differences if self._is_new_job else verdict.doubts).extend(map(str, settings))
+        self._findings.differences += map(
+            str, [*built, *one_of_each(d for d in differing if d.kind in ("loop", "derived"))]
+        )
         verdict.doubts += map(str, one_of_each(each for each in differing if each.kind == "value"))
-        if verdict.first_step_differs and not engine.differences and not settings:
+        if verdict.first_step_differs and not self._findings.differences and not settings:
             verdict.doubts += ["the program's first step gives other parameters than before", *map(str, names)]
         elif names and self._is_new_job and ranks.decides():
             say(f"lmres: this job continues with other names: {sentence(names)}")
@@ -201,7 +204,7 @@ class Restorer:
         objects = self._match_objects(meta)
         generators = tuple(held.generators[path] for path in paths)
         state = State(**objects, generators=generators, extra_tensors=places, states=dict(self._contents.added))
-        left_out = None if self._is_others else self._engine.differences
+        left_out = None if self._is_others else self._findings.differences
         try:
             restore.apply(state, replace(loaded, meta=meta), left_out)
         except restore.Misfit as error:
@@ -256,14 +259,14 @@ class Restorer:
             if self._is_others and (is_data or (has_moved and not place.is_floating_point())):
                 continue  # it is this rank's part of the data, such as a batch or ``order[rank::world]``
             if any(place is each for each in batch) and _has_nan(self.captured.tensor(path)) and not _has_nan(place):
-                self._engine.differences.append("the captured batch has NaN, so the present one is used")
+                self._findings.differences.append("the captured batch has NaN, so the present one is used")
                 continue
             is_plain = type(place) is torch.Tensor and path in tensors and path not in held.bundled
             if self._is_new_job and not self._engine.jump and id(place) in contents.first_objects:
                 is_plain = False  # its size may follow from a new setting
             if path.startswith(ARGUMENT) and contents.is_constant(place):  # a batch that the set-up has made
                 if not self._is_others and trace_of(place) != trace_of(self.captured.tensor(path)):
-                    self._engine.differences.append("the data order differs")
+                    self._findings.differences.append("the data order differs")
                 continue
             if is_plain and not self._is_others and (list(place.shape) != shape or (has_moved and is_data)):
                 with torch.inference_mode(place.is_inference()):
@@ -275,11 +278,13 @@ class Restorer:
     def _match_objects(self, meta: dict[str, Any]) -> dict[str, Any]:
         """Return the current models, optimizers and so on that have a captured counterpart, and leave only these
         counterparts in ``meta``. Objects that were not in use may have been garbage that Python had not collected."""
-        captured, living = self.captured.notes["living"], self._contents.living
-        if any({number for number, _, _ in living[kind].all()} - {n for n, _ in captured[kind]} for kind in living):
+        captured, registries = self.captured.notes["living"], self._contents.registries
+        if any(
+            {number for number, _, _ in registries[kind].all()} - {n for n, _ in captured[kind]} for kind in registries
+        ):
             gc.collect()  # takes 0.1 s or more
         chosen = {}
-        for kind, objects in living.items():
+        for kind, objects in registries.items():
             then, here = captured[kind], {number: thing for number, _, thing in objects.all()}
             kept = [at for at, (number, used) in enumerate(then) if number in here or used >= self.captured.step - 1]
             kept = list(range(len(then))) if len(kept) != len(here) == len(then) else kept
@@ -289,7 +294,7 @@ class Restorer:
                 here = {then[at][0]: here[then[at][0]] for at in kept}
                 if self._is_others or (kind == "roots" and not kept):
                     raise StateMismatch(problem)
-                self._engine.differences.append(problem)
+                self._findings.differences.append(problem)
             chosen[kind] = tuple(here.values())
             for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
                 meta[key] = [meta[key][at] for at in kept]

@@ -6,9 +6,7 @@ import json
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from lmres.adapters.bootstrap import protect
-
-VARIABLE = protect.VARIABLE
+from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE
 
 Resume = Literal["auto", "framework", "env", "fast_forward", "none"]
 
@@ -58,4 +56,4 @@ def decode(text: str) -> ResumeSettings:
         body: dict[str, Any] = json.loads(text)
         return ResumeSettings(**body)
     except TypeError as error:
-        raise ValueError(f"{VARIABLE}: {error}") from None
+        raise ValueError(f"{CHECKPOINT_VARIABLE}: {error}") from None

@@ -35,9 +35,9 @@ def built_settings(engine: ResumeEngine) -> dict[str, Any]:
     """Return the settings with which the program's optimizers and schedulers were built, by a name for messages."""
     return {
         f"{key}{_OF}{kind} {place}": value
-        for kind, living in (("optimizer", engine.optimizers), ("scheduler", engine.schedulers))
-        for place, (number, _, _) in enumerate(living.all())
-        for key, value in engine.built.get((living, number), {}).items()
+        for kind, registry in (("optimizer", engine.optimizers), ("scheduler", engine.schedulers))
+        for place, (number, _, _) in enumerate(registry.all())
+        for key, value in registry.built.get(number, {}).items()
     }
 
 

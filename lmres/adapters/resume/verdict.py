@@ -10,18 +10,16 @@ compared too, and may lower the level afterwards.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.findings import Findings
 from lmres.adapters.resume.journal import results_after
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import NotExact
-
-if TYPE_CHECKING:
-    from lmres.adapters.bootstrap.protect import Reporter
 
 MAX_SHOWN = 6
 _WAYS_OUT = "Set workers.resume: auto to continue all the same, or start the loop at LMRES_RESUME_STEP"
@@ -32,8 +30,14 @@ class Verdict:
     """Collects the evidence of one process, and reports the level."""
 
     def __init__(
-        self, engine: ResumeEngine, contents: ProgramContents, settings: ResumeSettings, report: Reporter
+        self,
+        engine: ResumeEngine,
+        contents: ProgramContents,
+        settings: ResumeSettings,
+        report: Reporter,
+        findings: Findings,
     ) -> None:
+        self.findings = findings
         self.doubts: list[str] = []
         self.first_step_differs = False
         """The program's first step gave other parameters than in the earlier process, from the same ones."""
@@ -57,7 +61,7 @@ class Verdict:
             engine.learned[_FIRST_STEP] = now
 
         if before and not engine.is_followed:
-            engine.after_step.append(stepped)
+            engine.after_next_step(stepped)
 
     def log_result(self) -> None:
         """Log the result of the step after a capture, as evidence for the restore of that capture."""
@@ -72,15 +76,15 @@ class Verdict:
             self._before = self._contents.fingerprint()
         if self._engine.is_followed:  # the other replicas have changed the result
             self._result, self.expected = 0, {}
-        if self._settings.exact_only and self._engine.differences:
-            self._lower(self._engine.differences)
-        self._engine.after_step.append(self._judge)
+        if self._settings.exact_only and self.findings.differences:
+            self._lower(self.findings.differences)
+        self._engine.after_next_step(self._judge)
 
     def elsewhere(self, step: int, captured: int) -> None:
         """Report after the next step that the program has continued from its own checkpoint of ``step``."""
         self.expected = {}
         reason = f"the program's own checkpoint (step {step}) is newer than the captured state (step {captured})"
-        self._engine.after_step.append(lambda: self._report.returned("own_checkpoint", step, reason))
+        self._engine.after_next_step(lambda: self._report.returned("own_checkpoint", step, reason))
 
     def compare(self, step: int, fingerprint: int) -> None:
         """Compare the parameters at a boundary with those from before the restart."""
@@ -89,7 +93,7 @@ class Verdict:
 
     def _judge(self) -> None:
         engine, step = self._engine, self._engine.steps
-        differences, doubts, is_repeated = engine.differences, self.doubts, False
+        differences, doubts, is_repeated = self.findings.differences, self.doubts, False
         if self._result or (doubts and step in self.expected):
             result = self._contents.fingerprint()
             is_repeated = result in (self._result, self.expected.get(step)) and result != self._before
@@ -104,9 +108,7 @@ class Verdict:
 
     def _lower(self, reasons: Sequence[str]) -> None:
         self.expected = {}
-        if (
-            self._engine.journal is not None
-        ):  # another restore of this state must not prove itself by repeating this one
+        if self._engine.journal is not None:  # another restore must not prove itself by repeating this one
             self._engine.journal.result(0)
         if self._settings.exact_only:
             raise self._engine.fail(NotExact(f"the run would not continue exactly: {sentence(reasons)}. {_WAYS_OUT}"))

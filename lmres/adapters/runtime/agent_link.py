@@ -35,7 +35,10 @@ if TYPE_CHECKING:
     from typing import Any
 
 HOLD_VARIABLE = "LMRES_HOLD_S"
+CHECKPOINT_VARIABLE = "LMRES_CHECKPOINT"
+"""The encoded ``ResumeSettings``, if the worker's state is to be captured."""
 REPLICA_VARIABLE = "LMRES_REPLICA"
+"""For a replica of quorum mode: the function that attaches it, as ``module:name``, a space, and its settings."""
 WATCH_VARIABLE = "LMRES_WATCH"
 """Set by the agent if the worker's progress is to be recorded."""
 DEFAULT_HOLD_S = 60.0
@@ -50,6 +53,8 @@ class WorkerSession:
         self.page: mmap.mmap | bytearray = page
         self.crashing = False
         self.attachment: Any = None
+        self.named_modules: list[str] = []
+        """The modules of lmres that this worker has imported because its agent named them."""
         self.watch: Any = None
         self.environment = dict(os.environ)
         """The environment with which the program began."""

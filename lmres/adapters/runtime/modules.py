@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 SET = "$"
 OWN = "!"
 """Begin the names of environment variables and modules of the program itself."""
-QUORUM = "lmres.quorum.transparent.worker"
-"""The only module of this package that is reported: only replicas of quorum mode need it."""
 MAX_NAMES = 8000
 MAX_NAMES_BYTES = 1 << 20
 MAX_REPORT_BYTES = 60 * 1024  # the agent reads lines of 64 KiB
@@ -121,8 +119,7 @@ def unpack(text: Any) -> tuple[str, ...]:
 def report(session: WorkerSession) -> None:
     """Send the names to the agent: ``{"kind": "modules", "names": PACKED}``. About a millisecond; never raises."""
     try:
-        ours = [QUORUM] if QUORUM in sys.modules else []
-        packed = pack([*variables_set(session.environment), *imported(), *ours])
+        packed = pack([*variables_set(session.environment), *imported(), *session.named_modules])
         if packed is not None:
             session.send(b'{"kind": "modules", "names": "%s"}' % packed)
     except Exception as error:

@@ -48,14 +48,11 @@ import traceback
 from collections.abc import Callable, Iterable, Mapping
 from importlib import metadata
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.spi import copies
-
-if TYPE_CHECKING:
-    from lmres.adapters.resume.engine import ResumeEngine
-    from lmres.adapters.resume.patches.compute import Forwards
+from lmres.adapters.spi.engine import Engine, Forwards
 
 
 class Framework:
@@ -100,10 +97,10 @@ class Framework:
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
-    def install(self, engine: ResumeEngine, forwards: Forwards) -> None:
+    def install(self, engine: Engine, forwards: Forwards) -> None:
         """Patch functions of the framework, before any code of the program runs. It may not be imported yet."""
 
-    def after_import(self, engine: ResumeEngine, module: str, patch: Callable[[Any], None]) -> None:
+    def after_import(self, engine: Engine, module: str, patch: Callable[[Any], None]) -> None:
         """Call ``patch`` with this module as soon as it is imported. If that fails, protection ends."""
 
         def run(imported: ModuleType) -> None:
@@ -117,10 +114,10 @@ class Framework:
 
         when_imported(module, run, f"{self.name} is not known to lmres")
 
-    def keep(self, engine: ResumeEngine, name: str, state: Any) -> None:
+    def keep(self, engine: Engine, name: str, state: Any) -> None:
         """Capture and restore ``state``, which has ``state_dict`` and ``load_state_dict``."""
-        if engine.keeper is not None:
-            engine.keeper.states[name] = state
+        if engine.checkpointer is not None:
+            engine.checkpointer.states[name] = state
 
     def needs_real_step(self, module: Any) -> bool:
         """Return whether the next step must not be skipped, because the framework still prepares something in it that

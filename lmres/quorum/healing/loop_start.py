@@ -12,11 +12,11 @@ import json
 import logging
 from collections.abc import Sequence
 
-from lmres.adapters.frameworks import used_frameworks
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.adapters.resume.journal import Mark
 from lmres.adapters.resume.position import Counted, counted_step
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.registry import used_frameworks
 from lmres.errors import ResumeError
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.torch_store import RunStore
@@ -27,18 +27,18 @@ log = logging.getLogger("lmres")
 class LoopStart:
     """``program``: the store for what concerns the program of all replicas. ``rank``: that of the program."""
 
-    def __init__(self, engine: ResumeEngine, program: RunStore, rank: int, results: FirstResults) -> None:
+    def __init__(self, engine: ReplicaEngine, program: RunStore, rank: int, results: FirstResults) -> None:
         self._engine, self._program, self._key, self._results = engine, program, f"counters/{rank}", results
-        self._stored = engine.keeper.counted_before() if engine.keeper is not None else None
+        self._stored = engine.checkpointer.counted_before() if engine.checkpointer is not None else None
         self._is_noted = False
 
     def at_boundary(self, step: int) -> None:
         """Note once where the loop has begun."""
-        keeper = self._engine.keeper
-        if not self._is_noted and keeper is not None and self._engine.started_at is not None:
+        checkpointer = self._engine.checkpointer
+        if not self._is_noted and checkpointer is not None and self._engine.started_at is not None:
             self._is_noted = True
             try:
-                self._program.set(self._key, json.dumps(keeper.counted()._replace(then={})))
+                self._program.set(self._key, json.dumps(checkpointer.counted()._replace(then={})))
             except Exception as error:  # training does not need this note
                 pass_on(error)
                 log.warning("the program's first counters can not be noted for later workers: %r", error)
@@ -52,15 +52,15 @@ class LoopStart:
     def choose(self, marks: Sequence[Mark], found: Mark | None, other: Counted | None) -> Mark:
         """Return where the loop begins. ``found``: what the parameters show. ``other``: the counters of a replica that
         trains, None if all continue from a stored state. Raises ResumeError."""
-        engine, keeper = self._engine, self._engine.keeper
-        assert keeper is not None
-        mine = keeper.counted()
+        engine, checkpointer = self._engine, self._engine.checkpointer
+        assert checkpointer is not None
+        mine = checkpointer.counted()
         has_stepped = mine.made if mine.made is not None else any(each.state for each in engine.optimizers)
         is_later = found is not None and found.step > marks[0].step
         if not (engine.has_loaded or has_stepped or is_later):
             return found or marks[0]
         last = self._noted() or self._stored
-        step = counted_step(marks, other or keeper.counted_before(), last, mine)
+        step = counted_step(marks, other or checkpointer.counted_before(), last, mine)
         if found is not None and is_later:
             is_set_back = self._results.was_source and step == marks[0].step
             return marks[0] if is_set_back and not used_frameworks(engine.roots) else found  # their counters are hidden

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.client.populate import forget
 from lmres.gemini.memory import host_room
@@ -87,7 +87,7 @@ class PreCopySender:
     """Sends the steps of this replica over ``link``, from the present boundary on. Nothing here raises into the
     program: a failure ends the pre-copy."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas, link: GlooGroup) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas, link: GlooGroup) -> None:
         self._engine, self._replicas, self._link = engine, replicas, link
         self._step, self._logged = replicas.step, engine.journal.length if engine.journal is not None else 0
         self._source = UpdateSource()
@@ -128,15 +128,15 @@ class PreCopySender:
 
     def at_boundary(self, step: int) -> None:
         """Send what the program has read since the last step."""
-        journal, keeper = self._engine.journal, self._engine.keeper
+        journal, checkpointer = self._engine.journal, self._engine.checkpointer
         if self.is_over or step == self._step:
             return
         with self.guarded():
-            if journal is None or keeper is None:
+            if journal is None or checkpointer is None:
                 raise RuntimeError("the protection of this worker has ended")
             if self._waiting.qsize() > MAX_WAITING:
                 raise TimeoutError(f"the new replica is more than {MAX_WAITING} steps behind")
-            keeper.log_late(0)
+            checkpointer.log_late(0)
             start = journal.start_of(self._step, self._logged)
             self._step, self._logged = step, journal.length
             parameters = (each for one in self._engine.optimizers for g in one.param_groups for each in g["params"])
@@ -187,7 +187,7 @@ class PreCopyReceiver:
     """A newcomer's side of the pre-copy. All ranks of its replica must make the same calls. They get one pre-copy at
     most. ``tensors``: those whose digests the next reconfiguration compares."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
         self._link: GlooGroup | None = None
         self._target: UpdateTarget | None = None
@@ -213,8 +213,8 @@ class PreCopyReceiver:
             elif not are_small:
                 log.warning("too little memory is free to receive the state beside the training, so the others wait")
         elif replicas.precopy is PreCopy.RECEIVED:
-            assert self._engine.keeper is not None
-            self.tensors = large_tensors(self._engine.keeper.snapshot())
+            assert self._engine.checkpointer is not None
+            self.tensors = large_tensors(self._engine.checkpointer.snapshot())
             replicas.digests = digests(self.tensors)
 
     def after_reconfiguration(self, *, has_state: bool) -> None:

@@ -25,8 +25,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.tensors import as_bytes, memory_of
-from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.journal import Mark, Replay, Unread, find_value, marks_left, read_marks
+from lmres.adapters.resume.interfaces import NewcomerEngine
+from lmres.adapters.resume.journal import JournalReader, Mark, Unread, find_value, marks_left, read_marks
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.gradients import ddp_modules
@@ -139,8 +139,8 @@ class OwnLog:
         return entry[1] if entry is not None else None
 
 
-class HealReceiver(Replay):
-    """Answers the reads of a program that repeats its loop, from the log of another replica (see ``journal.Replay``).
+class HealReceiver(JournalReader):
+    """Answers the reads of a program that repeats its loop, from the log of another replica.
 
     ``stored``: the state that the vault has for this process, None if it has none. It is used if no replica has the
     training state any more, and this one is the newest. If there is none either, all replicas begin again.
@@ -148,7 +148,7 @@ class HealReceiver(Replay):
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: NewcomerEngine,
         replicas: Replicas,
         membership: Membership,
         vault: Any,
@@ -193,8 +193,7 @@ class HealReceiver(Replay):
 
     def follow(self) -> None:
         """Bring the program to the step of the others, once its loop begins."""
-        self._engine.journal, self._engine.replay = None, self
-        self._engine.resume_step = 1  # the right one is known when the loop begins
+        self._engine.follow(self)
 
     def open(self) -> None:
         """Join the others, unless that is done. The program is at its first forward."""
@@ -241,8 +240,8 @@ class HealReceiver(Replay):
             (step, *_), log, image, self._unordered, self._counted, equal = received
             if self._stored is not None:  # from now on the others have the newest state
                 self._stored = None
-                assert self._engine.keeper is not None
-                self._engine.keeper.keep_variables()
+                assert self._engine.checkpointer is not None
+                self._engine.checkpointer.keep_variables()
                 self._vault.begin_log()
                 if image is None:  # else it takes part already
                     self._replicas.note_lost_state()
@@ -250,10 +249,10 @@ class HealReceiver(Replay):
             state = _as_restored(step, image, self._length) if image is not None else None
         if received is not None and state is None:  # the program may have loaded a checkpoint of this very step
             self.marks.append(received.mark._replace(start=self._length, end=self._length))
-        self._engine.resume_step = step
+        self._engine.aim_at(step)
         if state is not None:
-            assert self._engine.keeper is not None
-            self._engine.keeper.take(state, {name: self._precopy.tensors[name] for name in equal})
+            assert self._engine.checkpointer is not None
+            self._engine.checkpointer.take(state, {name: self._precopy.tensors[name] for name in equal})
             self._has_state, self._replicas.memory = True, None
             self._replicas.step = step
 
@@ -271,19 +270,18 @@ class HealReceiver(Replay):
         self.marks += marks
         self._places.update((mark.step, (mark.end, end)) for mark, end in zip(marks, ends, strict=True))
 
-    @property
-    def is_over(self) -> bool:
-        """Whether the program has reached the others. It may ask them for more."""
+    def read_on(self) -> bool:
+        """Ask the others for more once the log is used up. Return False if the program takes part from now on."""
         with self._engine.ours:
-            return self._has_reached()
+            return self._follow_or_join()
 
-    def _has_reached(self) -> bool:
+    def _follow_or_join(self) -> bool:
         engine, replicas = self._engine, self._replicas
         while True:
             left = engine.resume_step - engine.steps
-            engine.fetches = left <= REAL_BATCHES
+            self.needs_batches = left <= REAL_BATCHES
             if left > 0:
-                return False
+                return True
             if self._has_state:
                 if left < 0:  # all that have trained are lost, and the newest stored state is an older one
                     log.warning(
@@ -293,11 +291,11 @@ class HealReceiver(Replay):
                 if replicas.log_bytes >= 0:
                     self._order_buckets()
                     replicas.take_part()
-                return True
+                return False
             logged = self._precopy.next_step() if self._precopy.is_running else None
             if logged is not None:
                 self._append(logged.log)
-                engine.resume_step = logged.step
+                engine.aim_at(logged.step)
             else:
                 self._catch_up()
             self.pass_mark(engine.steps)  # the log did not have this step's values before
@@ -319,8 +317,8 @@ class HealReceiver(Replay):
 
     def _allocate(self) -> torch.Tensor:
         """Return memory for the state of another replica, which is about as large as the present one."""
-        assert self._engine.keeper is not None
-        size = plan_layout(self._engine.keeper.snapshot()).total_bytes
+        assert self._engine.checkpointer is not None
+        size = plan_layout(self._engine.checkpointer.snapshot()).total_bytes
         return allocate(size + size // 8 + LOG_ROOM)
 
     def _order_buckets(self) -> None:

@@ -9,8 +9,8 @@ import torch
 
 from lmres.adapters.capture.image import in_pieces, plan_layout
 from lmres.adapters.capture.state import ProgramSnapshot
-from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.journal import Mark, Replay
+from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.resume.journal import JournalReader, Mark
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.gloo import GlooGroup
@@ -35,18 +35,18 @@ class ForNewcomer(NamedTuple):
     equal: frozenset[str] = frozenset()
 
 
-def give(engine: ResumeEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
+def give(engine: ReplicaEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
     sender = HealSender(engine, replicas, before)
     replicas.state, replicas.on_link = sender.state, sender.begin_precopy
     replicas.on_reconfiguration = sender.at_reconfiguration
-    engine.on_boundary, engine.on_change, engine.is_followed = sender.at_boundary, sender.before_change, True
+    engine.replicate(sender.at_boundary, sender.before_change)
 
 
 class HealSender:
     """What a program that trains does for newcomers."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas, before: Sequence[Callable[[int], None]]) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas, before: Sequence[Callable[[int], None]]) -> None:
         self._engine, self._replicas, self._before = engine, replicas, before
         self._arguments: tuple[Any, Any] = ((), {})
         self._sender: PreCopySender | None = None
@@ -61,7 +61,7 @@ class HealSender:
             self._sender.at_boundary(step)
             if self._sender.is_over:  # it may hold an update
                 self._sender = None
-        if self._engine.keeper is not None:  # else this process can not give its state to newcomers
+        if self._engine.checkpointer is not None:  # else this process can not give its state to newcomers
             self._replicas.at_boundary(step)
         self._digested = None
 
@@ -90,35 +90,35 @@ class HealSender:
         return self._digested[1]
 
     def _snapshot(self) -> ProgramSnapshot:
-        assert self._engine.keeper is not None
-        return self._digested[0] if self._digested is not None else self._engine.keeper.snapshot(self._arguments)
+        assert self._engine.checkpointer is not None
+        return self._digested[0] if self._digested is not None else self._engine.checkpointer.snapshot(self._arguments)
 
     def state(self, newcomer: MemberProgress, far: bool) -> object:
         """Return the log that a newcomer lacks, and unless it is ``far`` behind the state too."""
-        keeper, journal = self._engine.keeper, self._engine.journal
-        assert keeper is not None and journal is not None
+        checkpointer, journal = self._engine.checkpointer, self._engine.journal
+        assert checkpointer is not None and journal is not None
         start = journal.start
         if newcomer.log_bytes > 0:  # it may have the first part from a replica that read values of other sizes
             start = journal.start_of(newcomer.step, start + newcomer.log_bytes)
-        keeper.log_late(0)
+        checkpointer.log_late(0)
         mine = self.digests() if newcomer.digests else {}
         image, equal = None, frozenset(name for name, _ in mine.items() & newcomer.digests.items())
         if not far:
             snapshot = without_items(self._snapshot(), equal)
             image = tuple(map(Joined, in_pieces(snapshot, plan_layout(snapshot))))
         return ForNewcomer(
-            mark=Mark(self._replicas.step, keeper.fingerprint(), self._engine.iterators, 0, 0),
+            mark=Mark(self._replicas.step, checkpointer.fingerprint(), self._engine.iterators, 0, 0),
             log=_as_tensor(journal.memory[start : journal.length]),
             image=image,
             unordered=[group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets],
-            counted=keeper.counted() if newcomer.log_bytes == 0 else None,
+            counted=checkpointer.counted() if newcomer.log_bytes == 0 else None,
             equal=equal,
         )
 
 
 def stored_state(stored: Restored, log: memoryview, newcomer: MemberProgress, far: bool) -> object:
     """Return what another replica needs to continue from a stored state."""
-    start = Replay(log, stored.log_length).start
+    start = JournalReader(log, stored.log_length).start
     text, own, shared = map(_as_tensor, (log[start : stored.log_length], stored.own, stored.shared))
     return ForNewcomer(Mark(stored.step, 0, 0, 0, 0), text, (own, shared), [])
 

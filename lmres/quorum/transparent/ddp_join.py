@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.quorum.collectives.gradients import GradientGroup
 from lmres.quorum.collectives.replicas import Replicas
 
@@ -26,7 +26,7 @@ UNEVEN = (
 class JoinBlock:
     """The ``with model.join()`` blocks of this process. They are a part of the training state."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
         self._begun_at: list[int] = []
         """The steps after which a block began."""
@@ -35,21 +35,21 @@ class JoinBlock:
 
     def begin(self) -> None:
         """Raises RuntimeError if the policy needs collectives between two steps, which idle ranks do not answer."""
-        replicas, keeper = self._replicas, self._engine.keeper
+        replicas, checkpointer = self._replicas, self._engine.checkpointer
         if replicas.trains_alone or (replicas.local is not None and replicas.least > 1):
             raise RuntimeError(
                 "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or give"
                 " all ranks the same number of batches, for example with DistributedSampler"
             )
         self._idle = 0
-        if keeper is not None:
-            keeper.states["lmres.join"] = self
+        if checkpointer is not None:
+            checkpointer.states["lmres.join"] = self
             if self._engine.phase != "setup":
                 self._begun_at.append(self._engine.steps)
 
     def note_uneven(self, *, is_idle: bool) -> None:
         self._idle += is_idle
-        if self._engine.keeper is not None:
+        if self._engine.checkpointer is not None:
             self._engine.give_up(UNEVEN)
 
     def newest_rank(self, ddp: Any) -> int:
@@ -71,7 +71,7 @@ class JoinBlock:
         self._begun_at = list(state["begun_at"])
 
 
-def install(engine: ResumeEngine, replicas: Replicas) -> None:
+def install(engine: ReplicaEngine, replicas: Replicas) -> None:
     """Adapt ``join()`` of those DDP modules that join replicas."""
     block = JoinBlock(engine, replicas)
     enter, notify = Join.__enter__, Join.notify_join_context

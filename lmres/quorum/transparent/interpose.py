@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.adapters.runtime.untraced import untraced
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -75,7 +75,7 @@ def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any,
     return unpickle(data, data.numel(), *args, **settings)
 
 
-def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> None:
+def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> None:
     """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions, local_part
 from lmres.quorum.collectives.replicas import Replicas
@@ -36,7 +36,7 @@ STATE = "lmres.outer"
 class LocalSteps:
     """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
         self._engine, self._replicas = engine, replicas
         self._reductions = Reductions(replicas, replicas.new_group())
         self._is_diloco, self._every = algorithm == "diloco", every

@@ -13,11 +13,12 @@ from typing import Any
 import msgspec
 
 from lmres.adapters.bootstrap.assemble import build
-from lmres.adapters.bootstrap.protect import Reporter, end_worker, open_vault
+from lmres.adapters.bootstrap.protect import end_worker, open_vault
 from lmres.adapters.resume.patches import loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import LmresError, StateError
 from lmres.quorum.collectives import gloo
@@ -73,11 +74,12 @@ class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_level: str
 
     def encode(self) -> str:
-        return msgspec.json.encode(self).decode()
+        """Return the value of ``REPLICA_VARIABLE``, which also names the function that attaches the worker."""
+        return f"{attach.__module__}:{attach.__name__} {msgspec.json.encode(self).decode()}"
 
 
 def attach(text: str, state: str | None, session: WorkerSession, counter: StepCounter) -> None:
-    """Take part in the training with the rank that torchrun has given. ``text``: the encoded ``ReplicaSettings``.
+    """Take part in the training with the rank that torchrun has given. ``text``: the ``ReplicaSettings`` as JSON.
     ``state``: the encoded ``ResumeSettings``, None if no states are kept."""
     settings = msgspec.json.decode(text, type=ReplicaSettings)
     log_handler = set_up_log(settings.log_level)
@@ -114,15 +116,17 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     def on_step(step: int) -> None:
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
             with engine.ours:
-                made = attachment.keeper.step_of_optimizers() if engine.has_loaded else None
+                made = attachment.checkpointer.step_of_optimizers() if engine.has_loaded else None
             reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1, reason="")
         counter.reached(step)
 
-    session.attachment = attachment = build(resume, vault, stored, reporter, on_step)
-    engine, log_handler.say = attachment.engine, attachment.effects.say
+    def on_failure(error: Exception) -> None:
+        end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
+
+    session.attachment = attachment = build(resume, vault, stored, reporter, on_step, on_failure=on_failure)
+    engine, log_handler.say = attachment.engine, attachment.suppressor.say
     if stored is None:  # else it does so already
         loads.watch(engine)
-    engine.on_failure = lambda error: end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
     replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
     loop_start = LoopStart(engine, program, rank, replicas.first_results)
     before = [loop_start.at_boundary]
@@ -130,7 +134,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         steps = LocalSteps(engine, replicas, settings.algorithm, settings.sync_every)
         before.append(steps.at_boundary)
         if settings.algorithm == "diloco":
-            attachment.keeper.states[STATE] = steps
+            attachment.checkpointer.states[STATE] = steps
     elif not is_new:
         before.append(Equality(engine, replicas, program).at_boundary)
     give(engine, replicas, *before)

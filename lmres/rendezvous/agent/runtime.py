@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.bootstrap import protect
+from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE
 from lmres.adapters.runtime.modules import pack, unpack
 from lmres.errors import ExitCode, LmresError, StoreError, StoreLost, StoreUnavailable
 from lmres.policy.schema import Policy
@@ -277,7 +277,7 @@ class Runtime:
             assert self._vault_plan is not None
             self._vault.begin(self._vault_plan)
             if plan.recovery_step or not hands_off:
-                env[protect.VARIABLE] = self._vault.settings(plan).encode()
+                env[CHECKPOINT_VARIABLE] = self._vault.settings(plan).encode()
         if not hands_off:
             env |= self._detectors.worker_env()
         elif not plan.recovery_step:  # otherwise the workers report it when they have restored their state

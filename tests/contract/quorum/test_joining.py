@@ -311,7 +311,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
     receiver = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
     receiver._has_state = True
     with pytest.raises(SystemExit):
-        assert receiver.is_over
+        assert not receiver.read_on()
     assert has_ended.is_set()
 
 

@@ -129,7 +129,7 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
 def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     """Else each would train for itself, or the others would wait for this one."""
     engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
-    engine.keeper = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
+    engine.checkpointer = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
     replicas: Any = SimpleNamespace()
     give(engine, replicas, averages.append)

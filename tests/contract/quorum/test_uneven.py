@@ -11,7 +11,7 @@ from lmres.quorum.transparent.ddp_join import JoinBlock
 
 
 def at_step_20(batches: int, start: int = 0) -> JoinBlock:
-    engine: Any = SimpleNamespace(keeper=SimpleNamespace(states={}), phase="setup", started_at=start)
+    engine: Any = SimpleNamespace(checkpointer=SimpleNamespace(states={}), phase="setup", started_at=start)
     replicas: Any = SimpleNamespace(trains_alone=False, local=None)
     block = JoinBlock(engine, replicas)
     for step in range(start, 20, batches):

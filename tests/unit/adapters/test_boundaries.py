@@ -11,7 +11,7 @@ def test_each_step_is_captured_once() -> None:
     boundaries = Boundaries()
     assert [boundaries.begin(step, MAKER) for step in (1, 2, 2, 3)] == [True, True, False, True]
     assert not boundaries.hopeless
-    assert boundaries.void() == []
+    assert boundaries.take_void() == []
 
 
 def test_boundaries_with_a_needed_graph_are_skipped() -> None:
@@ -20,7 +20,7 @@ def test_boundaries_with_a_needed_graph_are_skipped() -> None:
         born = boundaries.number
         captured.append(boundaries.begin(step, CRITIC))
         boundaries.used(born)
-        assert boundaries.void() == ([step] if captured[-1] else [])
+        assert boundaries.take_void() == ([step] if captured[-1] else [])
         assert boundaries.begin(step, MAKER), "the other boundary takes its place"
         boundaries.used(boundaries.number)
         assert not boundaries.hopeless
@@ -32,7 +32,7 @@ def test_a_graph_from_before_several_boundaries_voids_them_all() -> None:
     boundaries = Boundaries()
     assert [boundaries.begin(step, CRITIC) for step in (1, 2)] == [True, True]
     boundaries.used(0)
-    assert boundaries.void() == [1, 2]
+    assert boundaries.take_void() == [1, 2]
     assert boundaries.begin(2, MAKER)
 
 

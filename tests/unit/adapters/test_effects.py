@@ -14,9 +14,9 @@ HEAD = """
 import builtins, gc, io, json, logging, os, pathlib, pickle, shutil, sys, tempfile, threading, time
 import numpy as np, torch
 from types import SimpleNamespace
-from lmres.adapters.resume.writes.suppress import Effects
-engine = SimpleNamespace(on_return=[], on_arrival=[])
-effects = Effects(engine)
+from lmres.adapters.resume.writes.suppress import Suppressor
+engine = SimpleNamespace(hooks=SimpleNamespace(began=[], ended=[]))
+effects = Suppressor(engine)
 sys.excepthook = lambda *error: (effects.let_go(), sys.__excepthook__(*error))
 def patched():
     return builtins.open, io.open, os.replace, os.mkdir, shutil.rmtree, time.sleep, torch.save, tempfile.mkdtemp
@@ -259,7 +259,7 @@ def write_in_c(path):
     os.close(number)
 def rank(work):
     if (pid := os.fork()) == 0:
-        other = Effects(engine); other.hold_back(); work(other); os._exit(0)
+        other = Suppressor(engine); other.hold_back(); work(other); os._exit(0)
     return pid
 """
 

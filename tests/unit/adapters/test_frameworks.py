@@ -11,13 +11,15 @@ from types import ModuleType
 
 import pytest
 
-from lmres.adapters.frameworks import FRAMEWORKS, checkpoints, remarks, version_problem
+from lmres.adapters.frameworks import checkpoints
+from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.registry import remarks, version_problem
 from tests.messages import mentions
 
 ROOT = Path(__file__).parents[3]

@@ -70,7 +70,7 @@ def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
     problems: list[str] = []
     engine = ResumeEngine(resume_step=0, on_step=steps.append, on_problem=problems.append)
     touched: list[str] = []
-    engine.keeper = SimpleNamespace(  # type: ignore[assignment]
+    engine.checkpointer = SimpleNamespace(  # type: ignore[assignment]
         forget=lambda: None,
         begun=lambda: None,
         own_start=lambda: 0,
@@ -86,7 +86,7 @@ def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
     engine.before_step()
     engine.attempted(optimizer)
     graph.capture_end()
-    assert "CUDA graph" in problems[0] and engine.keeper is None
+    assert "CUDA graph" in problems[0] and engine.checkpointer is None
     graph.replay()
     graph.replay()
     assert steps == [1, 2, 3]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -12,6 +11,7 @@ import pytest
 import torch
 
 from lmres.adapters.capture.rng import get_rng, kept_rng, pack, set_rng, unpack
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.loaders import REAL_DELIVERIES, Loaders
 
 
@@ -43,10 +43,8 @@ def test_the_generators_are_restored_after_the_block() -> None:
 
 
 def loaders(*, returning: bool = False) -> Loaders:
-    engine: Any = SimpleNamespace(
-        on_arrival=[], on_restored=[], resume_step=5 if returning else 0, jump=False,
-        phase="skip" if returning else "live", started_at=0, iterators=0,
-    )  # fmt: skip
+    engine = ResumeEngine(resume_step=5 if returning else 0, on_step=print, on_problem=print)
+    engine.phase, engine.started_at = "skip" if returning else "live", 0
     return Loaders(engine)
 
 

@@ -6,9 +6,10 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
-from lmres.adapters import frameworks
 from lmres.adapters.frameworks import megatron
-from lmres.adapters.resume.engine import Phase, ResumeEngine
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.spi import registry
+from lmres.adapters.spi.engine import Phase
 
 
 def test_saves_are_held_back_until_the_program_is_back_at_its_step() -> None:
@@ -48,6 +49,6 @@ def test_a_sampler_that_begins_after_its_checkpoint_has_another_order() -> None:
         consumed_samples = 0
 
     loader: DataLoader[int] = DataLoader([1, 2, 3, 4], batch_sampler=Sampler([0, 1, 2, 3], 2, drop_last=True))
-    assert frameworks.order_problem(loader) == ""
+    assert registry.order_problem(loader) == ""
     Sampler.consumed_samples = 2
-    assert "consumed" in frameworks.order_problem(loader)
+    assert "consumed" in registry.order_problem(loader)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.journal import Replay, ResumeJournal
+from lmres.adapters.resume.journal import JournalReader, ResumeJournal
 
 
 def engine_at(step: int) -> ResumeEngine:
@@ -15,19 +15,19 @@ def engine_at(step: int) -> ResumeEngine:
 
 
 @pytest.mark.parametrize("last_mark", [2, 3])
-def test_the_step_of_the_arrival_has_one_mark(last_mark: int) -> None:
+def test_the_step_of_the_restore_has_one_mark(last_mark: int) -> None:
     """A checkpoint that the program saves at this step is recognised by its mark."""
     engine, journal = engine_at(3), ResumeJournal(bytearray(1 << 12))
     for step in range(last_mark + 1):
         journal.mark(step, 1000 + step, 0)
-    engine.replay, engine.journal = Replay(journal.memory, journal.length), journal
-    engine.keeper = SimpleNamespace(  # type: ignore[assignment]
+    engine.reader, engine.journal = JournalReader(journal.memory, journal.length), journal
+    engine.checkpointer = SimpleNamespace(  # type: ignore[assignment]
         put_loaders_back=lambda: None,
-        arrive=lambda step, arguments: None,
+        restore=lambda step, arguments: None,
         mark=lambda step, iterators: journal.mark(step, 1000 + step, iterators),
     )
-    engine._arrive(((), {}))
-    assert [mark.step for mark in Replay(journal.memory, journal.length).marks] == [0, 1, 2, 3]
+    engine._restore(((), {}))
+    assert [mark.step for mark in JournalReader(journal.memory, journal.length).marks] == [0, 1, 2, 3]
 
 
 def test_large_arrays_have_the_same_room_wherever_the_log_begins() -> None:
@@ -40,8 +40,8 @@ def test_large_arrays_have_the_same_room_wherever_the_log_begins() -> None:
         journal.mark(0, 99, 0)
         live, returning = engine_at(0), engine_at(0)
         live.journal = journal
-        returning.replay = Replay(journal.memory, journal.length)
-        returning.replay.go_to(returning.replay.marks[0])
+        returning.reader = JournalReader(journal.memory, journal.length)
+        returning.reader.go_to(returning.reader.marks[0])
         answers += [live.has_room(1 << 19), returning.has_room(1 << 19)]
     assert answers == [True] * 4
 
@@ -59,5 +59,5 @@ def test_a_log_is_continued_by_a_replica_that_has_read_longer_values() -> None:
         have = own.start_of(3, 0)
         rest = other.memory[other.start_of(3, have) : other.length]
         joined = own.memory[:have] + rest
-        assert [mark.step for mark in Replay(joined, len(joined)).marks] == [0, 1, 2, 3, 4, 5]
+        assert [mark.step for mark in JournalReader(joined, len(joined)).marks] == [0, 1, 2, 3, 4, 5]
     assert short.start_of(6, short.length) == short.length, "this step has no mark yet"

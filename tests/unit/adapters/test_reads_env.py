@@ -29,6 +29,7 @@ import os, subprocess, sys
 from types import SimpleNamespace
 from lmres.adapters.resume import reads_env
 engine = SimpleNamespace(phase={phase!r}, jump=False)
+engine.expect_jump = lambda is_guess: setattr(engine, "jump", is_guess)
 reads_env.watch(engine)
 code = '''
 NAME = "LMRES_RESUME_STEP"

@@ -9,7 +9,7 @@ from lmres.adapters.resume.engine import ResumeEngine
 
 def test_a_part_that_the_program_also_calls_separately_is_no_further_root() -> None:
     engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=print)
-    engine.keeper = SimpleNamespace(  # type: ignore[assignment]
+    engine.checkpointer = SimpleNamespace(  # type: ignore[assignment]
         begun=lambda: None, own_start=lambda: 0, forget=lambda: None
     )
     model, other = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), nn.Linear(2, 2)

@@ -28,8 +28,8 @@ class Inner:
 
 
 def attachment() -> Any:
-    keeper = SimpleNamespace(states={}, capture_next=False)
-    return SimpleNamespace(keeper=keeper, engine=SimpleNamespace(keeper=keeper))
+    checkpointer = SimpleNamespace(states={}, capture_next=False)
+    return SimpleNamespace(checkpointer=checkpointer, engine=SimpleNamespace(checkpointer=checkpointer))
 
 
 def of(inner: Inner) -> Session:
@@ -61,11 +61,11 @@ def test_without_the_variables_step_and_generation_are_zero(monkeypatch: pytest.
     assert (of(Inner()).resume_step, of(Inner()).generation) == (0, 0)
 
 
-def test_protected_while_the_engine_has_a_keeper() -> None:
+def test_protected_while_the_engine_has_a_checkpointer() -> None:
     made = attachment()
     found = of(Inner(made))
     assert found.protected
-    made.engine.keeper = None
+    made.engine.checkpointer = None
     assert not found.protected
 
 
@@ -83,7 +83,7 @@ def test_added_states() -> None:
     found.add_state("tensor", tensor)
     found.add_state("model", model)
     found.add_state("tensor", tensor)
-    assert made.keeper.states == {"tensor": tensor, "model": model}
+    assert made.checkpointer.states == {"tensor": tensor, "model": model}
     with pytest.raises(ValueError, match="another object"):
         found.add_state("tensor", torch.zeros(2))
 
@@ -96,7 +96,7 @@ def test_without_protection_adding_and_capturing_do_nothing() -> None:
 def test_checkpoint_asks_for_the_next_boundary() -> None:
     made = attachment()
     of(Inner(made)).checkpoint()
-    assert made.keeper.capture_next
+    assert made.checkpointer.capture_next
 
 
 def test_progress_is_marked() -> None:

@@ -14,7 +14,7 @@ class Model:
 def test_forwards_without_a_step_end_the_protection_with_a_reason() -> None:
     problems: list[str] = []
     engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=problems.append)
-    engine.keeper = SimpleNamespace(  # type: ignore[assignment]
+    engine.checkpointer = SimpleNamespace(  # type: ignore[assignment]
         begun=lambda: None, own_start=lambda: 0, forget=lambda: None
     )
     model = Model()
@@ -23,4 +23,4 @@ def test_forwards_without_a_step_end_the_protection_with_a_reason() -> None:
     assert problems == []
     engine.forward(model, ((), {}))
     assert mentions(problems[0], "without", "torch.optim")
-    assert engine.keeper is None
+    assert engine.checkpointer is None

@@ -32,7 +32,7 @@ def captured(name, folder):
 
 def replay(name, folder):
     log = kit.newest(kit.unpack(name, folder / name) / "durable").with_suffix(".log").read_bytes()
-    return journal.Replay(log, len(log))
+    return journal.JournalReader(log, len(log))
 
 
 @pytest.mark.parametrize("name", kit.NAMES)
@@ -94,9 +94,9 @@ def test_a_closure_is_called_once_if_the_log_does_not_tell():
     engine, calls = ResumeEngine(resume_step=5, on_step=print, on_problem=print), []
     engine.phase, engine.skipping, engine.logging = "skip", True, True
     log = struct.pack("<cQQI", b"S", 1, 0, 0) + struct.pack("<cHd", b"f", 9, 0.5)
-    engine.replay = journal.Replay(log, len(log))
-    engine.replay.go_to(engine.replay.marks[0])
-    _Closure(engine, None, lambda: calls.append(engine.replay.scalar(9))).end()
+    engine.reader = journal.JournalReader(log, len(log))
+    engine.reader.go_to(engine.reader.marks[0])
+    _Closure(engine, None, lambda: calls.append(engine.reader.scalar(9))).end()
     assert calls == [0.5]
 
 

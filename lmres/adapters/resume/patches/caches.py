@@ -11,11 +11,11 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.variables.frames import is_program
+from lmres.adapters.spi.engine import Position
 
 
-def install(engine: ResumeEngine) -> None:
+def install(engine: Position) -> None:
     before: dict[int, int] = {}
 
     def switch(skips: bool) -> None:
@@ -26,7 +26,7 @@ def install(engine: ResumeEngine) -> None:
             elif misses > before.get(id(cached), 0):
                 cached.cache_clear()
 
-    engine.on_skipping.append(switch)
+    engine.hooks.skipping.append(switch)
 
 
 def _caches() -> Iterator[Any]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pickle
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ErrorEngine
 from lmres.adapters.resume.journal import JournalError
 from lmres.adapters.runtime.untraced import untraced
 
@@ -19,7 +19,7 @@ MAX_BYTES = 1 << 16
 class CaughtErrors:
     """Logs errors in a live program, and raises them during fast-forward."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: ErrorEngine) -> None:
         self._engine = engine
         self._attempts = self._calls = 0
 
@@ -29,8 +29,8 @@ class CaughtErrors:
         if self._attempts != engine.attempts:
             self._attempts, self._calls = engine.attempts, 0
         self._calls += 1
-        if engine.replay is not None and engine.is_returning:
-            packed = engine.replay.error(self._calls)
+        if engine.reader is not None and engine.is_returning:
+            packed = engine.reader.error(self._calls)
             if packed is not None:
                 raise pickle.loads(packed)
 

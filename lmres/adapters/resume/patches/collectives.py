@@ -22,7 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import LogEngine
 from lmres.adapters.resume.patches import objects
 
 _KEY = "BackendSelect"
@@ -30,7 +30,7 @@ _KEY = "BackendSelect"
 _alone = ContextVar("alone", default=False)
 
 
-def install(engine: ResumeEngine) -> None:
+def install(engine: LogEngine) -> None:
     if dist.is_available():
         objects.install(engine, Silence(engine).covers)
 
@@ -58,13 +58,13 @@ def fill(target: Any, source: Any) -> None:
 class Silence:
     """Replaces the collectives while steps are skipped."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: LogEngine) -> None:
         self._engine = engine
         self._undo = contextlib.ExitStack()
         self._since = 0
         self._work: Any = None
         """The newest work. C++ does not keep its Python object alive until the caller has it."""
-        engine.on_skipping.append(self._switch)
+        engine.hooks.skipping.append(self._switch)
 
     def covers(self, name: str) -> bool:
         """Return whether the program's call of this name is suppressed now.

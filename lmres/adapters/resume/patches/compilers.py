@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.variables.frames import is_program
+from lmres.adapters.spi.engine import Position
 
 _WRITERS = (
     "torch._inductor",
@@ -31,7 +31,7 @@ _HOMES = ("~/.cache", "~/.triton", "~/.nv")
 _NAMED = ("HF_HOME", "TORCH_HOME", "TORCH_EXTENSIONS_DIR", "MPLCONFIGDIR")
 
 
-def install(engine: ResumeEngine) -> None:
+def install(engine: Position) -> None:
     """Run compiled functions uncompiled while steps are skipped. They contain the functions that replace forwards and
     steps, and the shapes of replaced tensors must not be compiled."""
     stances: list[Any] = []
@@ -42,7 +42,7 @@ def install(engine: ResumeEngine) -> None:
         while stances and not skipping:
             stances.pop().__exit__(None, None, None)
 
-    engine.on_skipping.append(switch)
+    engine.hooks.skipping.append(switch)
 
 
 def writes_cache() -> bool:

@@ -9,29 +9,30 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ComputeEngine
 from lmres.adapters.resume.patches import uses
 from lmres.adapters.resume.patches.caught import CaughtErrors
 from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
+from lmres.adapters.resume.patches.steps import InnerStep
 from lmres.adapters.resume.patches.wrap import layer, shield, stand_in
 from lmres.adapters.runtime.import_watch import when_imported
 
 
-def install(engine: ResumeEngine) -> Forwards:
+def install(engine: ComputeEngine, inner_step: InnerStep) -> ForwardPatch:
     errors = CaughtErrors(engine)
-    _backwards(engine, errors)
+    _backwards(engine, errors, inner_step)
     _clipping(engine)
-    return Forwards(engine, errors)
+    return ForwardPatch(engine, errors)
 
 
 # -- forwards ----------------------------------------------------------------------------------------------------------
 
 
-class Forwards:
+class ForwardPatch:
     """Patches the forwards of the modules that the program calls, not of the modules inside them."""
 
-    def __init__(self, engine: ResumeEngine, errors: CaughtErrors) -> None:
+    def __init__(self, engine: ComputeEngine, errors: CaughtErrors) -> None:
         base = torch.nn.Module
         original = base.__call__
         outputs = self._outputs = FakeOutputs(engine, original)
@@ -98,7 +99,7 @@ def _is_trained(parameter: Any) -> bool:
 # -- backwards ---------------------------------------------------------------------------------------------------------
 
 
-def _backwards(engine: ResumeEngine, errors: CaughtErrors) -> None:
+def _backwards(engine: ComputeEngine, errors: CaughtErrors, inner_step: InnerStep) -> None:
     """Patch the functions that run a backward.
 
     Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without optimizers
@@ -120,7 +121,7 @@ def _backwards(engine: ResumeEngine, errors: CaughtErrors) -> None:
             else:
                 if site in inner:
                     engine.before_step()
-                engine.stepped_inside = None
+                inner_step.optimizer = None
                 try:
                     with engine.ours:
                         result = original(*args, **kwargs)
@@ -130,7 +131,7 @@ def _backwards(engine: ResumeEngine, errors: CaughtErrors) -> None:
                 if engine.phase == "real" and not is_look:
                     with engine.ours:
                         gradients.learn()
-                stepped = engine.stepped_inside
+                stepped = inner_step.optimizer
                 if stepped is not None:
                     inner[site] = stepped
             if stepped is not None or not (engine.optimizers or kwargs.get("create_graph")):
@@ -156,7 +157,7 @@ def _nothing(*args: Any, **kwargs: Any) -> None:
 # -- clipping ----------------------------------------------------------------------------------------------------------
 
 
-def _clipping(engine: ResumeEngine) -> None:
+def _clipping(engine: ComputeEngine) -> None:
     def zero(parameters: Any, *args: Any, **kwargs: Any) -> Any:
         """Return a zero norm like the real one, which is replicated if the parameters are sharded."""
         first = parameters if torch.is_tensor(parameters) else next(iter(parameters), None)

@@ -23,12 +23,12 @@ import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.rng import kept_rng
-from lmres.adapters.frameworks import managed
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ComputeEngine
 from lmres.adapters.resume.patches.collectives import alone, fill
 from lmres.adapters.resume.sizes import Sizes, guess, predict
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.registry import managed
 
 SMALL_BYTES = 1 << 16
 NEAR_STEPS = 3
@@ -46,13 +46,13 @@ Build = Callable[[Iterator[Any]], Any]
 class FakeOutputs:
     """Answers the forwards of modules. ``call`` runs a real one."""
 
-    def __init__(self, engine: ResumeEngine, call: Any) -> None:
+    def __init__(self, engine: ComputeEngine, call: Any) -> None:
         self._engine = engine
         self._call = call
         self._known: weakref.WeakKeyDictionary[Any, dict[Any, _Output]] = weakref.WeakKeyDictionary()
         self._managed: weakref.WeakKeyDictionary[Any, list[tuple[Framework, weakref.ref[Any]]]]
         self._managed = weakref.WeakKeyDictionary()
-        engine.on_arrival += [self._known.clear, self._managed.clear]
+        engine.hooks.ended.extend([self._known.clear, self._managed.clear])
 
     def learn(self, module: Any, args: Any, kwargs: Any, output: Any) -> None:
         self._keep(module, *_describe(module, args, kwargs), _Output(output, needs_graph=False))
@@ -132,7 +132,7 @@ class _Output:
             self.predicted[inputs] = sizes
         return sizes
 
-    def new(self, engine: ResumeEngine, sizes: Sizes, *, is_near: bool) -> Any:
+    def new(self, engine: ComputeEngine, sizes: Sizes, *, is_near: bool) -> Any:
         rest, made = iter(sizes), []
         for maker, dimensions in zip(self._makers, self.dimensions, strict=True):
             shape = tuple(itertools.islice(rest, dimensions))
@@ -189,7 +189,7 @@ class _Tensor:
 
 class _Stale(torch.autograd.Function):  # type: ignore[misc]
     @staticmethod
-    def forward(context: Any, _: Any, engine: ResumeEngine, held: list[Any]) -> Any:
+    def forward(context: Any, _: Any, engine: ComputeEngine, held: list[Any]) -> Any:
         context.engine = engine
         return held[0]  # as an argument it would become a view, which must not be changed
 
@@ -199,7 +199,7 @@ class _Stale(torch.autograd.Function):  # type: ignore[misc]
         return None, None, None
 
 
-def with_stale_graph(engine: ResumeEngine, tensor: Any) -> Any:
+def with_stale_graph(engine: ComputeEngine, tensor: Any) -> Any:
     """Give this tensor a graph and return it. The engine fails if a backward reaches it after fast-forward."""
     return _Stale.apply(torch.zeros((), requires_grad=True), engine, [tensor])
 

@@ -11,19 +11,19 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ComputeEngine
 
 
 class Gradients:
     """Replaces ``torch.Tensor.grad`` while steps are skipped."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: ComputeEngine) -> None:
         self._engine = engine
         self._owners = [(kind, kind.zero_grad) for kind in (torch.optim.Optimizer, torch.nn.Module)]
         self._with: set[int] = set()
         self._without: set[int] = set()
         self._shown: list[Any] = []
-        engine.on_skipping.append(self._switch)
+        engine.hooks.skipping.append(self._switch)
 
     def learn(self) -> None:
         """Note after a real backward which parameters have a gradient."""

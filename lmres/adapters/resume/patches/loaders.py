@@ -29,11 +29,11 @@ from typing import Any
 import torch
 from torch.utils import _pytree as pytree
 
-from lmres.adapters import frameworks
 from lmres.adapters.capture.rng import Noted, is_generator, kept_rng, set_rng, unpack
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import LoaderEngine
 from lmres.adapters.resume.registry import WeakRegistry
+from lmres.adapters.spi.registry import order_problem
 
 REAL_DELIVERIES = 4
 KEPT_ITERATORS = 64
@@ -100,7 +100,7 @@ class Loaders:
     """Keeps the notes about all iterators, by number in the order of creation. ``live`` are those of this process.
     ``wanted`` are those that were captured, to be reached by fast-forward."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: LoaderEngine) -> None:
         self.live: dict[int, LiveIterator] = {}
         self.wanted: dict[int, dict[str, Any]] = {}
         self._engine = engine
@@ -108,8 +108,8 @@ class Loaders:
         self._batches: dict[Any, Any] = {}
         self.keeping = False
         """``itertools.cycle`` stores the batches of the next iterator."""
-        engine.on_arrival.append(self._batches.clear)
-        engine.on_restored.append(self.forget_batches)
+        engine.hooks.ended.append(self._batches.clear)
+        engine.hooks.restored.append(self.forget_batches)
 
     @property
     def returning(self) -> bool:
@@ -122,9 +122,7 @@ class Loaders:
 
     def made(self, loader: Any) -> tuple[int, dict[str, Any] | None]:
         """Return the number of a new iterator, and its captured notes if there are any."""
-        engine = self._engine
-        engine.iterators += 1
-        number = engine.iterators
+        number = self._engine.count_iterator()
         known = self.wanted.get(number) if self.returning and self.exact else None
         if known is not None:
             set_rng(known["rng_made"])
@@ -318,7 +316,7 @@ def _why_not_again(live: LiveIterator, iterator: Any, known: dict[str, Any]) -> 
     batches, generators = known["batches"], _generators(loader)
     if len(generators) != len(known["generators"]) or not all(map(_is_of_torch, generators)):
         return "it has a random generator of its own"
-    if problem := frameworks.order_problem(loader):
+    if problem := order_problem(loader):
         return problem
     if batches and live.batches != batches:  # it may contain only those after the checkpoint
         return f"it has {live.batches} batches, but had {batches}"
@@ -338,7 +336,7 @@ def _copy_if_small(tensor: Any) -> Any:
 class SkippedIterator:
     """Replaces an iterator with loader workers that will be gone before fast-forward ends."""
 
-    def __init__(self, loaders: Loaders, engine: ResumeEngine, loader: Any, make: Any, number: int) -> None:
+    def __init__(self, loaders: Loaders, engine: LoaderEngine, loader: Any, make: Any, number: int) -> None:
         self._loaders = loaders
         self._engine = engine
         self._loader = loader
@@ -358,7 +356,8 @@ class SkippedIterator:
         return len(self._loader)
 
     def __next__(self) -> Any:
-        if self._real is None and (self._engine.fetches or not self._engine.skipping):
+        reader = self._engine.reader
+        if self._real is None and (not self._engine.skipping or (reader is not None and reader.needs_batches)):
             self._begin()
         if self._real is not None:
             return next(self._real)
@@ -375,7 +374,7 @@ class SkippedIterator:
                 next(self._real)
 
 
-def install(engine: ResumeEngine) -> Loaders:
+def install(engine: LoaderEngine) -> Loaders:
     from torch.utils.data import dataloader
 
     loaders = Loaders(engine)
@@ -425,7 +424,7 @@ def install(engine: ResumeEngine) -> Loaders:
             rng = loaders.rng_of_delivery(known, live.delivered + 1 if live is not None else 0)
             if rng is not None:
                 set_rng(rng)
-            elif engine.skipping and not engine.fetches:
+            elif engine.skipping and (engine.reader is None or not engine.reader.needs_batches):
                 with engine.ours:
                     indices = self._next_index()
                 self._num_yielded += 1
@@ -450,7 +449,7 @@ def install(engine: ResumeEngine) -> Loaders:
     return loaders
 
 
-def _sync_generators(engine: ResumeEngine, *, always: bool = False) -> bytes | None:
+def _sync_generators(engine: LoaderEngine, *, always: bool = False) -> bytes | None:
     """Restore the generators that were noted here before the restart. When live, return their states, to be noted."""
     noted = engine.logged_generators()
     if noted is not None:
@@ -462,7 +461,7 @@ def _sync_generators(engine: ResumeEngine, *, always: bool = False) -> bytes | N
     return now
 
 
-def _stored_delivery(engine: ResumeEngine, deliver: Any, iterator: Any) -> Any:
+def _stored_delivery(engine: LoaderEngine, deliver: Any, iterator: Any) -> Any:
     """Deliver a real batch. The generator states are noted only if fetching draws from them."""
     before = _sync_generators(engine)
     with engine.ours:

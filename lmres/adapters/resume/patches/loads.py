@@ -6,7 +6,7 @@ import functools
 import sys
 from typing import Any
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import SetupEngine
 
 _LOADS = {
     "torch": ("load",),
@@ -15,8 +15,8 @@ _LOADS = {
 }
 
 
-def watch(engine: ResumeEngine) -> None:
-    """Set ``engine.has_loaded`` when the program loads a file during its set-up. Libraries that are imported later are
+def watch(engine: SetupEngine) -> None:
+    """Tell the engine when the program loads a file during its set-up. Libraries that are imported later are
     not watched, but nearly all of them call ``torch.load``."""
     for name, functions in _LOADS.items():
         module = sys.modules.get(name)
@@ -24,7 +24,7 @@ def watch(engine: ResumeEngine) -> None:
             _watch(engine, module, function)
 
 
-def _watch(engine: ResumeEngine, module: Any, name: str) -> None:
+def _watch(engine: SetupEngine, module: Any, name: str) -> None:
     original = getattr(module, name, None)
     if original is None:
         return
@@ -32,7 +32,7 @@ def _watch(engine: ResumeEngine, module: Any, name: str) -> None:
     @functools.wraps(original)
     def load(*args: Any, **kwargs: Any) -> Any:
         if engine.phase == "setup":
-            engine.has_loaded = True
+            engine.note_load()
         return original(*args, **kwargs)
 
     setattr(module, name, load)

@@ -21,7 +21,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import LogEngine
 from lmres.adapters.resume.journal import ARRAYS_AT_ONCE, MAX_VALUE_BYTES
 from lmres.adapters.resume.patches.wrap import layer, shielded
 
@@ -40,7 +40,7 @@ _INCOMPLETE = 1 << 32
 """Counts a rank whose log lacks results; more than there are ranks."""
 
 
-def install(engine: ResumeEngine, is_suppressed: Callable[[str], bool]) -> None:
+def install(engine: LogEngine, is_suppressed: Callable[[str], bool]) -> None:
     """``is_suppressed`` says whether the collective of this name would be suppressed now if it were one on tensors."""
     logs = _Logs(engine)
     engine.learned[_COMPLETE] = not engine.resume_step  # a restored state brings its own
@@ -82,18 +82,18 @@ def install(engine: ResumeEngine, is_suppressed: Callable[[str], bool]) -> None:
 class _Logs:
     """Knows which results the logs have."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: LogEngine) -> None:
         self._engine = engine
         self._store: Any = None
-        engine.on_return.append(self._tell)
+        engine.hooks.began.append(self._tell)
 
     def have(self, name: str) -> bool:
         """Return whether the result of this collective is written to the log now, or may be found there."""
         engine = self._engine
         if not engine.logging or engine.is_followed:
             return engine.logging and name in SAME_EVERYWHERE
-        if engine.replay is not None and engine.is_returning:
-            return not engine.replay.is_in_order
+        if engine.reader is not None and engine.is_returning:
+            return not engine.reader.is_in_order
         return bool(engine.learned.get(_COMPLETE))
 
     def entry(self, values: list[Any]) -> bytes | None:

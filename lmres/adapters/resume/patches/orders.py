@@ -14,21 +14,22 @@ import torch
 from torch.compiler import is_compiling
 
 from lmres.adapters.capture.rng import Noted, set_rng, unpack
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.findings import Findings
+from lmres.adapters.resume.interfaces import LogEngine
 from lmres.adapters.resume.patches.wrap import layer
 
 STATES_BYTES = 12 << 10
 """A little more than the packed states."""
 
 
-def install(engine: ResumeEngine) -> None:
+def install(engine: LogEngine, findings: Findings) -> None:
     original = torch.randperm
     unlogged: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
     """Permutations of steps that the first release has logged. It did not log the generators."""
 
     def check() -> None:
         if any(not order._version for order in unlogged.values()):  # the restore has not written into it
-            engine.differences.append("the data order may differ: the state of an older lmres lacks a torch.randperm")
+            findings.differences.append("the data order may differ: the state of an older lmres lacks a torch.randperm")
 
     def randperm(*args: Any, **kwargs: Any) -> Any:
         if is_compiling() or not engine.logging or not engine.outside() or kwargs.get("generator") is not None:
@@ -40,9 +41,9 @@ def install(engine: ResumeEngine) -> None:
             else:
                 engine.log_generators(Noted().packed())
         order = original(*args, **kwargs)
-        if engine.skipping and engine.replay is not None and engine.replay.lacks_arrays and not order.is_inference():
+        if engine.skipping and engine.reader is not None and engine.reader.lacks_arrays and not order.is_inference():
             unlogged[id(order)] = order
         return order
 
-    engine.on_restored.append(check)
+    engine.hooks.restored.append(check)
     torch.randperm = layer(original, randperm)

@@ -1,4 +1,4 @@
-"""Log and replay the plain values that the program reads from tensors."""
+"""Log the plain values that the program reads from tensors, and answer from the log during fast-forward."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import LogEngine
 from lmres.adapters.resume.patches.wrap import layer, reads, shield
 from lmres.adapters.resume.variables.bytecode import site_of
 
@@ -22,11 +22,11 @@ MAX_LIST = 4096
 MAX_ARRAY = 64
 
 
-def install(engine: ResumeEngine) -> None:
+def install(engine: LogEngine) -> None:
     for name in METHODS:
         reads(engine, torch.Tensor, name)
     for name in VALUES:
-        reads(engine, torch.Tensor, name, on_replay=_write_back)
+        reads(engine, torch.Tensor, name, on_answer=_write_back)
     for name in FUNCTIONS:
         reads(engine, torch, name)
     reads(engine, torch.amp.GradScaler, "get_scale")
@@ -48,7 +48,7 @@ def owns_memory(tensor: Any) -> bool:
     return bool(tensor.untyped_storage().nbytes() == tensor.numel() * tensor.element_size())
 
 
-def _lists(engine: ResumeEngine) -> None:
+def _lists(engine: LogEngine) -> None:
     """Log ``tolist()`` only for tensors of at most ``MAX_LIST`` elements, since larger ones are data."""
     original = torch.Tensor.tolist
 
@@ -62,7 +62,7 @@ def _lists(engine: ResumeEngine) -> None:
     torch.Tensor.tolist = layer(original, tolist)
 
 
-def _arrays(engine: ResumeEngine) -> None:
+def _arrays(engine: LogEngine) -> None:
     """Log ``numpy()`` of small arrays. During fast-forward the logged values are written into the array, or into a copy
     if its memory may belong to a data set."""
     original = torch.Tensor.numpy

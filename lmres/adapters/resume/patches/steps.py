@@ -16,35 +16,41 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import OptimizerEngine
 from lmres.adapters.resume.patches.wrap import is_layer, layer, stand_in
 from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.resume.tuning import settings_of
 from lmres.adapters.resume.variables.frames import is_program
 
 
-def install(engine: ResumeEngine) -> None:
-    _optimizers(engine)
+class InnerStep:
+    """``optimizer``: the last one that stepped inside a call of torch, such as a backward with hooks."""
+
+    optimizer: Any = None
+
+
+def install(engine: OptimizerEngine, inner: InnerStep) -> None:
+    _optimizers(engine, inner)
     _scalers(engine)
     for kind in (torch.optim.lr_scheduler.LRScheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
         _register(engine, kind, engine.schedulers)
 
 
-def _register(engine: ResumeEngine, kind: Any, living: WeakRegistry) -> None:
+def _register(engine: OptimizerEngine, kind: Any, registry: WeakRegistry) -> None:
     """Add each new object of this class to the engine's ones."""
     make = kind.__init__
 
     @functools.wraps(make)
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         make(self, *args, **kwargs)
-        number = living.use(self, engine.steps)
-        if engine.phase == "setup" and living is not engine.scalers:
-            engine.built[living, number] = settings_of(self)
+        number = registry.use(self, engine.steps)
+        if engine.phase == "setup" and registry is not engine.scalers:
+            registry.built[number] = settings_of(self)
 
     kind.__init__ = __init__
 
 
-def _optimizers(engine: ResumeEngine) -> None:
+def _optimizers(engine: OptimizerEngine, inner: InnerStep) -> None:
     """Patch torch's own optimizers now, so that every wrapper of the program calls the patch. Other classes are patched
     when their first object is created."""
     base = torch.optim.Optimizer
@@ -53,23 +59,23 @@ def _optimizers(engine: ResumeEngine) -> None:
     @functools.wraps(make)
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         for kind in type(self).__mro__:
-            _wrap_step(engine, kind, base)
+            _wrap_step(engine, inner, kind, base)
         make(self, *args, **kwargs)
 
     base.__init__ = __init__
     _register(engine, base, engine.optimizers)
     for kind in vars(torch.optim).values():
         if isinstance(kind, type) and issubclass(kind, base):
-            _wrap_step(engine, kind, base)
+            _wrap_step(engine, inner, kind, base)
 
 
-def _wrap_step(engine: ResumeEngine, kind: Any, base: Any) -> None:
+def _wrap_step(engine: OptimizerEngine, inner: InnerStep, kind: Any, base: Any) -> None:
     step = kind.__dict__.get("step")
     if step is None or kind is base or (_holds_layer(step) and not _is_own(step)):
         return
     if getattr(step, "hooked", False):  # torch has wrapped it for hooks, and will do so again for the next object
         step = step.__wrapped__
-    kind.step = layer(step, (_outer_step if _calls_another_step(step) else _step)(engine, step))
+    kind.step = layer(step, _outer_step(engine, step) if _calls_another_step(step) else _step(engine, inner, step))
 
 
 def _holds_layer(function: Any) -> bool:
@@ -105,7 +111,7 @@ def _names(code: CodeType) -> set[str]:
     return set(code.co_names).union(*map(_names, inner))
 
 
-def _outer_step(engine: ResumeEngine, original: Any) -> Any:
+def _outer_step(engine: OptimizerEngine, original: Any) -> Any:
     """Patch a step that usually calls another one. If it does not, it is still counted."""
     main = threading.get_ident()
 
@@ -122,14 +128,14 @@ def _outer_step(engine: ResumeEngine, original: Any) -> Any:
     return step
 
 
-def _step(engine: ResumeEngine, original: Any) -> Any:
+def _step(engine: OptimizerEngine, inner: InnerStep, original: Any) -> Any:
     main = threading.get_ident()
 
     def step(self: Any, *args: Any, **kwargs: Any) -> Any:
         if is_compiling():
             return original(self, *args, **kwargs)
         if engine.inside or threading.get_ident() != main:
-            engine.stepped_inside = self
+            inner.optimizer = self
             return original(self, *args, **kwargs)
         closure = kwargs.get("closure", args[0] if args and callable(args[0]) else None)
         run = _skipped_step if engine.skipping else _real_step
@@ -144,7 +150,7 @@ class _Closure:
     """Wraps the program's closure, which computes the loss and whose forward may be a boundary. Some optimizers call it
     several times, depending on the loss. Each call is logged, so that fast-forward makes the same number of calls."""
 
-    def __init__(self, engine: ResumeEngine, optimizer: Any, closure: Any) -> None:
+    def __init__(self, engine: OptimizerEngine, optimizer: Any, closure: Any) -> None:
         self._engine, self._optimizer = engine, optimizer
         self.given = closure
         self.begun: list[Any] = []
@@ -176,7 +182,9 @@ class _Closure:
         return not self._is_over
 
 
-def _real_step(engine: ResumeEngine, original: Any, optimizer: Any, closure: _Closure, args: Any, kwargs: Any) -> Any:
+def _real_step(
+    engine: OptimizerEngine, original: Any, optimizer: Any, closure: _Closure, args: Any, kwargs: Any
+) -> Any:
     if closure.given is None:
         engine.before_step(optimizer)
         with engine.ours:
@@ -192,7 +200,7 @@ def _real_step(engine: ResumeEngine, original: Any, optimizer: Any, closure: _Cl
 
 
 def _skipped_step(
-    engine: ResumeEngine, original: Any, optimizer: Any, closure: _Closure, args: Any, kwargs: Any
+    engine: OptimizerEngine, original: Any, optimizer: Any, closure: _Closure, args: Any, kwargs: Any
 ) -> Any:
     result = closure.end()
     if engine.phase == "live":  # fast-forward ended inside the closure, so this step is real
@@ -201,7 +209,7 @@ def _skipped_step(
     return result
 
 
-def _scalers(engine: ResumeEngine) -> None:
+def _scalers(engine: OptimizerEngine) -> None:
     """Patch gradient scalers, which skip the optimizer step after an infinity. Whether the step ran is logged, since
     the program may have wrapped it."""
     kind = torch.amp.GradScaler

@@ -12,38 +12,21 @@ from typing import Any
 import torch
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.frameworks import managed
-from lmres.adapters.resume.boundaries import Boundaries
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ComputeEngine
+from lmres.adapters.spi.registry import managed
 
 
-class _Use:
-    """A hook on the outputs of one forward, called when a backward uses them. It may run in another thread."""
-
-    __slots__ = ("_born", "_boundaries", "is_over")
-
-    def __init__(self, boundaries: Boundaries) -> None:
-        self._boundaries = boundaries
-        self._born = boundaries.number
-        self.is_over = False
-
-    def __call__(self, gradient: Any) -> None:
-        self.is_over = True
-        self._boundaries.used(self._born)
-
-
-def note(engine: ResumeEngine, module: Any, output: Any) -> None:
+def note(engine: ComputeEngine, module: Any, output: Any) -> None:
     """Watch the outputs of a real training forward of the program."""
     is_returning = engine.phase == "real"
     if not is_returning and len(engine.optimizers) == 1:
         return  # with one optimizer no graph is used after the step
     outputs = [tensor for tensor in _tensors(output) if tensor.grad_fn is not None]
     if outputs:
-        use = _Use(engine.boundaries)
+        waits = is_returning and any(framework.needs_backward(part) for framework, part in managed(module))
+        use = engine.watch_forward(needs_backward=waits)
         for tensor in outputs:
             tensor.register_hook(use)
-        if is_returning and any(framework.needs_backward(part) for framework, part in managed(module)):
-            engine.waiting_for_backward.append(use)
 
 
 def _tensors(output: Any) -> Iterator[Any]:

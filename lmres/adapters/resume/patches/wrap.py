@@ -10,9 +10,9 @@ from typing import Any
 
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.variables.bytecode import site_of
 from lmres.adapters.runtime.untraced import untraced
+from lmres.adapters.spi.engine import Position, Reads
 
 
 def layer(original: Any, call: Any) -> Any:
@@ -35,9 +35,7 @@ def _replace(owner: Any, name: str, make: Callable[[Any], Any], *, must_exist: b
         setattr(owner, name, layer(original, make(original)))
 
 
-def stand_in(
-    engine: ResumeEngine, owner: Any, name: str, fake: Callable[..., Any], *, must_exist: bool = False
-) -> None:
+def stand_in(engine: Position, owner: Any, name: str, fake: Callable[..., Any], *, must_exist: bool = False) -> None:
     """Replace a function by ``fake`` during fast-forward. Reads inside the real one are not logged."""
     main = threading.get_ident()
 
@@ -55,12 +53,12 @@ def stand_in(
     _replace(owner, name, make, must_exist=must_exist)
 
 
-def shield(engine: ResumeEngine, owner: Any, name: str, *, must_exist: bool = False) -> None:
+def shield(engine: Position, owner: Any, name: str, *, must_exist: bool = False) -> None:
     """Always run the real function, but do not log its reads."""
     _replace(owner, name, functools.partial(shielded, engine), must_exist=must_exist)
 
 
-def shielded(engine: ResumeEngine, original: Any) -> Any:
+def shielded(engine: Position, original: Any) -> Any:
     def call(*args: Any, **kwargs: Any) -> Any:
         if is_compiling():
             return original(*args, **kwargs)
@@ -70,9 +68,9 @@ def shielded(engine: ResumeEngine, original: Any) -> Any:
     return call
 
 
-def reads(engine: ResumeEngine, owner: Any, name: str, *, on_replay: Callable[[Any, Any], None] | None = None) -> None:
-    """Log the results of a function that returns plain values of tensors, and replay them during fast-forward.
-    ``on_replay`` then gets the tensor and the value."""
+def reads(engine: Reads, owner: Any, name: str, *, on_answer: Callable[[Any, Any], None] | None = None) -> None:
+    """Log the results of a function that returns plain values of tensors, and answer from the log during
+    fast-forward. ``on_answer`` then gets the tensor and the value."""
     main = threading.get_ident()
 
     def make(original: Any) -> Any:
@@ -82,8 +80,8 @@ def reads(engine: ResumeEngine, owner: Any, name: str, *, on_replay: Callable[[A
             if type(args[0]).__name__ == "FakeTensor":  # a compiler reads it, not the program
                 return original(*args, **kwargs)
             value = engine.read(original, args, site_of(sys._getframe(1)))
-            if on_replay is not None and engine.skipping:
-                on_replay(args[0], value)
+            if on_answer is not None and engine.skipping:
+                on_answer(args[0], value)
             return value
 
         return call

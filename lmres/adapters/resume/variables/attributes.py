@@ -70,7 +70,7 @@ def put_back(
     for path, (owner, name) in owners.items():
         if _below(wanted, path):
             value = owner[name] if isinstance(owner, Variables) else getattr(owner, name)
-            with contextlib.suppress(_NotRestorable, AttributeError):  # the certificate reports what still differs
+            with contextlib.suppress(_NotRestorable, AttributeError):  # ``verify`` reports what still differs
                 new = _written(value, path, then, wanted, lasting)
                 if new is not value:
                     owner.set(name, new) if isinstance(owner, Variables) else setattr(owner, name, new)

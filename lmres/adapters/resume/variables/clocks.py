@@ -1,9 +1,9 @@
 """Find the names of a program that may hold values which differ in every process: times, process ids, listings.
 
-The certificate compares the program's Python values with those from before the restart. A value from a clock always
+``verify`` compares the program's Python values with those from before the restart. A value from a clock always
 differs, and that means nothing. The source shows where such values go: a name is volatile if it is assigned from an
 expression with such a call, or with another volatile name. Names are taken per file, without scope. That gives too many
-rather than too few, which is safe because the values that matter are replayed anyway.
+rather than too few, which is safe because the values that matter come from the log anyway.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compare the program's variables with the captured ones, and write back what can be written (see ``certificate``)."""
+"""Compare the program's variables with the captured ones, and write back what can be written (see ``verify``)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 
 import torch
 
-from lmres.adapters import frameworks
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.contents import LIFE_VARIABLES, ProgramContents, command_numbers, life
 from lmres.adapters.resume.variables import attributes, clocks, verify
 from lmres.adapters.resume.variables.skipped_names import changed_names
 from lmres.adapters.resume.variables.verify import MISSING, Difference, Origins, Values, has_name, variable
+from lmres.adapters.spi.registry import counters
 
 
 class Comparison:
@@ -86,7 +86,7 @@ class Comparison:
 
     @functools.cached_property
     def _skipped_names(self) -> frozenset[str]:
-        return frameworks.counters().union(*map(changed_names, self._sources))
+        return counters().union(*map(changed_names, self._sources))
 
     @functools.cached_property
     def _origins(self) -> Origins:

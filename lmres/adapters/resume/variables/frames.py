@@ -3,7 +3,7 @@
 A program keeps more than model and optimizer: averaged weights in a dictionary, meters, permutations, a batch fetched
 ahead, counters. All of it can be reached from the local and global variables of the functions on the stack when a
 training forward begins, from the globals of the program's modules, and from closures. ``walk`` collects it by path:
-tensors, arrays and random generators are captured and restored; plain values are compared (``certificate``).
+tensors, arrays and random generators are captured and restored; plain values are compared (``verify``).
 
 Code of installed packages and of the standard library is not part of the program. From objects of their classes only
 the tensors and generators are taken.
@@ -30,7 +30,6 @@ from typing import Any
 
 import torch
 
-import lmres
 from lmres.adapters.capture.rng import is_generator
 from lmres.adapters.resume.variables import package_tensors
 from lmres.adapters.resume.variables.attributes import MAX_WALKED_ITEMS, Variables, variables_of
@@ -45,7 +44,7 @@ MAX_HASHED_BYTES = 1 << 16
 MAX_ARRAY_BYTES = 16 << 20
 SAMPLED_ELEMENTS = 4096
 
-_HERE = os.path.dirname(os.path.abspath(lmres.__file__))  # noqa: PTH100, PTH120
+_HERE = str(PurePath(os.path.abspath(__file__)).parents[3])  # noqa: PTH100 (the package lmres)
 _FOREIGN = tuple(
     {
         *(os.path.join(p, "") for k, p in sysconfig.get_paths().items() if k in ("stdlib", "platstdlib")),  # noqa: PTH118

@@ -14,7 +14,7 @@ files made by ``tempfile``      really created and used, because their names are
 caches of compilers, libraries  written as usual (``compilers``), because they are needed now
 =============================== ==================================================================================
 
-Writes to files that were opened for appending before the loop began are dropped (``effects``).
+Writes to files that were opened for appending before the loop began are dropped (``suppress``).
 """
 
 from __future__ import annotations

@@ -29,13 +29,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.resume.engine import LOOP_BEGAN, ResumeEngine
+from lmres.adapters.resume.findings import Findings
+from lmres.adapters.resume.interfaces import LOOP_BEGAN, OutputEngine
 from lmres.adapters.resume.patches.compilers import cache_folders, writes_cache
 from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.resume.writes import copying, repeats, tensorboard
 from lmres.adapters.resume.writes.drafts import Drafts, Kind
 from lmres.adapters.resume.writes.files import absolute
-from lmres.adapters.resume.writes.suppress import Effects, open_files
+from lmres.adapters.resume.writes.suppress import Suppressor, open_files
 
 MAX_SITES = 64
 MAX_STEPS = 4
@@ -49,10 +50,11 @@ _NOT_OUTPUT = ("tempfile", "wandb", "mlflow")
 
 
 class Outputs:
-    """Create it after the state was read, and after ``muted``."""
+    """Create it after the state was read, and after ``suppressor``."""
 
-    def __init__(self, engine: ResumeEngine, muted: Effects) -> None:
-        self._engine, self._files, self._say = engine, muted.files, muted.say
+    def __init__(self, engine: OutputEngine, suppressor: Suppressor, findings: Findings) -> None:
+        self._engine, self._files, self._say = engine, suppressor.files, suppressor.say
+        self._findings = findings
         self._home = Path.cwd()
         self._since_s: float = engine.learned.get(LOOP_BEGAN, 0.0)
         self._then: dict[str, dict[str, list[str]]] = engine.learned.pop(_MADE, {})
@@ -69,8 +71,8 @@ class Outputs:
         for owner, name in ((os, "mkdir"), (os, "makedirs"), (Path, "mkdir")):
             setattr(owner, name, self._making(getattr(owner, name)))
         self._files.on_made = self._note
-        engine.on_return.append(self._begin)
-        engine.on_restored.append(self._complete)
+        engine.hooks.began.append(self._begin)
+        engine.hooks.restored.append(self._complete)
 
     def _begin(self) -> None:
         self._has_loaded = self._engine.has_loaded
@@ -121,7 +123,7 @@ class Outputs:
             if old in beside and len(beside) > 1 and len(steps) > 1:  # one of a series
                 return False
         # A program that has loaded something may be further than its parameters have shown.
-        return not is_of_loop or (self._is_restored and not self._engine.differences and not self._has_loaded)
+        return not is_of_loop or (self._is_restored and not self._findings.differences and not self._has_loaded)
 
     def _site(self, frame: Any) -> str:
         """Return a name for the program's lines that create a folder. It is empty for the parents of the folder that
@@ -146,7 +148,7 @@ class Outputs:
 
     def _places(self) -> dict[str, str]:
         """Return the old path for each new one that is known, also for the parents of the folders in ``_older``."""
-        places = {absolute(new): absolute(old) for old, new in self._engine.other_names.items() if old and new}
+        places = {absolute(new): absolute(old) for old, new in self._findings.other_names.items() if old and new}
         for pair in self._older.items():
             new, old = map(Path, pair)
             places[str(new)] = str(old)
@@ -159,7 +161,7 @@ class Outputs:
         """Return the path that this one replaces. A path that this process uses too is not replaced."""
         folder, rest = _split(path, places)
         renamed = rest
-        for old, new in sorted(self._engine.other_names.items(), key=lambda pair: -len(pair[1])):
+        for old, new in sorted(self._findings.other_names.items(), key=lambda pair: -len(pair[1])):
             renamed = renamed.replace(new, old) if len(new) >= MIN_NAME else renamed
         for old in dict.fromkeys((folder + rest, folder + renamed)):
             is_used = old == path or old in self._files.drafts or old in self._made

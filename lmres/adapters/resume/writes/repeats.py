@@ -14,11 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.writes.files import absolute, argument
+from lmres.adapters.spi.engine import Memory
 
 
-def allow(engine: ResumeEngine, believed: set[str]) -> None:
+def allow(engine: Memory, believed: set[str]) -> None:
     """Patch the functions for the rest of this process. ``believed``: what the program believes it still has."""
     excused: set[str] = set()
 

@@ -25,10 +25,10 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from typing import Any
 
-from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.resume.writes.files import Files
 from lmres.adapters.runtime.log_output import say
+from lmres.adapters.spi.engine import Position
 
 _SAVES = {
     "torch": ("save",),
@@ -55,18 +55,18 @@ _EXECUTORS = ("_ThreadBasedAsyncCheckpointExecutor", "_ProcessBasedAsyncCheckpoi
 _WRITERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
-class Effects:
+class Suppressor:
     """Suppresses output. The functions are patched only during fast-forward, so a live program is not affected."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: Position) -> None:
         self._engine = engine
         self._undo: list[Callable[[], None]] = []
         self._streams: list[tuple[int, int]] = []
         self._writers: list[weakref.ref[Any]] = []
         self.files = Files()
         self._main = threading.get_ident()
-        engine.on_return.append(self.hold_back)
-        engine.on_arrival.append(self.let_go)
+        engine.hooks.began.append(self.hold_back)
+        engine.hooks.ended.append(self.let_go)
 
     def hold_back(self) -> None:
         for module_name, names in _SAVES.items():

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import OutputEngine
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.runtime.interrupts import pass_on
 
@@ -34,22 +34,22 @@ _HEAD_BYTES, _TAIL_BYTES = 12, 4
 """Around each event in a file: its length in 8 bytes and a checksum, and another checksum."""
 
 
-def install(engine: ResumeEngine) -> None:
+def install(engine: OutputEngine) -> None:
     if os.environ.get("RANK", "0") == "0":
         patch = functools.partial(_purge_lost_steps, engine)
         when_imported("torch.utils.tensorboard.writer", patch, "TensorBoard may show lost steps twice")
 
 
-def follow(engine: ResumeEngine, new_place: Callable[[str], str]) -> None:
+def follow(engine: OutputEngine, new_place: Callable[[str], str]) -> None:
     """Purge in the folders to which the earlier events were copied. ``new_place`` maps absolute paths."""
     for name in [name for name in engine.learned if name.startswith(_HIGHEST)]:
         old = os.path.abspath(name.removeprefix(_HIGHEST))  # noqa: PTH100
         if (new := new_place(old)) != old:
             highest = engine.learned.pop(name)
-            engine.learned |= {_HIGHEST + new: highest, _HIGHEST + os.path.relpath(new): highest}
+            engine.learned.update({_HIGHEST + new: highest, _HIGHEST + os.path.relpath(new): highest})
 
 
-def _purge_lost_steps(engine: ResumeEngine, module: Any) -> None:
+def _purge_lost_steps(engine: OutputEngine, module: Any) -> None:
     original, start = module.FileWriter.add_event, module.SessionLog(status=module.SessionLog.START)
     continued: set[str] = set()
     highest_of_setup: dict[str, int] = {}
@@ -118,7 +118,7 @@ def _records(data: bytes) -> Iterator[bytes]:
         at = end + _TAIL_BYTES
 
 
-def _number(engine: ResumeEngine, step: Any) -> int:
+def _number(engine: OutputEngine, step: Any) -> int:
     """Return a step that may be a tensor. Fast-forward does not repeat this read, so it must not be logged."""
     if not engine.outside():
         return int(step)

@@ -20,7 +20,7 @@ PARTS = {
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
     "restore": ("lmres.adapters.resume.restore", "Restorer.put"),
-    "log": ("lmres.adapters.resume.journal", "Replay.pass_mark"),
+    "log": ("lmres.adapters.resume.journal", "JournalReader.pass_mark"),
     "tensors": ("lmres.adapters.resume.restore", "Restorer._places"),
     "variables": ("lmres.adapters.resume.variables.compare", "Comparison.write_back"),
     "settings": ("lmres.adapters.resume.restore", "Restorer._weigh"),
@@ -46,7 +46,7 @@ def plant(part: str, kind: str, generation: str = "") -> None:
     owner, name = path.split(".")
     setattr(getattr(sys.modules[module], owner), name, broken)
     # A part of ours may take 30 s; nobody wants to wait for that here.
-    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine.limit._seconds = 2.0
+    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine._limit._seconds = 2.0
 
 
 def main() -> None:

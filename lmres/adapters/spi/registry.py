@@ -1,0 +1,59 @@
+"""The frameworks of this process, and the questions that are put to all of them.
+
+It begins empty. The assembly of a worker, and ``lmres.enable``, fill it (``frameworks.builtin.register``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from lmres.adapters.spi.framework import Framework
+
+PLAIN = Framework()
+_frameworks: list[Framework] = []
+
+
+def add(*frameworks: Framework) -> None:
+    """Put these before the known ones, so that they are asked first. One that is known keeps its place."""
+    _frameworks[:0] = [each for each in frameworks if each not in _frameworks]
+
+
+def framework_of(module: Any) -> Framework:
+    """Return the framework that manages this module."""
+    return next((framework for framework in _frameworks if framework.manages(module)), PLAIN)
+
+
+def managed(root: Any) -> list[tuple[Framework, Any]]:
+    """Return the modules in ``root`` that are not plain PyTorch, with their frameworks."""
+    found = [(framework_of(module), module) for module in root.modules()]
+    return [(framework, module) for framework, module in found if framework is not PLAIN]
+
+
+def counters() -> frozenset[str]:
+    """Return the names of variables that count what a process has done."""
+    return frozenset().union(*(framework.counters for framework in _frameworks))
+
+
+def order_problem(loader: Any) -> str:
+    """Return why a framework cannot give this data loader the order that it had before the restart; empty if it can."""
+    return next(filter(None, (framework.order_problem(loader) for framework in _frameworks)), "")
+
+
+def remarks() -> str:
+    """Return what is unusual about the versions of the frameworks that the program has imported."""
+    return ". ".join(dict.fromkeys(filter(None, (framework.version_remark() for framework in _frameworks))))
+
+
+def used_frameworks(roots: Iterable[Any]) -> list[Framework]:
+    """Return the frameworks beside PyTorch that the program trains with. Call it at the start of a training forward."""
+    return [each for each in _frameworks if "torch" not in each.packages and each.is_used(roots)]
+
+
+def version_problem(roots: Iterable[Any]) -> str:
+    """Return a sentence if the program trains with an unknown version of a framework; otherwise an empty text. Another
+    version of PyTorch only gets a remark."""
+    for framework in used_frameworks(roots):
+        if remark := framework.version_remark():
+            return f"{remark}; set workers.resume: fast_forward to try this version anyway"
+    return ""
