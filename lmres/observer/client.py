@@ -32,10 +32,10 @@ from lmres.policy.messages import listed, shown
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.joining import run_is_over
-from lmres.rendezvous.protocol.records import ROOT, Keys, Lease, RunConfig
+from lmres.rendezvous.protocol.records import Keys, Lease, RunConfig
 from lmres.rendezvous.protocol.view import View
 from lmres.store.address import StoreAddress
-from lmres.store.api import Compare, Get, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.api import ROOT, Compare, Get, Put, Range, StoreEntry, Txn, TxnResult
 from lmres.store.open import open_store
 
 TIMEOUT_MS = 5_000

@@ -15,6 +15,8 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
+ROOT = "/lmres"
+"""All keys of lmres begin with this."""
 MAX_KEY_BYTES = 1024
 MAX_VALUE_BYTES = 1 << 20
 MAX_TXN_OPS = 128

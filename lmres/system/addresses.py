@@ -18,8 +18,6 @@ import functools
 import hashlib
 import ipaddress
 import logging
-import os
-import platform
 import re
 import socket
 from collections.abc import Callable, Iterable
@@ -29,7 +27,6 @@ from typing import Final, TypeAlias
 import psutil
 import tenacity
 
-from lmres import __version__
 from lmres.errors import ConfigError, StoreUnavailable
 
 log = logging.getLogger("lmres")
@@ -59,19 +56,6 @@ def default_node_id(hostname: str | None = None, machine_id: str | None = None) 
     digest = hashlib.sha256(f"{host}\0{machine}".encode(errors="replace")).hexdigest()[:8]
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", host.split(".", 1)[0]).strip("-") or "node"
     return f"{name[: MAX_NODE_ID_CHARS - 9]}-{digest}"
-
-
-def versions() -> dict[str, str]:
-    """Return the versions that should be the same on all hosts of a run, named as in ``Member``."""
-    import torch  # takes seconds, and most commands do not need it
-
-    # The metadata of a package from PyPI has no "+cu128", so it can not be compared with this version.
-    return {
-        "lmres": __version__,
-        "torch": str(torch.__version__),
-        "python": platform.python_version(),
-        "kernel": os.uname().release,
-    }
 
 
 @functools.cache

@@ -21,7 +21,7 @@ from lmres.policy.load import load_policy
 from lmres.policy.messages import listed
 from lmres.policy.schema import Policy, policy_digest
 from lmres.rendezvous.protocol.records import RunConfig
-from lmres.system.addresses import versions
+from lmres.rendezvous.versions import versions
 
 HERE = "this host"
 CONNECT_TIMEOUT_S = 3.0

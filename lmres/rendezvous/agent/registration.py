@@ -14,8 +14,9 @@ from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
 from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings
+from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
-from lmres.system.addresses import boot_name, versions
+from lmres.system.addresses import boot_name
 
 FORM_TIMEOUT_S = 60.0
 

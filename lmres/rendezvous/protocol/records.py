@@ -22,9 +22,9 @@ from typing import Literal, TypeVar
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.scout.hangs.report import HangReport, RankPace
+from lmres.store.api import ROOT
 
 T = TypeVar("T")
-ROOT = "/lmres"
 
 
 # -- where records are ------------------------------------------------------------------------------------------------

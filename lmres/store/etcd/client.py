@@ -25,9 +25,8 @@ from typing import TypeVar
 import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
-from lmres.rendezvous.protocol.records import ROOT
 from lmres.store.address import StoreAddress
-from lmres.store.api import Get, Txn, TxnResult
+from lmres.store.api import ROOT, Get, Txn, TxnResult
 from lmres.store.etcd import messages
 from lmres.store.etcd.embedded.members import KnownMember, is_started_by_agents
 from lmres.store.etcd.http import MemberConnection
@@ -54,7 +53,7 @@ class EtcdStore:
         self._address = address
         self._client_id = client_id
         self._role = role
-        self._prefix = address.etcd.prefix.removesuffix(ROOT)  # the keys of lmres begin with ROOT
+        self._prefix = address.etcd.prefix.removesuffix(ROOT)
         self._endpoints = _Endpoints(address.endpoints, len(address.endpoints))
         self._member = zlib.crc32(client_id.encode())  # modulo the number of endpoints
         self._name = "etcd at " + ";".join(f"{host}:{port}" for host, port in address.endpoints)

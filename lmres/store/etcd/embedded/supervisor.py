@@ -19,12 +19,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
 from lmres.errors import ConfigError, LmresError, StoreError, StoreProtocolError, StoreRefused, StoreUnavailable
-from lmres.rendezvous.options import AgentOptions
-from lmres.store.address import EtcdAccess
+from lmres.store.address import EtcdAccess, StoreAddress
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.members import (
     KnownMember,
@@ -69,13 +69,35 @@ LOG = "etcd.log"
 """In the state folder."""
 
 
+class SupervisorOptions(Protocol):
+    """What the supervisor reads of its agent's options."""
+
+    @property
+    def store(self) -> StoreAddress: ...
+
+    @property
+    def run_key(self) -> str: ...
+
+    @property
+    def max_nodes(self) -> int: ...
+
+    @property
+    def is_host(self) -> bool | None: ...
+
+    @property
+    def etcd_binary(self) -> str | None: ...
+
+    @property
+    def read_timeout_s(self) -> float: ...
+
+
 class MemberSupervisor:
     """``silent_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
     ``secret``: the members answer only clients that know it."""
 
     def __init__(
         self,
-        options: AgentOptions,
+        options: SupervisorOptions,
         store: EtcdStore,
         *,
         state_dir: Path,
