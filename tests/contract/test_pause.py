@@ -50,7 +50,6 @@ time.sleep({linger_s})
 
 
 def test_both_sides_of_the_page_mean_the_same_word() -> None:
-    assert (page.PAUSE_AT, page.PAUSE.format) == (progress.PAUSE_AT, progress.PAUSE.format)
     assert page.GROUPS_AT + 8 <= page.PAUSE_AT <= page.GROUP_AT - 8
 
 

@@ -14,11 +14,12 @@ from typing import Any
 
 import pytest
 
+from lmres.adapters.runtime.page import COUNTERS, HEAD, PAGE_MAGIC, PAGE_VERSION
 from lmres.errors import ConfigError
 from lmres.rendezvous.workers import patch, proctree
 from lmres.rendezvous.workers.guardian import RESTARTS, Guardian
 from lmres.rendezvous.workers.process import FDS_VARIABLE, STATUS_LOST
-from lmres.rendezvous.workers.progress import LAYOUT, MAGIC, VERSION, ProgressPage
+from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import LINE_BYTES, ReportReader
 from lmres.rendezvous.workers.stop import stop_workers
 from tests.contract.workers_kit import (
@@ -236,7 +237,7 @@ def test_many_workers_and_generations_leave_no_descriptor(watched: Watched) -> N
 def test_the_progress_page_is_read_while_and_after_it_is_written() -> None:
     page = ProgressPage()
     assert page.step == 0
-    os.pwrite(page.fd, LAYOUT.pack(MAGIC, VERSION, 1, 12, 345, 6), 0)
+    os.pwrite(page.fd, HEAD.pack(PAGE_MAGIC, PAGE_VERSION, 1) + COUNTERS.pack(12, 345), 0)
     assert page.step == 12
     os.ftruncate(page.fd, 0)
     assert page.step == 12

@@ -1,7 +1,7 @@
-"""The layout of a worker's progress page in shared memory, for the worker that writes it.
+"""The layout of a worker's progress page in shared memory.
 
-The agent reads it in ``lmres.rendezvous.workers.progress``; a test checks that both agree. Only this process
-writes, except for one word. All values are native whole words, and times are ns of CLOCK_MONOTONIC.
+The agent reads it in ``lmres.rendezvous.workers.progress``. Only the worker writes, except for one word.
+All values are native whole words, and times are ns of CLOCK_MONOTONIC.
 
 ========= ==========================================================================================================
 at        content
@@ -55,8 +55,11 @@ MAX_GROUPS = 16
 GROUP_AT = 256
 GROUP_BYTES = 4080
 GROUP = struct.Struct("@QQQ")  # written to the ring, entered, left
-GROUP_TEXTS = struct.Struct("@64s512s")  # name, ranks
+NAME_BYTES, RANKS_BYTES = 64, 512
+GROUP_TEXTS = struct.Struct(f"@{NAME_BYTES}s{RANKS_BYTES}s")
 GROUP_TEXTS_AT = 24
 RING_AT = 608
 RING = 32
-OP = struct.Struct("@QQQ32s40sQ")  # place in the ring from 1, number in the group (0: none), step, op, shape, place
+OP_BYTES, SHAPE_BYTES = 32, 40
+OP = struct.Struct(f"@QQQ{OP_BYTES}s{SHAPE_BYTES}sQ")
+"""Place in the ring from 1, number in the group (0: none), step, op, shape, place again."""

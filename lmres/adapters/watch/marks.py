@@ -43,9 +43,11 @@ from lmres.adapters.runtime.page import (
     GROUPS_AT,
     IN_LOOP_AT,
     MAX_GROUPS,
+    NAME_BYTES,
     NOTE,
     OP,
     PAGE_BYTES,
+    RANKS_BYTES,
     RING,
     RING_AT,
     SAVED_AT,
@@ -59,9 +61,6 @@ START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, EN
 assert PHASES == ("start", "user", "forward", "backward", "optimizer", "collective", "loader", "checkpoint_io", "end")
 _NOT_TIMED = 0
 _LEARNING = (FORWARD, BACKWARD, OPTIMIZER)
-
-NAME_BYTES, RANKS_BYTES = 64, 512
-OP_BYTES, SHAPE_BYTES = 32, 40
 
 _OURS = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))) + os.sep  # noqa: PTH100, PTH120
 

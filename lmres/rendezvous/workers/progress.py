@@ -3,8 +3,8 @@
 The agent creates the page as an anonymous ``memfd``, so nothing remains on a disk. It can read the page at any time,
 also while the worker is stopped and after its death, when the last step is evidence. The worker writes with plain
 stores, without system calls. There is one writer, values are whole machine words, and times are from CLOCK_MONOTONIC.
-The byte order is native, because the page never leaves the host. ``lmres.adapters.runtime.page`` holds the writer's
-copy of the layout; a test compares the two.
+The byte order is native, because the page never leaves the host. ``lmres.adapters.runtime.page`` declares the
+layout.
 
 The page belongs to the user's process, so it may contain anything. The agent reads it with ``pread`` and does not map
 it, because access to a truncated mapping would kill the agent with SIGBUS. It reads the page twice and skips the parts
@@ -20,31 +20,15 @@ import struct
 import threading
 from dataclasses import dataclass
 
+from lmres.adapters.runtime import page
 from lmres.scout.hangs.report import MAX_RECENT, PHASES, GroupObservation, OpMark, Phase
-
-MAGIC = b"lmresPG\x02"
-VERSION = 2
-LAYOUT = struct.Struct("8sQQQQQ")  # magic, version, pid of the writer, step, last step's ns, first step's ns
-PAGE_BYTES = 65536
-
-ACTIVITY = struct.Struct("@9Q")  # events, last one's ns, phase, its ns, waiting, input, files, armed, groups
-ACTIVITY_AT = LAYOUT.size
-PAUSE = struct.Struct("@Q")
-PAUSE_AT = 120
-NOTES = struct.Struct("@4Q")  # in the loop, first batch, saves, the last one's ns
-NOTES_AT = 128
-MAX_GROUPS = 16
-GROUP_AT = 256
-GROUP_BYTES = 4080
-GROUP = struct.Struct("@QQQ64s512s")  # written to the ring, entered, left, name, ranks
-RING_AT = 608
-RING = 32
-OP = struct.Struct("@QQQ32s40sQ")  # place from 1, number in the group, step, op, shape, place again
 
 MAX_RANKS = 65536
 """Groups with more ranks are shown without their ranks."""
 
 _READS = 4
+_KIND = (page.PAGE_MAGIC, page.PAGE_VERSION)
+_STEP_END = page.COUNTERS_AT + page.COUNTERS.size
 _SPAN = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9})(?:/([1-9][0-9]{0,8}))?)?")
 
 
@@ -90,8 +74,8 @@ class ProgressPage:
     def __init__(self) -> None:
         self._fd = os.memfd_create("lmres-progress", os.MFD_CLOEXEC)
         try:
-            os.ftruncate(self._fd, PAGE_BYTES)
-            os.pwrite(self._fd, LAYOUT.pack(MAGIC, VERSION, 0, 0, 0, 0), 0)
+            os.ftruncate(self._fd, page.PAGE_BYTES)
+            os.pwrite(self._fd, page.HEAD.pack(page.PAGE_MAGIC, page.PAGE_VERSION, 0), 0)
         except OSError:
             os.close(self._fd)
             raise
@@ -109,17 +93,16 @@ class ProgressPage:
     def step(self) -> int:
         """The number of completed steps. It remains readable after ``close``."""
         with self._lock:  # the lock keeps the descriptor open
-            data = os.pread(self._fd, LAYOUT.size, 0) if self._fd >= 0 else b""
-        if len(data) == LAYOUT.size:
-            magic, version, _pid, step, _last_ns, _first_ns = LAYOUT.unpack(data)
-            self._step = step if (magic, version) == (MAGIC, VERSION) else self._step
+            data = os.pread(self._fd, _STEP_END, 0) if self._fd >= 0 else b""
+        if len(data) == _STEP_END and page.HEAD.unpack_from(data)[:2] == _KIND:
+            self._step = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)[0]
         return self._step
 
     def pause(self, step: int) -> None:
         """Ask the worker to pause at the first step boundary from this step on. 0 withdraws the request."""
         with self._lock, contextlib.suppress(OSError):
             if self._fd >= 0:
-                os.pwrite(self._fd, PAUSE.pack(step), PAUSE_AT)
+                os.pwrite(self._fd, page.PAUSE.pack(step), page.PAUSE_AT)
 
     def look(self, pid: int | None = None) -> PageView | None:
         """Return the contents of the page. None: it cannot be read, and ``blind`` holds the reason. Never raises.
@@ -144,33 +127,41 @@ class ProgressPage:
     def _look(self, pid: int | None) -> PageView:
         if self._fd < 0:
             raise ValueError("the page is closed")
-        before = os.pread(self._fd, PAGE_BYTES, 0)
-        data = os.pread(self._fd, PAGE_BYTES, 0)
+        before = os.pread(self._fd, page.PAGE_BYTES, 0)
+        data = os.pread(self._fd, page.PAGE_BYTES, 0)
         for _ in range(_READS):
-            if data[:GROUP_AT] == before[:GROUP_AT]:
+            if data[: page.GROUP_AT] == before[: page.GROUP_AT]:
                 break
-            before, data = data, os.pread(self._fd, PAGE_BYTES, 0)
-        if len(data) < PAGE_BYTES or len(before) < PAGE_BYTES:
-            raise ValueError(f"the page has {len(data)} bytes, expected {PAGE_BYTES}")
+            before, data = data, os.pread(self._fd, page.PAGE_BYTES, 0)
+        if len(data) < page.PAGE_BYTES or len(before) < page.PAGE_BYTES:
+            raise ValueError(f"the page has {len(data)} bytes, expected {page.PAGE_BYTES}")
         return decode(data, before, pid)
 
 
 def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     """Return the contents of a page from two reads of it, of which ``before`` is the earlier one. Raises ValueError if
     the data is not a page or another process has written it."""
-    magic, version, writer, step, step_ns, first_ns = LAYOUT.unpack_from(data)
-    if magic != MAGIC or version != VERSION:
-        raise ValueError(f"the page begins with {magic!r} version {version}, expected {MAGIC!r} version {VERSION}")
+    magic, version, writer = page.HEAD.unpack_from(data)
+    if (magic, version) != _KIND:
+        raise ValueError(f"the page begins with {magic!r} version {version}, expected {_KIND[0]!r} version {_KIND[1]}")
     if writer == 0:
         raise ValueError("no worker has attached")
     if pid is not None and writer != pid:
         raise ValueError(f"the page was written by process {writer}, expected {pid}")
-    events, event_ns, phase, phase_ns, waiting, loader, files, armed, groups = ACTIVITY.unpack_from(data, ACTIVITY_AT)
-    if phase >= len(PHASES) or groups > MAX_GROUPS or armed > 1:
+    step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
+    (first_ns,) = page.FIRST.unpack_from(data, page.FIRST_AT)
+    events, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_AT)
+    waiting, loader, files = page.TIMES.unpack_from(data, page.TIMES_AT)
+    (armed,) = page.ARMED.unpack_from(data, page.ARMED_AT)
+    (groups,) = page.GROUPS.unpack_from(data, page.GROUPS_AT)
+    if phase >= len(PHASES) or groups > page.MAX_GROUPS or armed > 1:
         raise ValueError(
             f"the page has phase {phase} and {groups} groups, which are invalid: other code has written to it"
         )
-    in_loop, first_batch, saves, saved_ns = NOTES.unpack_from(data, NOTES_AT)
+    in_loop, first_batch, saves, saved_ns = (
+        page.NOTE.unpack_from(data, at)[0]
+        for at in (page.IN_LOOP_AT, page.FIRST_BATCH_AT, page.SAVES_AT, page.SAVED_AT)
+    )
     return PageView(
         pid=writer,
         step=step,
@@ -193,9 +184,10 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
 
 
 def _group(data: bytes, before: bytes, slot: int) -> GroupObservation | None:
-    at = GROUP_AT + slot * GROUP_BYTES
-    written, entered, left, name, ranks = GROUP.unpack_from(data, at)
-    texts = slice(at + 24, at + GROUP.size)
+    at = page.GROUP_AT + slot * page.GROUP_BYTES
+    written, entered, left = page.GROUP.unpack_from(data, at)
+    name, ranks = page.GROUP_TEXTS.unpack_from(data, at + page.GROUP_TEXTS_AT)
+    texts = slice(at + page.GROUP_TEXTS_AT, at + page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size)
     if data[texts] != before[texts]:  # the entry is being replaced by another group
         return None
     name_text = _text(name)
@@ -203,7 +195,7 @@ def _group(data: bytes, before: bytes, slot: int) -> GroupObservation | None:
         return None
     marks = []
     for place in range(max(1, written - MAX_RECENT + 1), written + 1):
-        mark = _op(data, before, at + RING_AT + (place - 1) % RING * OP.size, place)
+        mark = _op(data, before, at + page.RING_AT + (place - 1) % page.RING * page.OP.size, place)
         if mark is not None:
             marks.append(mark)
     return GroupObservation(
@@ -212,8 +204,8 @@ def _group(data: bytes, before: bytes, slot: int) -> GroupObservation | None:
 
 
 def _op(data: bytes, before: bytes, at: int, place: int) -> OpMark | None:
-    first, number, step, op, shape, last = OP.unpack_from(data, at)
-    if first != place or last != place or data[at : at + OP.size] != before[at : at + OP.size]:
+    first, number, step, op, shape, last = page.OP.unpack_from(data, at)
+    if first != place or last != place or data[at : at + page.OP.size] != before[at : at + page.OP.size]:
         return None  # the worker was writing this entry
     name = _text(op)
     return OpMark(number=number, op=name, shape=_text(shape), step=step) if name else None

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.runtime import agent_link, page
+from lmres.adapters.runtime import page
 from lmres.adapters.watch import marks
 from lmres.adapters.watch.marks import (
     BACKWARD,
@@ -71,34 +71,26 @@ def noted(pages: Pages, group: WatchedGroup, count: int = 1, shape: str = "float
 # -- both sides --------------------------------------------------------------------------------------------------------
 
 
-def test_writer_and_reader_have_the_same_layout() -> None:
-    for name in ("MAX_GROUPS", "GROUP_AT", "GROUP_BYTES", "RING_AT", "RING"):
-        assert getattr(page, name) == getattr(progress, name)
-    assert (page.PAGE_MAGIC, page.PAGE_VERSION, page.PAGE_BYTES) == (
-        progress.MAGIC,
-        progress.VERSION,
-        progress.PAGE_BYTES,
-    )
-    assert (agent_link.PAGE_MAGIC, agent_link.COUNTERS_AT) == (page.PAGE_MAGIC, page.COUNTERS_AT)
-    data = bytearray(progress.PAGE_BYTES)
+def test_the_fields_of_the_page_do_not_overlap() -> None:
+    data = bytearray(page.PAGE_BYTES)
     page.HEAD.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 3)
     page.COUNTERS.pack_into(data, page.COUNTERS_AT, 4, 5)
     page.FIRST.pack_into(data, page.FIRST_AT, 6)
-    assert progress.LAYOUT.unpack_from(data) == (progress.MAGIC, progress.VERSION, 3, 4, 5, 6)
-    page.EVENT_PHASE.pack_into(data, page.EVENT_AT, 0, 0, 3, 4)
-    page.EVENT.pack_into(data, page.EVENT_AT, 1, 2)
-    page.TIMES.pack_into(data, page.TIMES_AT, 5, 6, 7)
-    page.ARMED.pack_into(data, page.ARMED_AT, 8)
-    page.GROUPS.pack_into(data, page.GROUPS_AT, 9)
-    assert progress.ACTIVITY.unpack_from(data, progress.ACTIVITY_AT) == (1, 2, 3, 4, 5, 6, 7, 8, 9)
-    page.GROUP.pack_into(data, 1024, 1, 2, 3)
-    page.GROUP_TEXTS.pack_into(data, 1024 + page.GROUP_TEXTS_AT, b"name", b"ranks")
-    assert progress.GROUP.unpack_from(data, 1024)[:3] == (1, 2, 3)
-    assert progress.GROUP.unpack_from(data, 1024)[3].rstrip(b"\0") == b"name"
-    assert page.OP.format == progress.OP.format
+    page.EVENT_PHASE.pack_into(data, page.EVENT_AT, 0, 0, 3, 9)
+    page.EVENT.pack_into(data, page.EVENT_AT, 7, 8)
+    page.TIMES.pack_into(data, page.TIMES_AT, 10, 11, 12)
+    page.ARMED.pack_into(data, page.ARMED_AT, 1)
+    page.GROUPS.pack_into(data, page.GROUPS_AT, 1)
+    page.GROUP.pack_into(data, page.GROUP_AT, 0, 14, 13)
+    page.GROUP_TEXTS.pack_into(data, page.GROUP_AT + page.GROUP_TEXTS_AT, b"name", b"0-1")
+    view = progress.decode(bytes(data), bytes(data))
+    assert (view.pid, view.step, view.step_ns, view.first_ns, view.event_count, view.event_ns) == (3, 4, 5, 6, 7, 8)
+    assert (view.phase, view.phase_ns, view.armed) == ("backward", 9, True)
+    assert (view.collective_ns, view.loader_ns, view.io_ns) == (10, 11, 12)
+    assert [(g.name, g.ranks, g.entered, g.left) for g in view.groups] == [("name", (0, 1), 14, 13)]
     assert page.RING_AT + page.RING * page.OP.size <= page.GROUP_BYTES
     assert page.GROUP_AT + page.MAX_GROUPS * page.GROUP_BYTES <= page.PAGE_BYTES
-    assert progress.GROUP.size <= page.RING_AT
+    assert page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size <= page.RING_AT
     assert page.GROUPS_AT + page.GROUPS.size <= page.GROUP_AT
     assert (marks.NAME_BYTES, marks.RANKS_BYTES, marks.OP_BYTES, marks.SHAPE_BYTES) == (64, 512, 32, 40)
 
