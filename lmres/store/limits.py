@@ -4,7 +4,7 @@ Every type of store uses the same check, so all accept the same transactions. A 
 in etcd v3, a key may be written only once in a transaction, and a deletion counts as a write: a Put is rejected if a
 DeletePrefix in the same branch covers its key, in either order.
 
-Two limits are not part of the port ``lmres.store.api.Store``: the size of one transaction and the size of a whole
+Two limits are not part of the interface ``lmres.store.api.Store``: the size of one transaction and the size of a whole
 store. They bound the memory and the traffic that one client can cause.
 """
 

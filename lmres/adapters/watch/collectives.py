@@ -13,11 +13,10 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.runtime.page import OP_BYTES, SHAPE_BYTES
 from lmres.adapters.watch.marks import (
     BACKWARD,
     COLLECTIVE,
-    OP_BYTES,
-    SHAPE_BYTES,
     WatchedGroup,
     WorkerWatch,
     ranks_of,

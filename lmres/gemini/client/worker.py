@@ -18,14 +18,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from lmres.errors import RecordError, StateError, VaultAway, VaultError
-from lmres.gemini.client.connection import Line
 from lmres.gemini.client.mapped import (
     Descriptor,
     Grant,
@@ -38,6 +38,8 @@ from lmres.gemini.client.mapped import (
 )
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed
+from lmres.gemini.wire import unix
+from lmres.gemini.wire.channel import MessageReader, pack
 
 _CONNECT_S = 10.0
 _FIRST_PAUSE_S = 0.05
@@ -58,7 +60,7 @@ class WorkerVault:
         self._ending = threading.Event()
         self._disconnected = f"no vault has answered at {path} yet"  # empty while connected
         self._off = ""  # why this worker will have no vault any more
-        self._line: Line | None = None
+        self._connection: _VaultConnection | None = None
         self._pid = 0
         self._grant: Grant | None = None
         self._writing: Grant | None = None  # stays set if its vault dies
@@ -217,8 +219,8 @@ class WorkerVault:
         """Disconnect. A grant that was not sealed is lost. Memory stays mapped while views of it are in use."""
         self._end("the connection to the vault was closed")
         with self._changed:
-            if self._line is not None:
-                self._line.shut_down()
+            if self._connection is not None:
+                self._connection.shut_down()
         if self._thread.is_alive():
             self._thread.join(5.0)
         self._grant = None
@@ -243,9 +245,9 @@ class WorkerVault:
     def _send(self, message: messages.Message) -> None:
         with self._changed:
             self._check()
-            assert self._line is not None
+            assert self._connection is not None
             try:
-                self._line.send(message)
+                self._connection.send(message)
             except VaultAway as error:
                 self._disconnected = str(error)
                 raise
@@ -295,15 +297,15 @@ class WorkerVault:
     def _serve_connection(self) -> str:
         """Connect and handle messages until the connection ends. Return why it ended."""
         try:
-            line = Line(self._path, _CONNECT_S)
+            connection = _VaultConnection(self._path, _CONNECT_S)
         except OSError as error:
             return f"no vault answers at {self._path}: {error.strerror or error}"
         with self._changed:
-            self._line = line
+            self._connection = connection
         try:
             log = (self._log_file.fd,) if self._log_file is not None and self._log_file.is_ours else ()
-            line.send(messages.WorkerHello(rank=self.rank, generation=self.generation, run_id=self._run_id), log)
-            while not self._off and (found := line.read()) is not None:
+            connection.send(messages.WorkerHello(rank=self.rank, generation=self.generation, run_id=self._run_id), log)
+            while not self._off and (found := connection.read()) is not None:
                 message, fds = found
                 try:
                     self._handle(message, fds)
@@ -316,9 +318,9 @@ class WorkerVault:
 
     def _close_connection(self) -> None:
         with self._changed:
-            line, self._line = self._line, None
-            if line is not None:
-                line.close()
+            connection, self._connection = self._connection, None
+            if connection is not None:
+                connection.close()
 
     def _disconnect(self, why: str) -> None:
         """Forget the vault. If it has died, return its memory to the system once this worker no longer writes to it."""
@@ -413,3 +415,43 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+class _VaultConnection:
+    """One connection to the vault. Sending never waits, and one thread reads."""
+
+    def __init__(self, path: Path, timeout_s: float) -> None:
+        """Connect to the vault at ``path``. Raises OSError if no vault listens there."""
+        self._sock = unix.connect(path, timeout_s)
+        self._sock.settimeout(None)
+        self._file = Descriptor(self._sock.fileno())
+        self._reader = MessageReader(self._sock)
+
+    def send(self, message: messages.Message, fds: Sequence[int] = ()) -> None:
+        """Send a message without waiting. Raises VaultAway if the vault does not take it; then close the connection."""
+        data = pack(message, len(fds))
+        flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
+        try:
+            sent = socket.send_fds(self._sock, [data], list(fds), flags) if fds else self._sock.send(data, flags)
+        except BlockingIOError:
+            sent = 0
+        except OSError as error:
+            raise VaultAway(f"the vault is gone ({error.strerror or error})") from error
+        if sent < len(data):
+            self.shut_down()
+            raise VaultAway("the vault does not read its messages: it hangs or was stopped")
+
+    def read(self) -> tuple[messages.Message, list[int]] | None:
+        """Wait for the next message and its descriptors. Return None at the end. Raises RecordError or OSError."""
+        return self._reader.read()
+
+    def shut_down(self) -> None:
+        """End the connection, so that the reader stops waiting. Any thread."""
+        with contextlib.suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Free the socket. Call it when no thread reads any more."""
+        self._reader.close()
+        self._sock.detach()
+        self._file.close()

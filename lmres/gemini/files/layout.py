@@ -9,7 +9,7 @@
 Rules:
 
 1. RUN is made from the run id: a readable beginning, and a hash that distinguishes runs.
-2. The manifest is written last (``durable_write``). A snapshot counts only if it has one whose check sum is right, and
+2. The manifest is written last (``write``). A snapshot counts only if it has one whose check sum is right, and
    if the files have the right sizes. The digests are checked when the bytes are read.
 3. A key is captured once, so whoever writes its files writes the same bytes.
 4. If another rank's file has the shared part, the own part is in ``rank-000001.own``.

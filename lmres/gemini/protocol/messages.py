@@ -405,7 +405,7 @@ class Holders(_Message):
     ranks: dict[str, tuple[int, ...]]
 
 
-# -- over a connection of its own (``edge/transfer.py``)
+# -- over a connection of its own (``vault.replication.transfer``)
 
 
 class GetPart(_Message):

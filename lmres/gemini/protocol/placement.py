@@ -24,51 +24,51 @@ class PlacedHost:
 
 
 def placement(
-    active: Sequence[PlacedHost], replicas: int, standbys: Sequence[PlacedHost] = ()
+    active: Sequence[PlacedHost], copies: int, standbys: Sequence[PlacedHost] = ()
 ) -> dict[str, tuple[str, ...]]:
     """Return, for each active node, the other nodes that hold copies of its state.
 
-    These are ``replicas`` - 1 nodes, or fewer if there are not enough. The order of the hosts does not matter. Standbys
+    These are ``copies`` - 1 nodes, or fewer if there are not enough. The order of the hosts does not matter. Standbys
     hold copies if there are too few active nodes, or if all of them are in one domain. To separate domains, no node
-    gets more than 2 * (``replicas`` - 1) copies.
+    gets more than 2 * (``copies`` - 1) copies.
     """
-    if replicas < 1:
-        raise ValueError(f"placement: replicas counts the own copy, so it is at least 1, found {replicas}")
+    if copies < 1:
+        raise ValueError(f"placement: checkpoint.replicas counts the own copy, so it is at least 1, found {copies}")
     order = sorted(active, key=lambda h: (h.domain, h.node_id))
     spare = sorted(standbys, key=lambda h: (h.domain, h.node_id))
     domain = {h.node_id: h.domain for h in (*order, *spare)}
     if len(domain) != len(order) + len(spare):
         raise ValueError("placement: a node is named twice")
     partners: dict[str, list[str]] = {h.node_id: [] for h in order}
-    for members in groups([h.node_id for h in order], replicas):
-        for node_id, holders in _within(_apart(members, domain, replicas), replicas):
+    for members in groups([h.node_id for h in order], copies):
+        for node_id, holders in _within(_apart(members, domain, copies), copies):
             partners[node_id] = holders
-    _fill_up(partners, [h.node_id for h in spare], domain, replicas)
-    _move_apart(partners, list(domain), domain, replicas)
+    _fill_up(partners, [h.node_id for h in spare], domain, copies)
+    _move_apart(partners, list(domain), domain, copies)
     return {h.node_id: tuple(sorted(partners[h.node_id])) for h in order}
 
 
-def groups(node_ids: Sequence[str], replicas: int) -> list[list[str]]:
-    """Deal the nodes to groups of ``replicas`` in turn. The last group takes the rest, so it may be larger."""
-    count = max(1, len(node_ids) // replicas)
-    dealt = [[node_ids[i] for i in range(g, count * replicas, count) if i < len(node_ids)] for g in range(count)]
-    dealt[-1] += node_ids[count * replicas :]
+def groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
+    """Deal the nodes to groups of ``copies`` in turn. The last group takes the rest, so it may be larger."""
+    count = max(1, len(node_ids) // copies)
+    dealt = [[node_ids[i] for i in range(g, count * copies, count) if i < len(node_ids)] for g in range(count)]
+    dealt[-1] += node_ids[count * copies :]
     return [g for g in dealt if g]
 
 
-def _within(members: Sequence[str], replicas: int) -> Iterator[tuple[str, list[str]]]:
-    """Yield each node with its holders: the next ones in the ring. In a group of ``replicas`` nodes these are all."""
+def _within(members: Sequence[str], copies: int) -> Iterator[tuple[str, list[str]]]:
+    """Yield each node with its holders: the next ones in the ring. In a group of ``copies`` nodes these are all."""
     size = len(members)
     for i, node_id in enumerate(members):
-        yield node_id, [members[(i + k) % size] for k in range(1, min(replicas, size))]
+        yield node_id, [members[(i + k) % size] for k in range(1, min(copies, size))]
 
 
-def _apart(members: Sequence[str], domain: Mapping[str, str], replicas: int) -> list[str]:
+def _apart(members: Sequence[str], domain: Mapping[str, str], copies: int) -> list[str]:
     """Order a group so that close neighbours are in different domains, as far as a greedy choice finds it."""
     left, ring = list(members), [members[0]]
     left.remove(members[0])
     while left:
-        near = [domain[n] for n in ring[-(replicas - 1) :]] if replicas > 1 else []
+        near = [domain[n] for n in ring[-(copies - 1) :]] if copies > 1 else []
         sizes = {d: sum(domain[n] == d for n in left) for d in {domain[n] for n in left}}
         ring.append(min(left, key=lambda n: (near.count(domain[n]), -sizes[domain[n]], n)))
         left.remove(ring[-1])
@@ -83,11 +83,11 @@ def _loads(partners: Mapping[str, Sequence[str]]) -> dict[str, int]:
     return loads
 
 
-def _fill_up(partners: dict[str, list[str]], spare: Sequence[str], domain: Mapping[str, str], replicas: int) -> None:
+def _fill_up(partners: dict[str, list[str]], spare: Sequence[str], domain: Mapping[str, str], copies: int) -> None:
     """Let standbys hold the copies for which there are too few active nodes."""
     loads = _loads(partners)
     for node_id, holders in partners.items():
-        while len(holders) < replicas - 1:
+        while len(holders) < copies - 1:
             free = [s for s in spare if s not in holders]
             if not free:
                 break
@@ -97,14 +97,14 @@ def _fill_up(partners: dict[str, list[str]], spare: Sequence[str], domain: Mappi
             loads[chosen] = loads.get(chosen, 0) + 1
 
 
-def _move_apart(partners: dict[str, list[str]], nodes: Sequence[str], domain: Mapping[str, str], replicas: int) -> None:
+def _move_apart(partners: dict[str, list[str]], nodes: Sequence[str], domain: Mapping[str, str], copies: int) -> None:
     """Move copies that would be lost together with their domain, until no move is possible.
 
     ``nodes``: active ones first. Each move frees room on a node, so others may follow. The loop ends, because each move
     leaves one such copy less.
     """
     loads = _loads(partners)
-    while _move_some_apart(partners, loads, nodes, domain, replicas):
+    while _move_some_apart(partners, loads, nodes, domain, copies):
         pass
 
 
@@ -113,7 +113,7 @@ def _move_some_apart(
     loads: dict[str, int],
     nodes: Sequence[str],
     domain: Mapping[str, str],
-    replicas: int,
+    copies: int,
 ) -> bool:
     moved = False
     for node_id, holders in partners.items():
@@ -125,7 +125,7 @@ def _move_some_apart(
             free = [
                 (loads.get(n, 0), rank, n)
                 for rank, n in enumerate(nodes)
-                if domain[n] not in near and loads.get(n, 0) < 2 * (replicas - 1)
+                if domain[n] not in near and loads.get(n, 0) < 2 * (copies - 1)
             ]
             if free:
                 chosen = min(free)[2]

@@ -30,7 +30,7 @@ from lmres.gemini.vault.replication.sender import CopySender
 from lmres.gemini.vault.restoring import Restoration
 from lmres.gemini.vault.saving import Saver
 from lmres.gemini.vault.services import Services
-from lmres.gemini.vault.set_aside import Aside
+from lmres.gemini.vault.set_aside import SetAsideJob
 from lmres.gemini.wire.loop import Conditions
 
 _FREEZE_WAIT_S = 2.0
@@ -50,7 +50,7 @@ class VaultCore:
         self._bases: dict[int, Key] = {}
         self._histories: dict[int, int] = {}  # by generation, if it continues from a state
         self._restoration: Restoration | None = None
-        self._asides: list[Aside] = []
+        self._set_aside_jobs: list[SetAsideJob] = []
         self._listing = Listing(services, on_begin=self._listing_begins, on_found=self._know_files)
         self.ranks: dict[int, LocalRank] = {}
         self._retired: dict[int, LocalRank] = {}  # ranks that moved away; other vaults may have to restore from them
@@ -58,18 +58,18 @@ class VaultCore:
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
         self._reported_safe = False
-        self.replicas = CopyReceiver(services, local_passed=self._local_passed, on_change=self.changed)
-        self.replicator = CopySender(
+        self.receiver = CopyReceiver(services, local_passed=self._local_passed, on_change=self.changed)
+        self.sender = CopySender(
             services, parts_port=parts_port, sealed_copies=self._own_copies, on_change=self.changed
         )
-        self.seat = CoordinatorLink(services, on_verdict=self._on_verdict)
+        self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
         self.persister = Persister(services, on_change=self.changed)
         self.saver = Saver(
             services,
             copies=self._copies,
             files=lambda: self._listing.found.images,
             on_disk=self.persister.on_disk,
-            is_held=lambda rank, key: self.replicator.verdict(rank, key) is True,
+            is_held=lambda rank, key: self.sender.verdict(rank, key) is True,
             world_size=lambda: self.assignment.world_size if self.assignment is not None else 0,
             until=self._conditions.until,
         )
@@ -136,23 +136,25 @@ class VaultCore:
         """Start to write a state to files. No slot is written to until that has ended."""
 
         def ended() -> None:
-            self._asides.remove(aside)
+            self._set_aside_jobs.remove(job)
             self.changed()
 
-        aside = Aside(self._services, order, self._copies(), on_disk=self.persister.on_disk(order.key), on_end=ended)
-        self._asides.append(aside)
+        job = SetAsideJob(
+            self._services, order, self._copies(), on_disk=self.persister.on_disk(order.key), on_end=ended
+        )
+        self._set_aside_jobs.append(job)
 
     @property
     def is_rescuing(self) -> bool:
         """Return whether a state is being written that must outlive this process."""
-        return bool(self._asides) or self.persister.is_writing_last_finite
+        return bool(self._set_aside_jobs) or self.persister.is_writing_last_finite
 
     def _own_copies(self) -> list[Copy]:
         return [copy for rank in self.ranks.values() for copy in rank.copies()]
 
     def _copies(self) -> list[Copy]:
         retired = [copy for rank in self._retired.values() for copy in rank.copies()]
-        return [*self._own_copies(), *retired, *self.replicas.copies()]
+        return [*self._own_copies(), *retired, *self.receiver.copies()]
 
     def _local_passed(self, step: int) -> bool:
         """Return whether no local rank can still seal this step."""
@@ -176,7 +178,7 @@ class VaultCore:
             prepare,
             ranks,
             listed=self._listing.found.images,
-            is_held=lambda: bool(self._asides),
+            is_held=lambda: bool(self._set_aside_jobs),
             done=self._restored,
         )
 
@@ -199,8 +201,8 @@ class VaultCore:
                 },
             )
             rank.drop_except(self._is_past_of(copy.key))
-            self.replicator.announce(copy)
-            self.replicas.on_new_part()
+            self.sender.announce(copy)
+            self.receiver.on_new_part()
         self._answer_workers()
         self._conditions.check()
         self.changed()
@@ -219,10 +221,10 @@ class VaultCore:
             self._new_generation(assignment, safe, history)
             if assignment.late:  # the vault before this one wrote files in this generation: they count
                 self._listing.refresh()
-        self.replicator.assign(assignment)
-        self.replicas.assign(assignment)
+        self.sender.assign(assignment)
+        self.receiver.assign(assignment)
         self.persister.assign(assignment, history)
-        self.seat.assign(assignment, safe, new=new)
+        self.coordinator.assign(assignment, safe, new=new)
         self.frozen = False
         self._answer_workers()
         self.changed()
@@ -239,7 +241,7 @@ class VaultCore:
             rank = self._rank(number)
             rank.begin(assignment.generation, safe, assignment.topology, history)
             rank.drop_except(keep)
-        self.replicas.drop_except(keep)
+        self.receiver.drop_except(keep)
 
     def _begin(self, generation: int) -> None:
         """Enter a generation and disconnect the workers of older ones."""
@@ -288,9 +290,9 @@ class VaultCore:
         worker.send(*answer)
 
     def withdraw(self, rank: LocalRank, step: int) -> None:
-        copy = rank.withdraw(step, safe=self.seat.safe)
+        copy = rank.withdraw(step, safe=self.coordinator.safe)
         if copy is not None:
-            self.replicator.withdrawn(copy)
+            self.sender.withdrawn(copy)
             self._services.log(f"rank {rank.rank}: the snapshot of step {step} was withdrawn")
             self.changed()
 
@@ -300,14 +302,14 @@ class VaultCore:
         """Report to the hub and grant free slots, after anything was sealed, copied, dropped or became safe."""
         if self.frozen or self.assignment is None:
             return
-        self.seat.report(self._report())
-        verdict = self.seat.verdict
+        self.coordinator.report(self._report())
+        verdict = self.coordinator.verdict
         # Before the grants, so that a snapshot which is to be written to files is not overwritten.
         for key in reversed(verdict.persist):
             self.persister.persist(key, list(self.ranks.values()))
         self.persister.keep_for_good(verdict.last_finite)
-        self.replicas.advance(verdict)
-        for rank in self.ranks.values() if not self._asides else ():
+        self.receiver.advance(verdict)
+        for rank in self.ranks.values() if not self._set_aside_jobs else ():
             if self._restoration is None or not self._restoration.running(rank.rank):
                 rank.offer(verdict.reusable)
 
@@ -326,15 +328,15 @@ class VaultCore:
             replays=tuple((r.rank, replayed) for r in ranks for replayed in r.replayed) if comparing else (),
             interval=max((rank.pace.wanted for rank in ranks), default=0),
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
-            room=comparing and self.replicas.has_room and all(rank.has_room for rank in ranks),
-            safe=self.seat.safe,
+            room=comparing and self.receiver.has_room and all(rank.has_room for rank in ranks),
+            safe=self.coordinator.safe,
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 
     def _prints(self) -> dict[Key, dict[int, StateDigest]]:
         found: dict[Key, dict[int, StateDigest]] = {}
         for rank in self.ranks.values():
-            for key, said in rank.prints(self.seat.safe).items():
+            for key, said in rank.prints(self.coordinator.safe).items():
                 found.setdefault(key, {})[rank.rank] = said
         return found
 
@@ -342,9 +344,9 @@ class VaultCore:
         keys = {}
         for index in range(len(rank.table)):
             key = rank.table.key(index)
-            open_yet = key is not None and (self.seat.safe is None or key >= self.seat.safe)
+            open_yet = key is not None and (self.coordinator.safe is None or key >= self.coordinator.safe)
             if key is not None and open_yet and key.origin == self.generation and not rank.unwanted(key):
-                verdict = self.replicator.verdict(rank.rank, key)
+                verdict = self.sender.verdict(rank.rank, key)
                 if verdict is not None:
                     keys[key] = verdict and rank.table.state(index) is SlotState.SEALED
         return rank.last_step, keys
@@ -372,7 +374,7 @@ class VaultCore:
 
     def _mark_verified(self, verdict: GroupVerdict) -> None:
         if verdict.verified:
-            self.replicas.verified(verdict.verified)
+            self.receiver.verified(verdict.verified)
             for rank in self.ranks.values():
                 rank.verified(verdict.verified)
         newest, now_s = max(verdict.verified, default=None), time.monotonic()
@@ -386,7 +388,7 @@ class VaultCore:
             self._services.emit("verified", {"step": anchor.step, "origin": anchor.origin, "checks": checks})
 
     def _send_gate(self) -> None:
-        verdict = self.seat.verdict
+        verdict = self.coordinator.verdict
         gate = messages.Gate(verdict.gate, interval=verdict.interval, replay_interval=verdict.replay_interval)
         for rank in self.ranks.values():
             if rank.worker is not None:
@@ -416,20 +418,20 @@ class VaultCore:
                 "finite": copy.finite,
             },
         )
-        self.replicator.announce(copy)
-        self.replicas.on_new_part()
+        self.sender.announce(copy)
+        self.receiver.on_new_part()
 
     def leave_group(self) -> None:
         """Stop working in the group, since there is no agent. The snapshots stay available to other vaults."""
         self.frozen = True
-        self.seat.leave_group()
-        self.replicator.leave_group()
+        self.coordinator.leave_group()
+        self.sender.leave_group()
 
     def close(self) -> None:
         """Stop all threads and connections, after the loop has ended. The memory is freed with the process."""
         self.persister.stop()
         self.saver.close()
-        for aside in self._asides:
-            aside.cancel()
-        self.replicas.close()
+        for job in self._set_aside_jobs:
+            job.cancel()
+        self.receiver.close()
         self.leave_group()

@@ -133,9 +133,9 @@ class Reception:
             case messages.Ping():
                 channel.send(messages.Pong())
             case messages.Manifest():
-                self._core.replicas.manifest(channel, message)
+                self._core.receiver.manifest(channel, message)
             case messages.Report():
-                self._core.seat.receive_report(channel, message)
+                self._core.coordinator.receive_report(channel, message)
             case messages.WhoHas():
                 ranks = {digest: tuple(self._services.contents.ranks(digest)) for digest in message.digests}
                 channel.send(messages.Holders({digest: found for digest, found in ranks.items() if found}))
@@ -144,7 +144,7 @@ class Reception:
 
     def _vault_gone(self, channel: VaultChannel, reason: str) -> None:
         name = self._vaults.pop(channel, "")
-        self._core.seat.forget(channel)
+        self._core.coordinator.forget(channel)
         if name:
             self._services.log(f"vault {name} disconnected ({reason})")
 

@@ -30,7 +30,7 @@ _WRITERS = 4
 _UNSHARED = ("own", "log")
 
 
-class Aside:
+class SetAsideJob:
     """Carries out one order. ``on_end`` is called when the memory may be reused.
 
     ``copies``: all snapshots in memory. ``on_disk``: the ranks that have this key in the run's directory already.

@@ -12,7 +12,7 @@ from lmres.gemini.vault.core import VaultCore
 
 
 def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
-    safe = core.seat.safe
+    safe = core.coordinator.safe
     return {
         "pid": os.getpid(),
         "generation": core.generation,
@@ -20,10 +20,10 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         "memory_bytes": memory.held,
         "memory_limit_bytes": memory.limit,
         "safe": None if safe is None else list(safe),
-        "verified": _newest(core.seat.verdict.verified),
-        "anchor": _newest([key for key in (core.seat.verdict.anchor,) if key is not None]),
-        "gate": core.seat.verdict.gate,
-        "hub_connected": core.seat.connected,
+        "verified": _newest(core.coordinator.verdict.verified),
+        "anchor": _newest([key for key in (core.coordinator.verdict.anchor,) if key is not None]),
+        "gate": core.coordinator.verdict.gate,
+        "hub_connected": core.coordinator.connected,
         "ranks": {
             str(number): {
                 "newest": None if rank.table.newest is None else list(rank.table.newest),
@@ -35,10 +35,10 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
             }
             for number, rank in sorted(core.ranks.items())
         },
-        "replicas": core.replicas.status(),
-        "pulled_bytes": core.replicas.pulled_bytes,
-        "bytes_per_s": core.replicas.bytes_per_s,
-        "copies": core.replicator.status(),
+        "replicas": core.receiver.status(),
+        "pulled_bytes": core.receiver.pulled_bytes,
+        "bytes_per_s": core.receiver.bytes_per_s,
+        "copies": core.sender.status(),
         "is_rescuing": core.is_rescuing,
         "durable": core.persister.status(),
     }

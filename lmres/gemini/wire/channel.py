@@ -1,6 +1,6 @@
 """Messages with descriptors over a socket, with limits in both directions.
 
-A message is sent as its length, the number of its descriptors, and the bytes of ``session.encode``.
+A message is sent as its length, the number of its descriptors, and the bytes of ``messages.encode``.
 """
 
 from __future__ import annotations

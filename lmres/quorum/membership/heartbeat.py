@@ -49,7 +49,7 @@ class Heartbeat:
 
 
 def is_alive(address: str) -> bool:
-    """Return whether the process with this pulse runs now."""
+    """Return whether the process with this heartbeat runs now."""
     host, _, port = address.partition(" ")
     try:
         with socket.create_connection((host, int(port)), 4 * INTERVAL_S) as connection:

@@ -24,18 +24,18 @@ _END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, si
 def main(listener: socket.socket, pid: int) -> None:
     for number in _END_SIGNALS:  # the job's processes all get them
         signal.signal(number, signal.SIG_IGN)
-    life = os.pidfd_open(pid)
+    pidfd = os.pidfd_open(pid)
     if os.getppid() != pid:
         return
     listener.setblocking(False)
     poller = select.poll()
-    for each in (life, listener.fileno()):
+    for each in (pidfd, listener.fileno()):
         poller.register(each, select.POLLIN)
     watchers: list[socket.socket] = []
     due_s = 0.0
     while True:
         ready = {number for number, _ in poller.poll(max(0.0, due_s - time.monotonic()) * 1000)}
-        if life in ready:
+        if pidfd in ready:
             return
         if listener.fileno() in ready:
             try:
@@ -48,10 +48,11 @@ def main(listener: socket.socket, pid: int) -> None:
         if time.monotonic() >= due_s:
             due_s = time.monotonic() + INTERVAL_S
             if not _is_stopped(pid):
-                watchers = [watcher for watcher in watchers if _is_sent(watcher)]
+                watchers = [watcher for watcher in watchers if _send_sign(watcher)]
 
 
-def _is_sent(watcher: socket.socket) -> bool:
+def _send_sign(watcher: socket.socket) -> bool:
+    """Return False if the watcher has left. Its connection is then closed."""
     try:
         watcher.send(SIGN)
     except BlockingIOError:  # it does not read, but may be alive

@@ -1,4 +1,4 @@
-"""The client of an etcd cluster, with the same rules as that of the store process (``tcp.py``).
+"""The client of an etcd cluster, with the same rules as that of the store process (``tcp.client``).
 
 1. A call ends by its deadline and is not repeated after the request was sent, because only the caller knows what a
    repetition may cost. A failed call drops the connection, and the next call uses the next member. So one member that
@@ -275,7 +275,7 @@ class EtcdStore:
         self._renew_at_s = time.monotonic() + left_s / _RENEWALS
 
     def _look(self, deadline: Deadline) -> None:
-        """Learn which members there are, since agents replace lost ones. (Those of an agent are set by its upkeep.) A
+        """Learn which members there are, since agents replace lost ones. (An agent's are set by its supervisor.) A
         failure is ignored, because the next request tries again."""
         if self._role == "agent" or time.monotonic() < self._endpoints.look_at_s:
             return

@@ -44,7 +44,7 @@ def bind_endpoint(addresses: Sequence[str], port: int) -> socket.socket | None:
 def start_server(listener: socket.socket, *, log_path: Path, **options: int | str | None) -> subprocess.Popen[bytes]:
     """Start the store process on a socket from ``bind_endpoint``, and close the socket here.
 
-    ``options``: see ``tcp_server.ServerOptions``.
+    ``options``: see ``server.ServerOptions``.
 
     The process leads its own session and inherits only the socket and the log. The caller keeps the Popen and polls
     it, so that no zombie remains if the server ends first. The caller never has to end the server.

@@ -92,7 +92,7 @@ def test_the_fields_of_the_page_do_not_overlap() -> None:
     assert page.GROUP_AT + page.MAX_GROUPS * page.GROUP_BYTES <= page.PAGE_BYTES
     assert page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size <= page.RING_AT
     assert page.GROUPS_AT + page.GROUPS.size <= page.GROUP_AT
-    assert (marks.NAME_BYTES, marks.RANKS_BYTES, marks.OP_BYTES, marks.SHAPE_BYTES) == (64, 512, 32, 40)
+    assert (page.NAME_BYTES, page.RANKS_BYTES, page.OP_BYTES, page.SHAPE_BYTES) == (64, 512, 32, 40)
 
 
 @pytest.mark.parametrize(

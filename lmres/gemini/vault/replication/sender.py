@@ -27,7 +27,7 @@ _ANNOUNCE_AGAIN_S = 1.0
 _MAX_KEYS = 8
 
 
-class _ReplicaPeer:
+class _Holder:
     """A vault that should hold copies of our snapshots."""
 
     def __init__(self, link: VaultLink, since_s: float) -> None:
@@ -57,7 +57,7 @@ class CopySender:
         self._parts_port = parts_port
         self._sealed_copies = sealed_copies
         self._on_change = on_change
-        self._holders: dict[VaultPeer, _ReplicaPeer] = {}
+        self._holders: dict[VaultPeer, _Holder] = {}
         self._generation = 0
         self._reported: tuple[int, int] | None = None
         services.loop.after(_ANNOUNCE_AGAIN_S, self._announce_again)
@@ -128,7 +128,7 @@ class CopySender:
 
     # -- inside
 
-    def _hold(self, peer: VaultPeer) -> _ReplicaPeer:
+    def _hold(self, peer: VaultPeer) -> _Holder:
         # The link calls back from the loop only, when the holder is in place.
         link = VaultLink(
             self._services,
@@ -137,9 +137,9 @@ class CopySender:
             on_down=lambda _: self._down(peer),
             on_message=lambda message: self._receive(peer, message),
         )
-        return _ReplicaPeer(link, self._services.loop.attended_s)
+        return _Holder(link, self._services.loop.attended_s)
 
-    def _manifest(self, holder: _ReplicaPeer, copy: Copy) -> None:
+    def _manifest(self, holder: _Holder, copy: Copy) -> None:
         key = copy.key
         if holder.full or holder.has(copy.rank, key) or key in holder.never.get(copy.rank, ()):
             return

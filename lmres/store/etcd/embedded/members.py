@@ -21,7 +21,7 @@ NAME = "lmres-"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seat:
+class MemberAddress:
     """The place of one member. ``peer_port``: where it listens for the other members."""
 
     host: str
@@ -67,15 +67,15 @@ class Step:
     """What an agent does to get a member on its host. ``founds``: the first members begin a new cluster. Otherwise the
     member is added to the cluster, after ``removed`` was taken out."""
 
-    seat: Seat
+    address: MemberAddress
     founds: bool = False
     removed: KnownMember | None = None
 
 
-def seats_of(endpoints: Sequence[tuple[str, int]]) -> tuple[Seat, ...]:
-    """Return the seats. The peer port is the next one above the endpoint's port that no other seat of its host uses."""
+def member_addresses(endpoints: Sequence[tuple[str, int]]) -> tuple[MemberAddress, ...]:
+    """Return an address for each endpoint. Its peer port is the next free one above the endpoint's port."""
     taken = set(endpoints)
-    seats = []
+    addresses = []
     for host, port in endpoints:
         peer_port = port + 1
         while (host, peer_port) in taken:
@@ -83,63 +83,63 @@ def seats_of(endpoints: Sequence[tuple[str, int]]) -> tuple[Seat, ...]:
         if peer_port >= 1 << 16:
             raise ConfigError(f"--rdzv-endpoint: no port above {port} is left on {host}; choose a lower one")
         taken.add((host, peer_port))
-        seats.append(Seat(host=host, port=port, peer_port=peer_port))
-    return tuple(seats)
+        addresses.append(MemberAddress(host=host, port=port, peer_port=peer_port))
+    return tuple(addresses)
 
 
 def next_step(
-    seats: Sequence[Seat],
+    addresses: Sequence[MemberAddress],
     *,
-    own: Seat | None,
-    spare: Seat | None,
+    own: MemberAddress | None,
+    spare: MemberAddress | None,
     members: Sequence[KnownMember] | None,
     lost: Collection[int],
     is_first: bool,
 ) -> Step | None:
     """Return what an agent without a member must do, None for nothing.
 
-    ``own``: the seat of its host, if nothing listens there. ``spare``: another place on its host, if it may take over
+    ``own``: the address on its host, if nothing listens there. ``spare``: another one on its host, if it may take over
     the member of another host. ``members``: the cluster as it is now, None if there is none yet. ``lost``: ids of the
     members that are out of reach. ``is_first``: this agent has started no member yet.
     """
     if members is None:
-        return Step(seat=own, founds=True) if own is not None else None
-    seat = own or spare
-    if seat is None or not is_started_by_agents(members):
+        return Step(address=own, founds=True) if own is not None else None
+    address = own or spare
+    if address is None or not is_started_by_agents(members):
         return None
-    before = next((member for member in members if seat.peer_url in member.peer_urls), None)
+    before = next((member for member in members if address.peer_url in member.peer_urls), None)
     if before is not None:  # one of the first members may start late, but only once. One that was added has no name yet
         is_late = is_first and before.name and not before.client_urls
-        return Step(seat=seat, founds=True) if is_late else Step(seat=seat, removed=before)
-    if len(members) < len(seats):
-        return Step(seat=seat)
+        return Step(address=address, founds=True) if is_late else Step(address=address, removed=before)
+    if len(members) < len(addresses):
+        return Step(address=address)
     gone = next((member for member in members if member.id in lost), None)
-    return Step(seat=seat, removed=gone) if gone is not None else None
+    return Step(address=address, removed=gone) if gone is not None else None
 
 
 def is_started_by_agents(members: Sequence[KnownMember]) -> bool:
     return any(member.name.startswith(NAME) for member in members)
 
 
-def is_complete(members: Sequence[KnownMember], seats: Sequence[Seat]) -> bool:
+def is_complete(members: Sequence[KnownMember], addresses: Sequence[MemberAddress]) -> bool:
     """Return whether there are enough members, and all have started."""
-    return len(members) >= len(seats) and all(member.client_urls for member in members)
+    return len(members) >= len(addresses) and all(member.client_urls for member in members)
 
 
-def initial_cluster(seat: Seat, members: Sequence[KnownMember]) -> str:
+def initial_cluster(address: MemberAddress, members: Sequence[KnownMember]) -> str:
     """Return the members as etcd's option of this name wants them."""
     names = {url: member.name or f"unnamed-{member.id}" for member in members for url in member.peer_urls}
-    return ",".join(f"{name}={url}" for url, name in {**names, seat.peer_url: seat.name}.items())
+    return ",".join(f"{name}={url}" for url, name in {**names, address.peer_url: address.name}.items())
 
 
-def founders(seats: Sequence[Seat]) -> tuple[KnownMember, ...]:
+def founders(addresses: Sequence[MemberAddress]) -> tuple[KnownMember, ...]:
     """Return the first members. Raises ConfigError for two."""
-    if len(seats) == 2:
+    if len(addresses) == 2:
         raise ConfigError(
             "--rdzv-endpoint: no etcd listens there, and the two hosts can not form a cluster that survives: when one "
             "is lost, the other has no majority. Name three hosts, or use store_type=tcp with one"
         )
-    return tuple(KnownMember(id=0, name=seat.name, peer_urls=(seat.peer_url,)) for seat in seats)
+    return tuple(KnownMember(id=0, name=address.name, peer_urls=(address.peer_url,)) for address in addresses)
 
 
 def _bracketed(host: str) -> str:

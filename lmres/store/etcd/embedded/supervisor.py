@@ -1,7 +1,7 @@
 """Start an etcd member on this host if the run needs one, and replace lost members.
 
 This happens only if no etcd listens at the endpoints when the agent starts, or if the cluster there was started in the
-same way. The agent looks until it has connected, and then a thread does. ``etcd_seats`` decides, this module acts.
+same way. The agent looks until it has connected, and then a thread does. ``members`` decides, this module acts.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from lmres.store.address import EtcdAccess, StoreAddress
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.members import (
     KnownMember,
-    Seat,
+    MemberAddress,
     Step,
     founders,
     initial_cluster,
     is_complete,
     is_started_by_agents,
+    member_addresses,
     next_step,
-    seats_of,
 )
 from lmres.store.etcd.embedded.sidecar import SidecarSettings
 from lmres.store.etcd.http import MemberConnection
@@ -112,8 +112,8 @@ class MemberSupervisor:
         self._state_dir = state_dir
         self._silent_s = silent_s
         self._has_heartbeats = has_heartbeats
-        self._seats = seats_of(options.store.endpoints)
-        self._keeper: subprocess.Popen[bytes] | None = None
+        self._planned = member_addresses(options.store.endpoints)
+        self._sidecar: subprocess.Popen[bytes] | None = None
         self._retry = Retry()
         self._removed = ""
         """The lost member that this host replaces. A new one can often be added only some seconds later."""
@@ -148,7 +148,8 @@ class MemberSupervisor:
 
     def look(self) -> None:
         """Look at the members once, and start one here if that is needed. Raises ConfigError if this host can not."""
-        is_running = self._is_running()
+        self._reap()
+        is_running = self._sidecar is not None
         if is_running and self._address is None:
             return
         members = self._members()
@@ -161,15 +162,15 @@ class MemberSupervisor:
             return  # the cluster is away. A new one would not have the run's records
         if is_running or self._options.is_host is False or _now_ms() < self._retry.due_ms:
             return
-        lost = [member.id for member in members or () if self._is_lost(member)]
-        if members is not None and is_complete(members, self._seats) and not lost:
+        lost = [member.id for member in members or () if self._probe_lost(member)]
+        if members is not None and is_complete(members, self._planned) and not lost:
             return
         with contextlib.ExitStack() as claims:
-            own = self._free_seat(self._local_seats(), claims)
+            own = self._claim_free(self._local_addresses(), claims)
             may_help = own is None and members and not have_one_here(members, lost)
-            spare = self._free_seat(self._spare_seats(), claims) if may_help else None
+            spare = self._claim_free(self._spare_addresses(), claims) if may_help else None
             step = next_step(
-                self._seats,
+                self._planned,
                 own=own and own[0],
                 spare=spare and spare[0],
                 members=members,
@@ -180,13 +181,11 @@ class MemberSupervisor:
             if step is not None and claimed is not None:
                 self._carry_out(step, members or (), claimed[1])
 
-    def _is_running(self) -> bool:
-        """Return whether this agent's member runs. Log once that it has ended."""
-        if self._keeper is None or self._keeper.poll() is None:
-            return self._keeper is not None
-        self._keeper = None
-        log.warning("the member of the store on this host has ended, and %s says why", self._state_dir / LOG)
-        return False
+    def _reap(self) -> None:
+        """Forget this agent's member if it has ended."""
+        if self._sidecar is not None and self._sidecar.poll() is not None:
+            self._sidecar = None
+            log.warning("the member of the store on this host has ended, and %s says why", self._state_dir / LOG)
 
     # -- what there is ------------------------------------------------------------------------------------------------
 
@@ -229,8 +228,8 @@ class MemberSupervisor:
         finally:
             member.close()
 
-    def _is_lost(self, member: KnownMember) -> bool:
-        """Return whether the process of a member has ended, or the member does not answer for SILENT_S."""
+    def _probe_lost(self, member: KnownMember) -> bool:
+        """Ask a member, and note its silence. Return whether its process has ended, or it is silent for SILENT_S."""
         now = time.monotonic()
         for host, port in member.endpoints:
             deadline = Deadline(ASK_MS // 2)
@@ -246,25 +245,27 @@ class MemberSupervisor:
                 pass
         return now - self._silent_since.setdefault(member.id, now) >= SILENT_S
 
-    def _local_seats(self) -> list[Seat]:
-        return [seat for seat in self._seats if is_local_endpoint(_addresses(seat.host), override=None)]
+    def _local_addresses(self) -> list[MemberAddress]:
+        return [address for address in self._planned if is_local_endpoint(_addresses(address.host), override=None)]
 
-    def _spare_seats(self) -> list[Seat]:
+    def _spare_addresses(self) -> list[MemberAddress]:
         """Return places for a member that takes over from another host."""
-        address, port = self._address, self._seats[0].port
+        address, port = self._address, self._planned[0].port
         if address is None:
             return []
         ports = range(port, min(port + 2 * SPARE_PORTS, 65_535), 2)
-        return [Seat(host=address, port=port, peer_port=port + 1) for port in ports]
+        return [MemberAddress(host=address, port=port, peer_port=port + 1) for port in ports]
 
-    def _free_seat(self, seats: Sequence[Seat], claims: contextlib.ExitStack) -> tuple[Seat, socket.socket] | None:
-        """Return the first seat that is free, claimed for this agent."""
-        for seat in seats:
-            claim = _claim(seat.port)
+    def _claim_free(
+        self, addresses: Sequence[MemberAddress], claims: contextlib.ExitStack
+    ) -> tuple[MemberAddress, socket.socket] | None:
+        """Return the first address that is free, claimed for this agent."""
+        for address in addresses:
+            claim = _claim(address.port)
             if claim is None:
                 continue
-            if all(map(_is_free, (seat.port, seat.peer_port))):
-                return seat, claims.enter_context(claim)
+            if all(map(_is_free, (address.port, address.peer_port))):
+                return address, claims.enter_context(claim)
             claim.close()
         return None
 
@@ -274,35 +275,35 @@ class MemberSupervisor:
         binary = _binary(self._options.etcd_binary)
         founds = not members  # a first member may also start late, when the run has begun
         if step.founds:
-            members = founders(self._seats)
+            members = founders(self._planned)
         else:
             if step.removed is not None:
                 self._ask("remove", {"ID": step.removed.id}, CHANGE_MS)
                 self._removed = step.removed.name
-            members = self._ask("add", {"peerURLs": [step.seat.peer_url]}, CHANGE_MS)
-            if len(members) > len(self._seats):  # another host was faster
-                mine = next(member.id for member in members if step.seat.peer_url in member.peer_urls)
+            members = self._ask("add", {"peerURLs": [step.address.peer_url]}, CHANGE_MS)
+            if len(members) > len(self._planned):  # another host was faster
+                mine = next(member.id for member in members if step.address.peer_url in member.peer_urls)
                 self._ask("remove", {"ID": mine}, CHANGE_MS)
                 return
-        self._keeper = self._start(step, members, binary, claim, founds=founds)
+        self._sidecar = self._start(step, members, binary, claim, founds=founds)
         self._retry.started(_now_ms())  # where no member can live, the pauses grow, and another host takes over
-        instead = f" instead of {self._removed}" if self._removed not in ("", step.seat.name) else ""
-        log.info("this agent runs a member of the store at %s%s", step.seat.client_url, instead)
+        instead = f" instead of {self._removed}" if self._removed not in ("", step.address.name) else ""
+        log.info("this agent runs a member of the store at %s%s", step.address.client_url, instead)
 
     def _start(
         self, step: Step, members: Sequence[KnownMember], binary: tuple[str, ...], claim: socket.socket, *, founds: bool
     ) -> subprocess.Popen[bytes]:
-        seat, options = step.seat, self._options
-        data = self._state_dir / f"etcd-{seat.port}"  # an earlier agent's member may still use this folder
-        listen = _listen_host(seat.host)
+        address, options = step.address, self._options
+        data = self._state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
+        listen = _listen_host(address.host)
         flags = {
-            "name": seat.name,
+            "name": address.name,
             "data-dir": data,
-            "listen-client-urls": f"http://{listen}:{seat.port}",
-            "advertise-client-urls": seat.client_url,
-            "listen-peer-urls": f"http://{listen}:{seat.peer_port}",
-            "initial-advertise-peer-urls": seat.peer_url,
-            "initial-cluster": initial_cluster(seat, members),
+            "listen-client-urls": f"http://{listen}:{address.port}",
+            "advertise-client-urls": address.client_url,
+            "listen-peer-urls": f"http://{listen}:{address.peer_port}",
+            "initial-advertise-peer-urls": address.peer_url,
+            "initial-cluster": initial_cluster(address, members),
             "initial-cluster-state": "new" if step.founds else "existing",
             "initial-cluster-token": f"lmres-{options.run_key}",
             # A lost leader is replaced within a second. A member that was only slow must not cause an election.
@@ -326,7 +327,7 @@ class MemberSupervisor:
             command=(*binary, *(f"--{name}={value}" for name, value in flags.items())),
             data=str(data),
             host="127.0.0.1" if listen in ("0.0.0.0", "[::]") else listen.strip("[]"),
-            port=seat.port,
+            port=address.port,
             prefix=f"{options.store.etcd.prefix}/",
             secret_file=options.store.secret_file,
             founds=founds,

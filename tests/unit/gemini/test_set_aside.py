@@ -44,7 +44,7 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
             contents=SimpleNamespace(reading=lambda _: nullcontext(SimpleNamespace(segment=segment))),
             emit=lambda _, fields: events.append(fields),
         )
-        set_aside.Aside(services, order, [copy(2), copy(3)], on_disk=(), on_end=lambda: None)
+        set_aside.SetAsideJob(services, order, [copy(2), copy(3)], on_disk=(), on_end=lambda: None)
         timers[0]()
         calls.get(timeout=BOUND_S)()
         answers.set()
