@@ -17,8 +17,11 @@ from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret
+from lmres.system.handshake import STORE, Handshake
 
 LONG_MS = 20_000
+OPENING = Handshake(STORE, None, listens=False).take_output()
+"""What either end sends in the handshake if the run has no secret."""
 """A timeout that only a failed test reaches, on a busy machine too."""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -18,9 +19,11 @@ from typing import Any
 
 import pytest
 
-from lmres.rendezvous.agent.peer_monitor import MAX_ACCEPTED, NeighbourHello, PeerMonitor, read_hello
+from lmres.rendezvous.agent.peer_monitor import MAX_ACCEPTED, PeerHello, PeerMonitor, read_hello
 from lmres.rendezvous.protocol.records import Member
 from lmres.system.auth import Secret
+from lmres.system.framing import FrameReader, frame
+from lmres.system.handshake import PEERS, shake_hands
 
 RUN = "contract"
 ROOT = Path(__file__).parents[2]
@@ -84,7 +87,7 @@ def group() -> Iterator[Group]:
     yield made
     for node in made.nodes.values():
         node.close()
-    wait_until("all threads have ended", lambda: all(t.name != "lmres-neighbours" for t in threading.enumerate()))
+    wait_until("all threads have ended", lambda: all(t.name != "lmres-peers" for t in threading.enumerate()))
 
 
 @pytest.fixture
@@ -287,17 +290,21 @@ def test_strangers_are_turned_away(group: Group) -> None:
     a, b = group.add("a"), group.add("b")
     group.meet()
     group.linked("ab")
-    hello = NeighbourHello(run="another", node_id="b", incarnation="b.1", to="a.1").encode()
-    for words in (b"GET / HTTP/1.0\r\n\r\n", b"\xff" * 9000, b"[]\n", hello, b'{"lmres": 1}\n', b"bye\n"):
+    hello = PeerHello(run="another", node_id="b", incarnation="b.1", to="a.1").encode()
+    junk = (b"GET / HTTP/1.0\r\n\r\n", b"\xff" * 9000, frame(b"[]"), hello, frame(b'{"lmres": 1}'), frame(b"bye"))
+    for words, shakes_hands in itertools.product(junk, (False, True)):
         with socket.create_connection(("127.0.0.1", a.port), 5) as stranger:
             stranger.settimeout(10)
+            if shakes_hands:
+                shake_hands(stranger, PEERS, None)
             stranger.sendall(words)
             with contextlib.suppress(ConnectionError):
                 assert stranger.recv(100) == b""
     with socket.create_connection(("127.0.0.1", a.port), 5) as caller:
         caller.settimeout(10)
-        caller.sendall(NeighbourHello(run=RUN, node_id="b", incarnation="b.1", to="a.0").encode())
-        answer = read_hello(caller.makefile("rb").readline().strip())
+        shake_hands(caller, PEERS, None)
+        caller.sendall(PeerHello(run=RUN, node_id="b", incarnation="b.1", to="a.0").encode())
+        answer = read_hello(bytes(FrameReader(4096).read(caller.recv)))
         assert answer is not None and answer.incarnation == "a.1"
         assert caller.recv(100) == b"", "who asks for another is told who is here, no more"
     crowd = [socket.create_connection(("127.0.0.1", a.port), 5) for _ in range(MAX_ACCEPTED + 10)]

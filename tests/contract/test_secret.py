@@ -8,23 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from lmres.errors import ConfigError, NotTrusted, StoreProtocolError, StoreUnavailable
+from lmres.errors import ConfigError, StoreProtocolError, StoreUnavailable
 from lmres.store.api import Put, Range, Txn
 from lmres.store.signed import FOREIGN, SignedStore
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
-from lmres.system.auth import (
-    ANSWER_BYTES,
-    CHALLENGE_BYTES,
-    VAULT,
-    Challenge,
-    ChallengeAnswer,
-    Secret,
-    connect_with,
-    listen_with,
-    make_secret,
-    read_secret,
-)
+from lmres.system.auth import Secret, make_secret, read_secret
+from lmres.system.handshake import STORE, Handshake
 from tests.contract.store_servers import LONG_MS, read_to_end, running_server
 from tests.contract.vault_kit import Group, capture, until
 from tests.memory_store import MemoryStore
@@ -55,46 +45,6 @@ def test_the_file_must_be_private_and_long_enough(file: Path) -> None:
         read_secret(f"{file}.away")
 
 
-def test_a_recorded_proof_has_no_effect() -> None:
-    secret = Secret(b"of this run")
-
-    def listens() -> tuple[socket.socket, threading.Thread, list[Exception]]:
-        mine, theirs = socket.socketpair()
-        errors: list[Exception] = []
-
-        def run() -> None:
-            with theirs:
-                try:
-                    listen_with(secret, theirs, VAULT)
-                except OSError as error:
-                    errors.append(error)
-
-        thread = threading.Thread(target=run)
-        thread.start()
-        return mine, thread, errors
-
-    for purpose, is_trusted in ((VAULT, True), ("store", False)):
-        mine, thread, errors = listens()
-        if is_trusted:
-            connect_with(secret, mine, purpose)
-        else:
-            with pytest.raises(NotTrusted):
-                connect_with(secret, mine, purpose)
-        thread.join()
-        assert bool(errors) is not is_trusted
-    mine, thread, errors = listens()
-    answer = ChallengeAnswer(secret, VAULT, mine.recv(CHALLENGE_BYTES)).sent
-    mine.sendall(answer)
-    thread.join()
-    assert not errors
-    mine, thread, errors = listens()
-    mine.recv(CHALLENGE_BYTES)
-    mine.sendall(answer)
-    thread.join()
-    assert len(answer) == ANSWER_BYTES
-    assert isinstance(errors[0], NotTrusted)
-
-
 def test_a_store_answers_only_clients_that_know_its_secret(tmp_path: Path, file: Path) -> None:
     secret = read_secret(str(file))
     with running_server(tmp_path, secret_file=str(file)) as server:
@@ -106,7 +56,8 @@ def test_a_store_answers_only_clients_that_know_its_secret(tmp_path: Path, file:
         with socket.create_connection((server.host, server.port), 5) as sock:
             hello = wire.StoreHello(client_id="x", role="agent")
             request = wire.TxnRequest(id=1, txn=WRITE)
-            sock.sendall(wire.PREAMBLE + wire.encode_frame(hello) + wire.encode_frame(request))
+            opening = Handshake(STORE, Secret(b"another secret"), listens=False).take_output()
+            sock.sendall(opening + wire.encode_frame(hello) + wire.encode_frame(request))
             assert b'"ok"' not in read_to_end(sock)
         assert store.transact(WRITE, timeout_ms=LONG_MS).revision == 2
         store.close()
@@ -120,8 +71,7 @@ def test_a_store_that_freezes_during_the_proof_is_only_away(file: Path) -> None:
 
         def welcome() -> None:
             with listener.accept()[0] as sock:
-                challenge = Challenge(Secret(b"any"), "store").sent
-                sock.sendall(wire.PREAMBLE + wire.encode_frame(wire.StoreWelcome(store_id="a", challenge=challenge)))
+                sock.sendall(Handshake(STORE, Secret(b"any"), listens=False).take_output())
                 read_to_end(sock)
 
         thread = threading.Thread(target=welcome)

@@ -18,7 +18,8 @@ from lmres.store.api import Range, Txn
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
-from tests.contract.store_servers import LONG_MS, RunningServer, read_to_end, running_server
+from lmres.system.handshake import WireProtocol
+from tests.contract.store_servers import LONG_MS, OPENING, RunningServer, read_to_end, running_server
 
 READ_ALL = Txn(success=(Range(prefix=""),))
 LONG_S = LONG_MS / 1000
@@ -68,8 +69,13 @@ def echo(sock: socket.socket) -> None:
         sock.sendall(data)
 
 
+def say(sock: socket.socket, data: bytes) -> None:
+    sock.sendall(data)
+    read_to_end(sock)
+
+
 def wrong_id(sock: socket.socket) -> None:
-    sock.sendall(wire.PREAMBLE + wire.encode_frame({"op": "welcome", "store_id": "x"}))
+    sock.sendall(OPENING + wire.encode_frame({"op": "welcome", "store_id": "x"}))
     sock.sendall(wire.encode_frame({"id": 999, "ok": [True, 1, []]}))
     read_to_end(sock)
 
@@ -80,9 +86,9 @@ def wrong_id(sock: socket.socket) -> None:
         (speak_http, "answers b'HTTP/1.0 400 Bad Request"),
         (lambda sock: sock.sendall(b"SSH-2.0-OpenSSH_9.6\r\n"), "SSH-2.0"),
         (echo, "Invalid value 'hello'"),
-        (lambda sock: sock.sendall(wire.PREAMBLE.replace(b"001", b"007")), "speaks version 7"),
-        (lambda sock: sock.sendall(wire.PREAMBLE + b"\xff" * 100), "a frame of 4294967295 bytes"),
-        (lambda sock: sock.sendall(wire.PREAMBLE + struct.pack(">I", 2) + b"xx"), "malformed"),
+        (lambda sock: sock.sendall(WireProtocol("store", 7).preamble), "speaks version 7"),
+        (lambda sock: say(sock, OPENING + b"\xff" * 100), "a frame of 4294967295 bytes"),
+        (lambda sock: say(sock, OPENING + struct.pack(">I", 2) + b"xx"), "malformed"),
         (wrong_id, "not that of request"),
     ],
 )
@@ -98,7 +104,7 @@ def test_the_error_describes_a_foreign_service(answer: Callable[[socket.socket],
 
 def test_a_slow_trickle_of_data_does_not_extend_the_timeout() -> None:
     def trickle(sock: socket.socket) -> None:
-        sock.sendall(wire.PREAMBLE + struct.pack(">I", 1000))
+        sock.sendall(OPENING + struct.pack(">I", 1000))
         for _ in range(100):
             sock.sendall(b"x")
             time.sleep(0.05)

@@ -21,11 +21,12 @@ from lmres.store.api import Get, Put, Range, Txn
 from lmres.store.limits import TxnRejected
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
-from tests.contract.store_servers import LONG_MS, RunningServer, eventually, read_to_end, running_server
+from lmres.system.handshake import STORE, WireProtocol
+from tests.contract.store_servers import LONG_MS, OPENING, RunningServer, eventually, read_to_end, running_server
 from tests.open_files import open_files
 
 READ_ALL = Txn(success=(Range(prefix=""),))
-HELLO = wire.PREAMBLE + wire.encode_frame({"op": "hello", "client_id": "raw", "role": "observer"})
+HELLO = OPENING + wire.encode_frame({"op": "hello", "client_id": "raw", "role": "observer"})
 LONG_S = LONG_MS / 1000
 
 
@@ -298,11 +299,11 @@ def test_a_late_reply_is_not_taken_for_that_of_the_next_request(server: RunningS
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         b"\x00" * 100,
         os.urandom(5000),
-        wire.PREAMBLE + os.urandom(4) + b"garbage" * 100,
-        wire.PREAMBLE + struct.pack(">I", 5000) + b"x" * 5000,
-        wire.PREAMBLE + wire.encode_frame({"op": "txn"}),
-        wire.PREAMBLE + wire.encode_frame({"op": "hello", "client_id": "", "role": "agent"}),
-        wire.PREAMBLE + wire.encode_frame({"op": "hello", "client_id": "a", "role": "king"}),
+        OPENING + os.urandom(4) + b"garbage" * 100,
+        OPENING + struct.pack(">I", 5000) + b"x" * 5000,
+        OPENING + wire.encode_frame({"op": "txn"}),
+        OPENING + wire.encode_frame({"op": "hello", "client_id": "", "role": "agent"}),
+        OPENING + wire.encode_frame({"op": "hello", "client_id": "a", "role": "king"}),
         HELLO + struct.pack(">I", 0xFFFFFFFF),
         HELLO + struct.pack(">I", wire.MAX_FRAME_BYTES + 1),
         HELLO + struct.pack(">I", 3) + b"\xff\xfe\xfd",
@@ -345,7 +346,7 @@ def test_an_incomplete_frame_does_not_affect_other_clients(server: RunningServer
 def test_a_client_without_a_hello_is_dropped(server: RunningServer) -> None:
     store = server.client()
     put(store, "x")
-    with raw(server, wire.PREAMBLE[:5]) as sock:
+    with raw(server, OPENING[:5]) as sock:
         assert read_to_end(sock) == b""
     assert "no hello" in server.log()
     assert put(store, "x") == 2
@@ -401,5 +402,5 @@ def test_the_log_is_bounded(server: RunningServer) -> None:
 
 
 def test_a_client_of_another_version_receives_the_servers_version(server: RunningServer) -> None:
-    with raw(server, wire.PREAMBLE.replace(b"001", b"002")) as sock:
-        assert read_to_end(sock) == wire.PREAMBLE
+    with raw(server, WireProtocol("store", 1).preamble) as sock:
+        assert read_to_end(sock) == STORE.preamble

@@ -10,6 +10,7 @@ import random
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 
 import pytest
@@ -20,6 +21,7 @@ from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.protocol.messages import Await, GetPart, PartFollows
 from lmres.gemini.vault.replication.transfer import CHUNK_BYTES, Puller, PullLimits
 from lmres.gemini.wire.channel import pack
+from lmres.system.handshake import PARTS, shake_hands
 from tests.contract.transfer_kit import (
     BOUND_S,
     RUN,
@@ -242,6 +244,24 @@ def test_a_pull_from_a_very_slow_server_fails_in_time() -> None:
         pull(liar.port, StatePart(digest="0" * 32, length=MB), limits=PullLimits(idle_s=0.3, total_s=1.0))
 
 
+def test_the_time_limit_ends_a_pull_that_never_gets_an_answer() -> None:
+    def trickle(sock: socket.socket) -> None:
+        sock.sendall(b"\0\0\xff\xff\0")
+        while True:
+            sock.sendall(b"x")
+            time.sleep(0.02)
+
+    limits = PullLimits(idle_s=3600, attempts=1000, total_s=0.3)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        Liar(lambda sock: sock.shutdown(socket.SHUT_RDWR)) as closing,
+        Liar(trickle) as slow,
+    ):
+        for port in (silent.getsockname()[1], closing.port, slow.port):
+            with pytest.raises(TransferError, match=r"within 0\.3 s"):
+                pull(port, HUNDRED, limits=limits)
+
+
 def test_a_server_that_accepts_but_does_not_answer() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
@@ -310,11 +330,14 @@ def test_another_run_is_refused_by_name(parts: Parts) -> None:
 
 
 @pytest.mark.parametrize("words", [b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 100, b"\0\0\0\4\0nope", pack(Await()), b""])
-def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes) -> None:
+@pytest.mark.parametrize("shakes_hands", [False, True])
+def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes, shakes_hands: bool) -> None:
     part = parts.add(b"abc")
     with serving(parts, idle_s=0.3) as server:
         with socket.create_connection(("127.0.0.1", server.port)) as sock:
             sock.settimeout(BOUND_S)
+            if shakes_hands:
+                shake_hands(sock, PARTS, None)
             sock.sendall(words)
             with contextlib.suppress(ConnectionResetError):
                 assert sock.recv(100) == b""
@@ -325,6 +348,7 @@ def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes) 
 def test_a_client_that_requests_but_does_not_read_is_disconnected(parts: Parts) -> None:
     part = parts.add(noise(LENGTH))
     with serving(parts, stall_s=0.3) as server, socket.create_connection(("127.0.0.1", server.port)) as sock:
+        shake_hands(sock, PARTS, None)
         sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)) * 4)
         until("it is held", lambda: not parts.all_released())
         until("it is dropped", lambda: server.connections == 0)
@@ -353,6 +377,7 @@ def test_closing_the_server_ends_everything_in_bounded_time(parts: Parts) -> Non
         # Three clients that never read, and one that sends nothing.
         socks = [socket.create_connection(("127.0.0.1", server.port)) for _ in range(4)]
         for sock in socks[:3]:
+            shake_hands(sock, PARTS, None)
             sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)))
         until("all are served", lambda: server.connections == 4)
         server.close()
@@ -361,6 +386,19 @@ def test_closing_the_server_ends_everything_in_bounded_time(parts: Parts) -> Non
             sock.close()
     with pytest.raises(TransferError):
         pull(server.port, part, limits=QUICK)
+
+
+def test_closing_the_puller_ends_a_handshake() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as frozen, ThreadPoolExecutor(1) as pool:
+        frozen.settimeout(BOUND_S)
+        puller = Puller(*frozen.getsockname(), run_id=RUN, limits=PullLimits(idle_s=3600))
+        pulled = pool.submit(puller.pull, HUNDRED, memory(100))
+        with frozen.accept()[0] as sock:
+            sock.settimeout(BOUND_S)
+            assert sock.recv(1)
+            puller.close()
+            with pytest.raises(TransferError, match="was ended"):
+                pulled.result(BOUND_S)
 
 
 def test_closing_the_puller_ends_its_pulls(parts: Parts) -> None:

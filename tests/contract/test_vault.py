@@ -405,7 +405,7 @@ def test_a_forked_child_neither_disturbs_nor_outlives_the_worker(node: Node) -> 
         worker.reserve(shared_bytes=4096, own_bytes=4096)
         capture(worker, 1, size=4096)
         wait_grant(worker)
-        raw = os.dup(worker._line._sock.fileno())
+        raw = os.dup(worker._connection._sock.fileno())
         if os.fork() == 0:
             with contextlib.suppress(VaultError):
                 worker.withdraw(1)

@@ -18,6 +18,7 @@ from lmres.gemini.memory import PartIndex, Segment
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.vault.replication.transfer import PartServer
 from lmres.gemini.wire.channel import MessageReader
+from lmres.system.handshake import PARTS, shake_hands
 
 BOUND_S = 30.0
 RUN = "run/1"
@@ -176,6 +177,7 @@ class Liar:
 
     def _talk(self, sock: socket.socket) -> None:
         with contextlib.suppress(OSError):
+            shake_hands(sock, PARTS, None, listens=True)
             MessageReader(sock).read()
             self._behave(sock)
 

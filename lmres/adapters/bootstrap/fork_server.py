@@ -47,6 +47,7 @@ MARK_VARIABLE = "LMRES_FORKED_TOKEN"
 TOKEN_VARIABLE = "LMRES_WORKER_TOKEN"
 FDS_VARIABLE = "LMRES_WORKER_FDS"
 LENGTH = struct.Struct("!I")
+"""Of a frame. ``lmres.system.framing`` is not imported, because a warm worker must have the modules of a cold one."""
 ADOPTION_S = 10.0
 """How long a worker waits until it is a child of the agent. Normally that takes less than a millisecond."""
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024

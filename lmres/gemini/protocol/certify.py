@@ -395,8 +395,9 @@ class Certifier:
         covered = tuple(sorted(self.agreed.get(part, frozenset()) - frozenset(ranks)))
         self.coverage.append(Covered(check="replay", ranks=covered, alone=ranks, reason=reason))
 
-    def _is_programs_doing(self, part: str, groups: tuple[tuple[int, ...], ...], step: int) -> bool:
-        """Return whether the program makes the difference: all ranks differ, or one differs on another node too."""
+    def _blame_program(self, part: str, groups: tuple[tuple[int, ...], ...], step: int) -> bool:
+        """Note who differs. Report and return whether the program makes the difference: all ranks differ, or one
+        differs on another node too."""
         total = sum(map(len, groups))
         all_differ = total > 2 and all(len(group) == 1 for group in groups)
         wrong = [rank for group in groups[1:] for rank in group] if 2 * len(groups[0]) > total else []
@@ -412,7 +413,7 @@ class Certifier:
         return True
 
     def _replay_differs(self, key: Key, groups: tuple[tuple[int, ...], ...], one: Replayed) -> None:
-        if self._replay_found or self._is_programs_doing(part_name(one.what), groups, key.step):
+        if self._replay_found or self._blame_program(part_name(one.what), groups, key.step):
             return
         self._replay_found = True
         self._suspected = part_name(one.what), key.step

@@ -215,7 +215,7 @@ class Hub:
         # In order: if the replicas differ at one key, a later key does not make up for it.
         good = self.safe
         for key in sorted(k for k in whole if self._is_open(k)):
-            good = key if self._is_sound(key, good) else good
+            good = key if self._certify(key, good) else good
         if good is not None and good != self.safe:
             self._advance(good)
         if (last := self._last_finite()) is not None and last not in self._persist:
@@ -229,8 +229,11 @@ class Hub:
         self._behind = max(self._behind, min(self._floor.get(m, -1) for m in self.members))
         self._dead = {k for k in self._dead if k.step > self._behind}
 
-    def _is_sound(self, key: Key, good: Key | None) -> bool:
-        """Compare the replicas of a key; if they differ, the key is dead. ``good``: the newest good key before it."""
+    def _certify(self, key: Key, good: Key | None) -> bool:
+        """Compare the replicas of a key; if they differ, the key is dead. Return whether they agree.
+
+        ``good``: the newest good key before it.
+        """
         if self.certifier is None or self.certifier.allows(key, good):
             return True
         self._seen.discard(key)

@@ -21,15 +21,16 @@ from lmres.errors import VaultError
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.messages import Message, VaultOptions
 from lmres.gemini.vault.core import VaultCore
-from lmres.gemini.vault.handshake import Entrance
 from lmres.gemini.vault.services import Services
 from lmres.gemini.vault.status import status_of
 from lmres.gemini.vault.workers import WorkerLink
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import VaultChannel
+from lmres.system.handshake import TIMEOUT_S, VAULT, Handshake
 from lmres.system.listen import Ports, listen_on
 
 MAX_VAULTS = 4096
+MAX_HANDSHAKES = 1024
 _BACKLOG = 128
 
 
@@ -52,7 +53,8 @@ class Reception:
         self._without_agent_since_s = services.loop.attended_s
         self._vaults: dict[VaultChannel, str] = {}
         """Connections of other vaults, with their node ids after the hello."""
-        self._entrance = Entrance(services.loop, services.secret, admit=self._admit_vault, log=services.log)
+        self._handshakes: dict[socket.socket, Handshake] = {}
+        """Connections to the control port that are not trusted yet. They get no thread, since strangers may be many."""
         self._watch(control)
         self.add_private(private)
 
@@ -84,7 +86,9 @@ class Reception:
         for listener in (*self._private, self._control):
             self._services.loop.unwatch(listener)
             listener.close()
-        self._entrance.close()
+        for sock in list(self._handshakes):
+            self._end_handshake(sock)
+            sock.close()
         for channel in list(self._vaults):
             channel.close("the vault process ends")
 
@@ -97,10 +101,40 @@ class Reception:
         if listener in self._private:
             hello = partial(self._greet_host, unix.peer(sock))
             VaultChannel(loop, sock, on_message=hello, on_close=lambda _, __: None)
-        elif len(self._vaults) < MAX_VAULTS:
-            self._entrance.open(sock)
+        elif len(self._vaults) < MAX_VAULTS and len(self._handshakes) < MAX_HANDSHAKES:
+            self._handshakes[sock] = Handshake(VAULT, self._services.secret, listens=True)
+            sock.setblocking(False)
+            loop.watch(sock, partial(self._shake_hands, sock))
+            loop.after(TIMEOUT_S, partial(self._refuse, sock, f"no handshake within {TIMEOUT_S:g} s"))
         else:
             sock.close()
+
+    def _shake_hands(self, sock: socket.socket, _: int) -> None:
+        handshake = self._handshakes[sock]
+        try:
+            try:
+                handshake.feed(sock.recv(handshake.missing))
+            finally:
+                if output := handshake.take_output():
+                    sock.sendall(output)  # the buffer of a new connection has room
+        except BlockingIOError:
+            return
+        except OSError as error:
+            self._refuse(sock, str(error))
+            return
+        if handshake.is_done:
+            self._end_handshake(sock)
+            self._admit_vault(sock)
+
+    def _refuse(self, sock: socket.socket, why: str) -> None:
+        if sock in self._handshakes:
+            self._services.log(f"refused a connection: {why}")
+            self._end_handshake(sock)
+            sock.close()
+
+    def _end_handshake(self, sock: socket.socket) -> None:
+        del self._handshakes[sock]
+        self._services.loop.unwatch(sock)
 
     def _admit_vault(self, sock: socket.socket) -> None:
         with contextlib.suppress(OSError):  # the other vault may be gone already

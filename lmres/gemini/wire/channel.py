@@ -1,6 +1,6 @@
 """Messages with descriptors over a socket, with limits in both directions.
 
-A message is sent as its length, the number of its descriptors, and the bytes of ``messages.encode``.
+A message is one frame, with the number of its descriptors as the head and the bytes of ``messages.encode`` as the body.
 """
 
 from __future__ import annotations
@@ -9,15 +9,14 @@ import contextlib
 import os
 import selectors
 import socket
-import struct
 from collections import deque
 from collections.abc import Callable, Sequence
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, Message, decode, encode
 from lmres.gemini.wire.loop import Loop
+from lmres.system.framing import FrameReader, frame
 
-HEAD = struct.Struct("!IB")
 _READ_BYTES = 1 << 18
 _MAX_UNSENT_BYTES = 64 << 20
 _MAX_FDS = 16
@@ -25,8 +24,12 @@ _MAX_FDS = 16
 
 def pack(message: Message, fds: int = 0) -> bytes:
     """Return the bytes of a message that is sent with this number of descriptors."""
-    body = encode(message)
-    return HEAD.pack(len(body), fds) + body
+    return frame(encode(message), bytes([fds]))
+
+
+def read_message(receive: Callable[[int], bytes], limit: int) -> Message:
+    """Wait for one message without descriptors, and read no byte after it. See ``FrameReader.read``."""
+    return decode(FrameReader(limit, head_bytes=1).read(receive)[1:])
 
 
 class MessageReader:
@@ -34,7 +37,7 @@ class MessageReader:
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
-        self._bytes = bytearray()
+        self._frames = FrameReader(MAX_MESSAGE_BYTES, head_bytes=1)
         self._fds: deque[int] = deque()
 
     def read(self) -> tuple[Message, list[int]] | None:
@@ -51,21 +54,16 @@ class MessageReader:
         """Read what has arrived. Return False if the other end has closed the connection. Raises OSError."""
         data, fds, _, _ = socket.recv_fds(self._sock, _READ_BYTES, _MAX_FDS, socket.MSG_CMSG_CLOEXEC)
         self._fds.extend(fds)
-        self._bytes += data
+        self._frames.feed(data)
         return bool(data)
 
     def next(self) -> tuple[Message, list[int]] | None:
         """Return the next complete message that was received, if there is one. Raises RecordError."""
-        if len(self._bytes) < HEAD.size:
+        body = self._frames.next()
+        if body is None:
             return None
-        length, fds = HEAD.unpack_from(self._bytes)
-        if length > MAX_MESSAGE_BYTES:
-            raise RecordError(f"announced a message of {length} bytes, at most {MAX_MESSAGE_BYTES} are allowed")
-        end = HEAD.size + length
-        if len(self._bytes) < end:
-            return None
-        message = decode(self._bytes[HEAD.size : end])
-        del self._bytes[:end]
+        fds = body.pop(0)
+        message = decode(body)
         if fds > len(self._fds):
             raise RecordError(f"announced {fds} descriptors, but {len(self._fds)} have arrived")
         return message, [self._fds.popleft() for _ in range(fds)]

@@ -1,7 +1,7 @@
-"""Keep connections to the neighbours in the ring, to learn at once that an agent has died (``peer_loss.py``).
+"""Keep connections to the neighbours in the ring, to learn at once that an agent has died (``peer_loss``).
 
-Each side greets the other with its run, node and incarnation. The caller adds the incarnation that it expects. After
-that the connection is silent until one side sends ``bye``, which says that its end is no failure.
+After the handshake each side greets the other with its run, node and incarnation. The caller adds the incarnation that
+it expects. Then the connection is silent until one side sends ``bye``, which says that its end is no failure.
 
 If a connection breaks without a goodbye, the peer is called again. If it answers, it is alive and the new connection
 replaces the old one. If it does not, the next round publishes ``PeerLoss``, and withdraws it when the peer is heard
@@ -21,7 +21,7 @@ import logging
 import socket
 import threading
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -29,13 +29,15 @@ from lmres.errors import NotTrusted, RecordError
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
 from lmres.rendezvous.protocol.records import Member, PeerLoss
-from lmres.system.auth import ANSWER_BYTES, CHALLENGE_BYTES, NEIGHBOUR, PROOF_BYTES, Challenge, ChallengeAnswer, Secret
+from lmres.system.auth import Secret
+from lmres.system.framing import FrameReader, frame
+from lmres.system.handshake import PEERS, ForeignService, Handshake
 from lmres.system.listen import ANY, Ports, listen_on
 
 log = logging.getLogger("lmres")
 
-MAX_LINE = 4096
-BYE = b"bye\n"
+MAX_FRAME_BYTES = 4096
+BYE = b"bye"
 CALL_S = 0.5
 """How long the peer's kernel may take to answer a call."""
 GREET_S = 5.0
@@ -52,7 +54,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NeighbourHello:
+class PeerHello:
     """A greeting. ``to``: the incarnation that the caller expects, empty in the answer."""
 
     run: str
@@ -61,19 +63,19 @@ class NeighbourHello:
     to: str = ""
 
     def encode(self) -> bytes:
-        return encode(self).encode() + b"\n"
+        return frame(encode(self).encode())
 
 
-def read_hello(line: bytes) -> NeighbourHello | None:
-    """Return the greeting, or None if the line is not a valid one."""
+def read_hello(body: bytes) -> PeerHello | None:
+    """Return the greeting, or None if the frame is not a valid one."""
     try:
-        return decode(NeighbourHello, line.decode("utf-8", "replace"))
+        return decode(PeerHello, body.decode("utf-8", "replace"))
     except RecordError:
         return None
 
 
 @dataclass(slots=True, eq=False)
-class _Neighbour:
+class _Peer:
     """One peer.
 
     - ``wanted``: this agent keeps a connection to it.
@@ -127,13 +129,13 @@ class PeerMonitor:
         self._given: tuple[Member, tuple[Member, ...]] | None = None
         self._me: Member | None = None
         self._directory: dict[str, Member] = {}
-        self._peers: dict[str, _Neighbour] = {}
+        self._peers: dict[str, _Peer] = {}
         self._open: Counter[str] = Counter()
         self._accepted = 0
         self._breaks = 0
         self._loop = asyncio.new_event_loop()
         self._closing = asyncio.Event()
-        self._thread = threading.Thread(target=self._run_guarded, name="lmres-neighbours", daemon=True)
+        self._thread = threading.Thread(target=self._run_guarded, name="lmres-peers", daemon=True)
 
     # -- for other threads --------------------------------------------------------------------------------------------
 
@@ -179,7 +181,7 @@ class PeerMonitor:
     async def _serve(self) -> None:
         server = None
         if self._listener is not None:
-            server = await asyncio.start_server(self._accept, sock=self._listener, limit=MAX_LINE)
+            server = await asyncio.start_server(self._accept, sock=self._listener, limit=MAX_FRAME_BYTES)
         await self._closing.wait()
         if server is not None:
             server.close()
@@ -224,10 +226,10 @@ class PeerMonitor:
                 self._call_now(peer)
         self._publish()
 
-    def _peer(self, node_id: str, incarnation: str) -> _Neighbour:
-        return self._peers.setdefault(incarnation, _Neighbour(node_id=node_id, incarnation=incarnation))
+    def _peer(self, node_id: str, incarnation: str) -> _Peer:
+        return self._peers.setdefault(incarnation, _Peer(node_id=node_id, incarnation=incarnation))
 
-    def _mark_alive(self, peer: _Neighbour) -> None:
+    def _mark_alive(self, peer: _Peer) -> None:
         peer.how = None
         if peer.parted is not None:
             peer.parted = replace(peer.parted, back=True)
@@ -235,12 +237,12 @@ class PeerMonitor:
 
     # -- connections that this agent opens ----------------------------------------------------------------------------
 
-    def _call_now(self, peer: _Neighbour) -> None:
+    def _call_now(self, peer: _Peer) -> None:
         peer.hurry.set()
         if peer.caller is None or peer.caller.done():
             peer.caller = self._loop.create_task(self._reach(peer))
 
-    async def _reach(self, peer: _Neighbour) -> None:
+    async def _reach(self, peer: _Peer) -> None:
         """Keep a connection to a neighbour. If the peer is not wanted, only find out whether it is alive."""
         pause_s = AGAIN_FIRST_S
         while True:
@@ -264,34 +266,34 @@ class PeerMonitor:
                 await asyncio.wait_for(peer.hurry.wait(), pause_s)
             pause_s = min(2 * pause_s, AGAIN_MAX_S)
 
-    async def _call(self, peer: _Neighbour) -> Streams | PeerAnswer:
+    async def _call(self, peer: _Peer) -> Streams | PeerAnswer:
         """Call a peer and greet it. Return the open connection, or the answer that says why there is none."""
         member, me = self._directory.get(peer.incarnation), self._me
         if member is None or me is None or not member.pulse_port:
             return PeerAnswer.NONE
-        hello = NeighbourHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation, to=peer.incarnation)
+        hello = PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation, to=peer.incarnation)
         for _ in range(CUT_SHORT_TRIES):
             try:
                 family, place = _resolve(member.address, member.pulse_port)
-                connecting = asyncio.open_connection(*place[:2], family=family, limit=MAX_LINE)
+                connecting = asyncio.open_connection(*place[:2], family=family, limit=MAX_FRAME_BYTES)
                 streams = await asyncio.wait_for(connecting, CALL_S)
             except asyncio.TimeoutError:
                 return PeerAnswer.NONE
             except OSError as error:
                 is_refusal = error.errno == errno.ECONNREFUSED or error.errno in _CLOSED
                 return PeerAnswer.REFUSED if is_refusal else PeerAnswer.NONE
-            line = await _greeting(streams, _send_hello(streams, self._secret, hello.encode()))
-            theirs = read_hello(line) if line else None
+            body = await _greeting(streams, Handshake(PEERS, self._secret, listens=False), hello.encode())
+            theirs = read_hello(body) if body else None
             if theirs is not None and (theirs.run, theirs.incarnation) == (self._run, peer.incarnation):
                 return streams
             streams[1].close()
-            if line is None:  # it accepts calls but stays silent: a stopped process, which is not dead
+            if body is None:  # it accepts calls but stays silent: a stopped process, which is not dead
                 return PeerAnswer.THERE
-            if line:  # another process has the port now
+            if body:  # another process has the port now
                 return PeerAnswer.REFUSED
         return PeerAnswer.REFUSED
 
-    def _judge(self, peer: _Neighbour, answer: PeerAnswer) -> None:
+    def _judge(self, peer: _Peer, answer: PeerAnswer) -> None:
         """Judge the result of a call, together with the break that caused the call."""
         how, peer.how = peer.how, None
         is_reported = peer.parted is not None and not peer.parted.back
@@ -321,15 +323,16 @@ class PeerMonitor:
             self._accepted -= 1
             writer.close()
 
-    async def _answer(self, streams: Streams) -> _Neighbour | None:
+    async def _answer(self, streams: Streams) -> _Peer | None:
         """Answer a greeting. Return the caller, or None if it does not look for this agent."""
-        hello, me = read_hello(await _greeting(streams, _read_hello(streams, self._secret)) or b""), self._me
+        body = await _greeting(streams, Handshake(PEERS, self._secret, listens=True))
+        hello, me = read_hello(body or b""), self._me
         if hello is None or me is None or hello.run != self._run:
             return None
-        streams[1].write(NeighbourHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
+        streams[1].write(PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
         return self._peer(hello.node_id, hello.incarnation) if hello.to == me.incarnation else None
 
-    async def _serve_caller(self, peer: _Neighbour, streams: Streams) -> None:
+    async def _serve_caller(self, peer: _Peer, streams: Streams) -> None:
         """Wait until a peer's connection ends. If it breaks, find out whether the peer is alive."""
         task = asyncio.current_task()
         assert task is not None
@@ -345,18 +348,18 @@ class PeerMonitor:
 
     # -- any connection -----------------------------------------------------------------------------------------------
 
-    async def _hear(self, peer: _Neighbour, streams: Streams) -> Break | None:
+    async def _hear(self, peer: _Peer, streams: Streams) -> Break | None:
         """Wait until an open connection ends. Return how it broke, or None after a goodbye."""
         reader, writer = streams
         _keep_alive(writer)
         self._open[peer.incarnation] += 1
         self._publish()
         try:
-            while (line := await reader.readline()) != BYE:
-                if not line:
+            while (body := await _read_frame(reader)) != BYE:
+                if not body:
                     return Break.CLOSED
             return None
-        except ValueError:  # a line that is too long
+        except RecordError:  # a frame that is too long
             return Break.CLOSED
         except OSError as error:
             return Break.CLOSED if error.errno in _CLOSED else Break.SILENT
@@ -370,42 +373,44 @@ class PeerMonitor:
 
 
 def _say_goodbye(streams: Streams) -> None:
-    streams[1].write(BYE)
+    streams[1].write(frame(BYE))
     streams[1].close()
 
 
-async def _send_hello(streams: Streams, secret: Secret | None, hello: bytes) -> bytes:
-    """Send a greeting, and return the first line of the other end. Raises NotTrusted."""
+async def _read_frame(reader: asyncio.StreamReader) -> bytes:
+    """Return the body of the next frame, empty at the end of the stream. Raises RecordError and OSError."""
+    frames = FrameReader(MAX_FRAME_BYTES)
+    while (body := frames.next()) is None:
+        if not (data := await reader.read(frames.missing)):
+            return b""
+        frames.feed(data)
+    return bytes(body)
+
+
+async def _greeting(streams: Streams, handshake: Handshake, hello: bytes = b"") -> bytes | None:
+    """Do the handshake, send ``hello``, and return the other side's first frame. Empty: the connection was closed.
+    None: the other side stays silent. No valid greeting: it is not trusted."""
     reader, writer = streams
-    if secret is not None:
-        answer = ChallengeAnswer(secret, NEIGHBOUR, await reader.readexactly(CHALLENGE_BYTES))
-        writer.write(answer.sent)
-        answer.check(await reader.readexactly(PROOF_BYTES))
-    writer.write(hello)
-    return await reader.readline()
 
+    async def exchange() -> bytes:
+        writer.write(handshake.take_output())
+        while not handshake.is_done:
+            try:
+                handshake.feed(await reader.read(handshake.missing))
+            finally:
+                writer.write(handshake.take_output())
+        writer.write(hello)
+        return await _read_frame(reader)
 
-async def _read_hello(streams: Streams, secret: Secret | None) -> bytes:
-    """Return the first line of the other end. Raises NotTrusted."""
-    reader, writer = streams
-    if secret is not None:
-        challenge = Challenge(secret, NEIGHBOUR)
-        writer.write(challenge.sent)
-        writer.write(challenge.check(await reader.readexactly(ANSWER_BYTES)))
-    return await reader.readline()
-
-
-async def _greeting(streams: Streams, receive: Coroutine[Any, Any, bytes]) -> bytes | None:
-    """Return the line that ``receive`` returns. Empty: the connection was closed. None: the other side stays silent. No
-    valid greeting: the other side does not know the secret."""
     try:
-        return await asyncio.wait_for(receive, GREET_S)
+        return await asyncio.wait_for(exchange(), GREET_S)
     except asyncio.TimeoutError:
         return None
     except NotTrusted as error:
-        _warn_once(str(error))
-        return b"not trusted\n"
-    except (OSError, EOFError, ValueError):  # it broke, or the line is too long
+        if not isinstance(error, ForeignService):  # its text differs each time
+            _warn_once(str(error))
+        return b"not trusted"
+    except (OSError, RecordError):  # it broke, or the frame is too long
         return b""
     except asyncio.CancelledError:
         _say_goodbye(streams)  # the other side may have the connection open already

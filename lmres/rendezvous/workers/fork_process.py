@@ -1,6 +1,6 @@
 """The process of a fork server, seen from the agent: how it is started, its messages, its end.
 
-The other side is ``bootstrap.fork_server``. A message is a length and one JSON object, in both directions.
+The other side is ``bootstrap.fork_server``. A message is a frame with one JSON object, in both directions.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from lmres.adapters.bootstrap.fork_server import FD_VARIABLE, LENGTH, MARK_VARIABLE, MAX_MESSAGE_BYTES
+from lmres.adapters.bootstrap.fork_server import FD_VARIABLE, MARK_VARIABLE, MAX_MESSAGE_BYTES
+from lmres.errors import RecordError
 from lmres.rendezvous.workers.process import start_tied
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.warm_fit import Imports, Launch
+from lmres.system.framing import FrameReader, frame
 from lmres.system.oom_score import FORK_SERVER, set_score, take_back
 
-_READ_BYTES = 256 * 1024
 _ANSWER_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -72,16 +73,14 @@ class ForkProcess:
         """Return the answer, which may take minutes. Raises OSError if the process has ended or was abandoned."""
         self.names += names
         self._send({"modules": names})
-        data = b""
-        while len(data) < LENGTH.size or len(data) < LENGTH.size + LENGTH.unpack_from(data)[0]:
+        frames = FrameReader(MAX_MESSAGE_BYTES)
+        while True:
             try:
-                part = self.channel.recv(_READ_BYTES)
+                return dict(json.loads(frames.read(self.channel.recv)))
             except TimeoutError:
                 continue
-            if not part or len(data) > MAX_MESSAGE_BYTES:
-                raise ConnectionError("it closed the connection or sent too much")
-            data += part
-        return dict(json.loads(data[LENGTH.size :]))
+            except RecordError as error:
+                raise ConnectionError(str(error)) from error
 
     def fork(self, env: Mapping[str, str], descriptors: Sequence[int]) -> ForkedChild:
         """Fork a worker, which becomes a child of this process. Raises OSError; then there is no worker.
@@ -111,8 +110,7 @@ class ForkProcess:
         return child
 
     def _send(self, message: Mapping[str, Any], descriptors: Sequence[int] = ()) -> None:
-        body = json.dumps(message).encode("ascii")
-        data = LENGTH.pack(len(body)) + body
+        data = frame(json.dumps(message).encode("ascii"))
         sent = socket.send_fds(self.channel, [data], list(descriptors), socket.MSG_NOSIGNAL)
         self.channel.sendall(data[sent:], socket.MSG_NOSIGNAL)
 

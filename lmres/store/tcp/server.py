@@ -33,8 +33,10 @@ from lmres.store.limits import TxnRejected, check_wait, unreachable
 from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
 from lmres.store.tcp.lifetime import Lifetime
-from lmres.system.auth import STORE, Challenge, read_secret
+from lmres.system.auth import read_secret
 from lmres.system.daemon import begin, log
+from lmres.system.framing import FrameReader
+from lmres.system.handshake import STORE, Handshake
 from lmres.system.sockets import LISTEN_BACKLOG, keep_alive
 
 MAX_CONNECTIONS = 8192
@@ -114,17 +116,15 @@ class StoreServer:
 
 
 class ClientConnection(asyncio.Protocol):
-    """The connection of one client: a preamble, a hello, then one request at a time."""
+    """The connection of one client: the handshake, a hello, then one request at a time."""
 
     def __init__(self, server: StoreServer) -> None:
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._peer = "?"
-        self._received = bytearray()
-        self._preamble_seen = False
+        self._handshake = Handshake(STORE, server.secret, listens=True)
+        self._frames = FrameReader(wire.MAX_HELLO_BYTES)
         self._hello: wire.StoreHello | None = None
-        self._challenge: Challenge | None = None
-        self._is_trusted = False
         self._wait: wire.WaitRequest | None = None
         self._wait_timer: asyncio.TimerHandle | None = None
         self._blocked = False  # the client does not read its replies, so no more requests are read from it
@@ -152,11 +152,19 @@ class ClientConnection(asyncio.Protocol):
         self._unpark()
         self._server.connections.discard(self)
         self._transport = None
-        if self._is_trusted and self._hello is not None and self._hello.role == "agent":
+        if self._hello is not None and self._hello.role == "agent":
             self._server.agent_left(self._hello.client_id)
 
     def data_received(self, data: bytes) -> None:
-        self._received += data
+        if not self._handshake.is_done:
+            try:
+                data = self._handshake.feed(data)
+            except NotTrusted as error:
+                self._send(self._handshake.take_output())
+                self._drop(str(error), flush=True)
+                return
+            self._send(self._handshake.take_output())
+        self._frames.feed(data)
         self._read_frames()
 
     def pause_writing(self) -> None:
@@ -179,7 +187,7 @@ class ClientConnection(asyncio.Protocol):
         if self._transport is None:
             return
         self._age_ms += ran_ms
-        if not self._is_trusted and self._age_ms > _HELLO_MS:
+        if self._hello is None and self._age_ms > _HELLO_MS:
             self._drop(f"no hello in {_HELLO_MS} ms")
         elif self._blocked:
             unread = self._transport.get_write_buffer_size()
@@ -192,74 +200,22 @@ class ClientConnection(asyncio.Protocol):
 
     def _read_frames(self) -> None:
         try:
-            while self._transport is not None and not self._blocked and self._read_one():
-                pass
+            while self._transport is not None and not self._blocked and (body := self._frames.next()) is not None:
+                if self._hello is None:
+                    self._welcome(wire.decode_body(body, wire.StoreHello))
+                else:
+                    self._handle(wire.decode_body(body, wire.Request))
         except RecordError as error:
             self._drop(str(error))
-
-    def _read_one(self) -> bool:
-        """Handle one complete preamble or frame. Return False if none has arrived yet."""
-        if not self._preamble_seen:
-            return self._read_preamble()
-        if len(self._received) < wire.LENGTH.size:
-            return False
-        (length,) = wire.LENGTH.unpack_from(self._received)
-        most = wire.MAX_FRAME_BYTES if self._is_trusted else wire.MAX_HELLO_BYTES
-        if length > most:
-            raise RecordError(f"it sent a frame of {length} bytes, at most {most} are allowed")
-        end = wire.LENGTH.size + length
-        if len(self._received) < end:
-            return False
-        body = self._received[wire.LENGTH.size : end]
-        del self._received[:end]
-        if self._hello is None:
-            self._welcome(wire.decode_body(body, wire.StoreHello))
-        elif not self._is_trusted:
-            self._check_secret(wire.decode_body(body, wire.StoreSecret))
-        else:
-            self._handle(wire.decode_body(body, wire.Request))
-        return True
-
-    def _read_preamble(self) -> bool:
-        head = bytes(self._received[: wire.PREAMBLE_BYTES])
-        if head[: len(wire.MAGIC)] != wire.MAGIC[: len(head)]:
-            raise RecordError(f"it is not a client of this store, its first bytes are {head!r}")
-        if len(head) < wire.PREAMBLE_BYTES:
-            return False
-        # Sent before the check, so that a client of another version can name both versions in its error.
-        self._send(wire.PREAMBLE)
-        if head != wire.PREAMBLE:
-            self._drop(f"it uses protocol {head!r}, expected {wire.PREAMBLE!r}", flush=True)
-            return False
-        del self._received[: wire.PREAMBLE_BYTES]
-        self._preamble_seen = True
-        return True
 
     # -- requests
 
     def _welcome(self, hello: wire.StoreHello) -> None:
         self._hello = hello
-        secret, challenge = self._server.secret, b""
-        if secret is None:
-            self._trust(hello)
-        else:
-            self._challenge = Challenge(secret, STORE)
-            challenge = self._challenge.sent
-        self._send(wire.encode_frame(wire.StoreWelcome(store_id=self._server.store_id, challenge=challenge)))
-
-    def _check_secret(self, message: wire.StoreSecret) -> None:
-        assert self._challenge is not None and self._hello is not None
-        try:
-            answer = self._challenge.check(message.answer)
-        except NotTrusted as error:
-            raise RecordError(str(error)) from None
-        self._trust(self._hello)
-        self._send(wire.encode_frame(wire.StoreSecret(answer=answer)))
-
-    def _trust(self, hello: wire.StoreHello) -> None:
-        self._is_trusted = True
+        self._frames.limit = wire.MAX_FRAME_BYTES
         if hello.role == "agent":
             self._server.lifetime.joined(hello.client_id)
+        self._send(wire.encode_frame(wire.StoreWelcome(store_id=self._server.store_id)))
 
     def _handle(self, request: wire.Request) -> None:
         if self._wait is not None:

@@ -1,41 +1,29 @@
-"""The messages on a store connection: a preamble, then frames. A frame is a length and one JSON object.
+"""The messages on a store connection, after the handshake (``lmres.system.handshake``). Each frame is one JSON object.
 
 ::
 
     client                                server
-    preamble, hello {client_id, role} ──▶
-                                      ◀── preamble, welcome {store_id, challenge}
-    secret {answer}                   ──▶                                          only if there is a challenge
-                                      ◀── secret {answer}
+    hello {client_id, role}           ──▶
+                                      ◀── welcome {store_id}
     {id, op, …}                       ──▶
                                       ◀── {id, ok} or {id, rejected}
 
 Rules:
 
-1. The preamble has the same length in every version, and the client sends it first. It ends with an empty line. So if
-   a text service such as HTTP uses this port, it answers at once and the error message can show its answer.
-2. A connection handles one request at a time. The reply has the request's id.
-3. Received data is not trusted: msgspec checks each field. Invalid data raises RecordError.
-4. If the run has a secret, both ends prove that they know it (``lmres.system.auth``). Before that, requests are
-   refused.
+1. A connection handles one request at a time. The reply has the request's id.
+2. Received data is not trusted: msgspec checks each field. Invalid data raises RecordError.
 """
 
 from __future__ import annotations
 
-import struct
 from typing import Annotated, Any, Literal, TypeAlias, TypeVar
 
 import msgspec
 
 from lmres.errors import RecordError
 from lmres.store.api import Txn, TxnResult
+from lmres.system.framing import frame
 
-VERSION = 1
-MAGIC = b"LMRES-STORE "
-PREAMBLE = MAGIC + b"%03d\r\n\r\n" % VERSION
-PREAMBLE_BYTES = len(PREAMBLE)
-
-LENGTH = struct.Struct(">I")
 MAX_FRAME_BYTES = 32 << 20
 MAX_HELLO_BYTES = 4096
 
@@ -54,14 +42,7 @@ class StoreHello(_StoreMessage, kw_only=True, tag="hello"):
 
 
 class StoreWelcome(_StoreMessage, kw_only=True, tag="welcome"):
-    """``challenge``: of ``lmres.system.auth.Challenge``, empty if the store has no secret."""
-
     store_id: str
-    challenge: bytes = b""
-
-
-class StoreSecret(_StoreMessage, kw_only=True, tag="secret"):
-    answer: bytes
 
 
 class _StoreRequest(_StoreMessage):
@@ -101,8 +82,7 @@ class Reply(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 def encode_frame(message: object) -> bytes:
     """Return the frame of a message. Callers with large messages must compare its length with MAX_FRAME_BYTES."""
-    body = msgspec.json.encode(message)
-    return LENGTH.pack(len(body)) + body
+    return frame(msgspec.json.encode(message))
 
 
 def decode_body(body: bytes | bytearray, kind: type[_T] | Any) -> _T:
@@ -112,11 +92,3 @@ def decode_body(body: bytes | bytearray, kind: type[_T] | Any) -> _T:
     except (ValueError, RecursionError) as error:
         raise RecordError(f"frame {bytes(body[:40])!r} is not valid: {error!s:.200}") from error
     return message
-
-
-def preamble_version(preamble: bytes) -> int | None:
-    """Return the version in a preamble of full length, or None if it does not belong to this protocol."""
-    digits = preamble[len(MAGIC) : len(MAGIC) + 3]
-    if preamble != MAGIC + digits + b"\r\n\r\n" or not digits.isdigit():
-        return None
-    return int(digits)

@@ -13,7 +13,7 @@ from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.messages import Message, VaultPeer
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
-from lmres.system.auth import VAULT, connect_with
+from lmres.system.handshake import VAULT, shake_hands
 
 PING_S = 0.5
 RETRY_S = 1.0
@@ -69,7 +69,7 @@ class VaultLink:
             if sock.getsockname() == sock.getpeername():
                 raise ConnectionRefusedError("no vault listens there")  # the socket has met itself on a free local port
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connect_with(self._services.secret, sock, VAULT)
+            shake_hands(sock, VAULT, self._services.secret)
         except OSError:
             sock.close()
             raise

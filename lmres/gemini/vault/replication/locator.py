@@ -12,7 +12,8 @@ from typing import TypeAlias
 from lmres.errors import RecordError
 from lmres.gemini.protocol import messages
 from lmres.gemini.wire.channel import MessageReader, pack
-from lmres.system.auth import VAULT, Secret, connect_with
+from lmres.system.auth import Secret
+from lmres.system.handshake import VAULT, shake_hands
 
 ASK_S = 3.0
 
@@ -88,7 +89,7 @@ class PartLocator:
     def _ask(self, peer: messages.VaultPeer) -> _Reply:
         """Raises OSError or RecordError."""
         with socket.create_connection((peer.address, peer.port), timeout=ASK_S) as sock:
-            connect_with(self._secret, sock, VAULT)
+            shake_hands(sock, VAULT, self._secret, timeout_s=ASK_S)
             sock.sendall(pack(self._hello) + pack(messages.WhoHas(self._digests)))
             reader = MessageReader(sock)
             welcome, holders = self._next(reader), self._next(reader)

@@ -205,7 +205,7 @@ class CopyReceiver:
             self._answer_held(offer)
             return
         self._drop_reusable(held)
-        if len(held.records) >= self._most_records or self._may_be_sealed_here(held, offer):
+        if len(held.records) >= self._most_records or self._wait_for_local_seal(held, offer):
             return
         lacking = [name for name in MEMORY_PARTS if not self._services.contents.has(copy.part(name))]
         digests = {copy.part(name).digest for name in lacking}
@@ -231,8 +231,8 @@ class CopyReceiver:
                 if record.copy.key in keys:
                     record.copy = replace(record.copy, trust="verified")
 
-    def _may_be_sealed_here(self, held: _HeldRank, offer: _Offer) -> bool:
-        """Return whether a local rank may seal the same shared part in a moment."""
+    def _wait_for_local_seal(self, held: _HeldRank, offer: _Offer) -> bool:
+        """Return whether a local rank may seal the same shared part in a moment. If so, look again after that."""
         if self._services.contents.has(offer.copy.shared):
             return False
         left_s = offer.since_s + _WAIT_LOCAL_S - self._services.loop.attended_s

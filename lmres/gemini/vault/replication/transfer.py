@@ -26,12 +26,13 @@ from functools import partial
 
 import xxhash
 
-from lmres.errors import DigestMismatch, LmresError, NotTrusted, PartMissing, RecordError, TransferError
+from lmres.errors import DigestMismatch, NotTrusted, PartMissing, RecordError, TransferError
 from lmres.gemini.memory import PartIndex, add_to
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import StatePart
-from lmres.gemini.wire.channel import HEAD, pack
-from lmres.system.auth import PARTS, Secret, connect_with, listen_with
+from lmres.gemini.wire.channel import pack, read_message
+from lmres.system.auth import Secret
+from lmres.system.handshake import PARTS, TIMEOUT_S, shake_hands
 
 CHUNK_BYTES = 8 << 20
 STREAMS = 4  # on idle processors one stream is as fast, on busy ones less than half as fast
@@ -48,7 +49,8 @@ class ConnectionLost(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullLimits:
-    """``idle_s``: time without a byte. ``attempts``: useless connections in a row. ``total_s``: a pull."""
+    """``idle_s``: time without a byte. ``attempts``: useless connections in a row. ``total_s``: a pull, which may
+    end ``idle_s`` later if it is waiting for a byte then."""
 
     idle_s: float = 10.0
     attempts: int = 4
@@ -132,9 +134,9 @@ class Puller:
         """Fetch a chunk, over several connections if one is lost. Raises ``TransferError``."""
         useless = 0
         while True:
-            before = chunk.have
+            before, left_s = chunk.have, self._left_s(part, end_s)
             try:
-                with self._connection() as sock:
+                with self._connection(left_s) as sock:
                     self._receive(sock, part, into, end_s, chunk)
                 return chunk
             except ConnectionLost as error:
@@ -143,12 +145,23 @@ class Puller:
                     raise TransferError(
                         f"part {part.digest} could not be fetched: {self} {error}, {useless} times in a row"
                     ) from None
-            self._closed.wait(min(_MAX_BACKOFF_S, _BACKOFF_S * 2**useless))
+            self._closed.wait(min(_MAX_BACKOFF_S, _BACKOFF_S * 2**useless, self._left_s(part, end_s)))
+
+    def _left_s(self, part: StatePart, end_s: float) -> float:
+        """Return the seconds that a pull has left. Raises ``TransferError`` if there are none."""
+        left_s = end_s - time.monotonic()
+        if left_s <= 0:
+            raise TransferError(f"part {part.digest} did not arrive from {self} within {self._limits.total_s:g} s")
+        return left_s
 
     def _receive(self, sock: socket.socket, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> None:
+        def receive(count: int) -> bytes:
+            self._left_s(part, end_s)
+            return sock.recv(count)
+
         length = chunk.end - chunk.have
         _send(sock, messages.GetPart(run_id=self._run_id, digest=part.digest, start=chunk.have, length=length))
-        match _read_message(sock):
+        match _read_message(receive):
             case messages.PartFollows(part_length=part.length):
                 pass
             case messages.NoPart():
@@ -156,20 +169,22 @@ class Puller:
             case answer:
                 raise TransferError(f"{self} does not send part {part.digest} of {part.length} bytes: {answer!r:.300}")
         while chunk.have < chunk.end:
-            if time.monotonic() > end_s:
-                raise TransferError(f"part {part.digest} did not arrive from {self} within {self._limits.total_s:g} s")
+            self._left_s(part, end_s)
             with into[chunk.have : chunk.end] as view:
                 chunk.have += _receive(sock, view)
 
     @contextlib.contextmanager
-    def _connection(self) -> Iterator[socket.socket]:
+    def _connection(self, left_s: float) -> Iterator[socket.socket]:
         """Lend a connection that ``close`` can end. It is kept for the next request unless there was an error."""
-        sock = self._kept() or self._connect()
+        timeout_s, kept = min(self._limits.idle_s, left_s), self._kept()
+        sock = kept or self._connect(timeout_s)
         with self._lock:
             self._open.add(sock)
         try:
             if self._closed.is_set():
                 raise TransferError(f"pulling from {self} was ended")
+            if kept is None:
+                self._shake_hands(sock, timeout_s)
             yield sock
         except BaseException as error:
             sock.close()
@@ -200,19 +215,18 @@ class Puller:
                 pass
             sock.close()
 
-    def _connect(self) -> socket.socket:
-        idle_s = self._limits.idle_s
+    def _connect(self, timeout_s: float) -> socket.socket:
         try:
-            sock = socket.create_connection((self._address, self._port), timeout=idle_s)
+            return socket.create_connection((self._address, self._port), timeout=timeout_s)
         except OSError as error:
             raise ConnectionLost(f"could not be connected ({error})") from error
+
+    def _shake_hands(self, sock: socket.socket, timeout_s: float) -> None:
         try:
-            connect_with(self._secret, sock, PARTS)
+            shake_hands(sock, PARTS, self._secret, timeout_s=timeout_s)
         except OSError as error:
-            sock.close()
-            raise ConnectionLost(f"is not trusted ({error})") from error
-        _prepare(sock, read_s=idle_s, write_s=idle_s)
-        return sock
+            raise _lost(error) from error
+        _prepare(sock, read_s=self._limits.idle_s, write_s=self._limits.idle_s)
 
 
 class PartServer:
@@ -275,10 +289,10 @@ class PartServer:
         with self._lock:
             self._open.add(sock)
         try:
-            listen_with(self._secret, sock, PARTS)
+            shake_hands(sock, PARTS, self._secret, listens=True, timeout_s=min(self._idle_s, TIMEOUT_S))
             _prepare(sock, read_s=self._idle_s, write_s=self._stall_s)
             while not self._closed.is_set():
-                self._answer(sock, _read_message(sock))
+                self._answer(sock, _read_message(sock.recv))
         except NotTrusted as error:
             self._log(f"refused to send parts: {error}")
         except (ConnectionLost, OSError):
@@ -333,24 +347,13 @@ def _send(sock: socket.socket, message: messages.Message, *, more: bool = False)
         raise _lost(error) from error
 
 
-def _read_message(sock: socket.socket) -> messages.Message:
-    """Read exactly one message, and no byte after it."""
-    length, _ = HEAD.unpack(_read(sock, HEAD.size))
-    if length > _MAX_MESSAGE_BYTES:
-        raise ConnectionLost(f"announced a message of {length} bytes, at most {_MAX_MESSAGE_BYTES} are allowed")
+def _read_message(receive: Callable[[int], bytes]) -> messages.Message:
     try:
-        return messages.decode(_read(sock, length))
-    except LmresError as error:
+        return read_message(receive, _MAX_MESSAGE_BYTES)
+    except OSError as error:
+        raise _lost(error) from error
+    except RecordError as error:
         raise ConnectionLost(f"sent bytes that are no message ({error})") from None
-
-
-def _read(sock: socket.socket, length: int) -> bytearray:
-    data = bytearray(length)
-    done = 0
-    while done < length:
-        with memoryview(data) as view:
-            done += _receive(sock, view[done:])
-    return data
 
 
 def _receive(sock: socket.socket, view: memoryview) -> int:
@@ -365,6 +368,8 @@ def _receive(sock: socket.socket, view: memoryview) -> int:
 
 
 def _lost(error: OSError) -> ConnectionLost:
-    if isinstance(error, BlockingIOError):
+    if isinstance(error, NotTrusted):
+        return ConnectionLost(f"is not trusted ({error})")
+    if isinstance(error, BlockingIOError | TimeoutError):
         return ConnectionLost("neither sent nor read anything for too long")
     return ConnectionLost(f"broke the connection ({error.strerror or error})")
