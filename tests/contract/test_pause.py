@@ -30,8 +30,8 @@ from lmres.adapters.resume.pause import CanNotSave, WorkerPause
 attach(os.environ["LMRES_WORKER_FDS"])
 session = agent_link.current()
 reporter = Reporter(session)
-pausing.STAND_S = {stand_s}
-standing = WorkerPause(reporter)
+pausing.MAX_PAUSE_S = {stand_s}
+worker_pause = WorkerPause(reporter)
 def save():
     if step < {not_before}:
         raise CanNotSave(not_before={not_before})
@@ -43,8 +43,8 @@ for step in range(1, {steps} + 1):
         reporter.off("planted")
     if {uncovered} == step:
         reporter.replays(0, 3, "planted")
-    if standing.is_asked(step):
-        standing.stand(step, save)
+    if worker_pause.is_asked(step):
+        worker_pause.pause(step, save)
 time.sleep({linger_s})
 """
 

@@ -560,7 +560,7 @@ def test_a_variable_that_the_program_sets_for_an_import(pair: Pair, monkeypatch:
         print("installed_here" in sys.modules)
         os.environ["CACHE_OF_LIBRARY"] = "/scratch"
         import installed_here
-        from lmres.adapters.bootstrap import modules, session
+        from lmres.adapters.runtime import agent_link as session, modules
         print(installed_here.WHERE)
         modules.report(session.current())
         """,
@@ -784,7 +784,7 @@ TRAIN = """
     import numpy as np
     import torch
     from torch.utils.data import DataLoader, Dataset
-    from lmres.adapters.bootstrap import modules, session
+    from lmres.adapters.runtime import agent_link as session, modules
 
     class Numbers(Dataset):
         def __len__(self): return 16

@@ -87,7 +87,7 @@ class Capturing:
     def prepare(self) -> None:
         """Until the next slot can be written."""
         self.grant = until(self.worker.poll_grant, "memory of the vault", BOUND_S)
-        until(lambda: self.copier.is_prepared(self.snapshot, self.grant.shared, self.grant.own), "pinned", BOUND_S)
+        until(lambda: self.copier.prepare_for(self.snapshot, self.grant.shared, self.grant.own), "pinned", BOUND_S)
 
     def begin(self) -> None:
         self.look()

@@ -104,8 +104,8 @@ class Copier:
         pending.blocking_s = time.perf_counter() - began
         return pending
 
-    def is_prepared(self, snapshot: ProgramSnapshot, *memories: memoryview) -> bool:
-        """Return whether these memories are ready for a copy. For a state on a device, the thread pins them first."""
+    def prepare_for(self, snapshot: ProgramSnapshot, *memories: memoryview) -> bool:
+        """Prepare these memories for a copy, and return whether they are ready. For a device, the thread pins them."""
         self._device = next((item.tensor.device for item in snapshot.shared if on_device(item.tensor)), None)
         return self.prepare(*memories)
 

@@ -223,7 +223,7 @@ class EnabledSession(Session):
             self._copier.forget()
             self._files.check_room(sum(lengths.values()))
         memory = self._files.memory(**lengths)
-        if not self._copier.is_prepared(snapshot, *memory.values()):
+        if not self._copier.prepare_for(snapshot, *memory.values()):
             return
         self._pending = self._copier.start(snapshot, layout, **memory)
         self._last = (self._step, time.monotonic())

@@ -329,7 +329,7 @@ class Checkpointer:
         if player is not None and player.is_due(step):
             self._replay(player, step, arguments)
         if self._pause.is_asked(step):
-            self._guarded(lambda: self._pause.stand(step, lambda: self._save(step, arguments)))
+            self._guarded(lambda: self._pause.pause(step, lambda: self._save(step, arguments)))
 
     def _prepare(self) -> None:
         """Prepare the vault's memory half-way to the next capture, which would otherwise miss its step."""
@@ -447,7 +447,7 @@ class Checkpointer:
             return
         if grant is None or len(grant.own) < layout.own_bytes or len(grant.shared) < layout.shared_bytes:
             return
-        if not self._copier.is_prepared(snapshot, grant.shared, grant.own):
+        if not self._copier.prepare_for(snapshot, grant.shared, grant.own):
             return
         self._measure()
         blocked_s = time.perf_counter() - began

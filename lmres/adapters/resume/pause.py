@@ -2,7 +2,7 @@
 
 The agent writes one number to the progress page: the step to pause at, ``NEXT`` for the next boundary, or 0 for none.
 The worker reads it once a step. While it is paused it still marks progress, so that it does not look hung. It continues
-when the number changes, or after ``STAND_S`` at the latest, even if the agent is gone.
+when the number changes, or after ``MAX_PAUSE_S`` at the latest, even if the agent is gone.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import VaultAway
 
 NEXT = 1
-STAND_S = 10.0
+MAX_PAUSE_S = 10.0
 _POLL_S = 0.005
 _MARK_S = 0.05
 
@@ -46,10 +46,10 @@ class WorkerPause:
         word = self._agent.pause_at()
         return word not in (0, self._ignored) and word <= max(step, NEXT)
 
-    def stand(self, step: int, save: Callable[[], bool]) -> None:
+    def pause(self, step: int, save: Callable[[], bool]) -> None:
         """Pause until the agent lets go. ``save`` is called until it returns True (saved) or raises CanNotSave."""
         agent, reported, marked_s = self._agent, False, float("-inf")
-        end_s = self._now_s() + STAND_S
+        end_s = self._now_s() + MAX_PAUSE_S
         while 0 < (word := agent.pause_at()) <= step:
             now_s = self._now_s()
             if now_s >= end_s or NEXT < word < step:

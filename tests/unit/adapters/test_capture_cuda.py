@@ -151,9 +151,9 @@ def test_memories_are_pinned_once_in_the_background(device: Device, refused: int
     """If pinning fails, the copies still work, but slower."""
     program = Program()
     device.registers = refused
-    assert not program.copier.is_prepared(program.snapshot, program.shared, program.own)
+    assert not program.copier.prepare_for(program.snapshot, program.shared, program.own)
     program.copier.thread.submit(lambda: None).result(30)
-    assert program.copier.is_prepared(program.snapshot, program.shared, program.own)
+    assert program.copier.prepare_for(program.snapshot, program.shared, program.own)
     assert len(device.pinned) == (0 if refused else 2)
     assert program.copier._pins is not None and program.copier._pins.refused == 2 * refused
     assert program.start().finish().torn == ""
@@ -163,7 +163,7 @@ def test_memories_are_pinned_once_in_the_background(device: Device, refused: int
 
 def test_a_state_on_the_host_needs_no_preparation() -> None:
     program = Program()
-    assert program.copier.is_prepared(program.snapshot, program.shared, program.own)
+    assert program.copier.prepare_for(program.snapshot, program.shared, program.own)
 
 
 def test_a_fingerprint_does_not_wait_for_the_device(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:

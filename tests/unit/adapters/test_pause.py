@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from lmres.adapters.resume.pause import NEXT, STAND_S, CanNotSave, WorkerPause
+from lmres.adapters.resume.pause import MAX_PAUSE_S, NEXT, CanNotSave, WorkerPause
 from lmres.errors import VaultAway
 
 
@@ -20,7 +20,7 @@ class Agent:
         self.told: list[tuple[int, int, str]] = []
         self.gone_on: list[int] = []
         self.marks: list[float] = []
-        self.standing = WorkerPause(self, lambda: self.now_s, self.sleep)
+        self.worker_pause = WorkerPause(self, lambda: self.now_s, self.sleep)
 
     def sleep(self, seconds: float) -> None:
         self.now_s += seconds
@@ -43,9 +43,9 @@ class Agent:
 
     def boundary(self, step: int, save: Callable[[], bool] = lambda: True) -> bool:
         """Return whether the worker paused at this boundary."""
-        if not self.standing.is_asked(step):
+        if not self.worker_pause.is_asked(step):
             return False
-        self.standing.stand(step, save)
+        self.worker_pause.pause(step, save)
         return True
 
 
@@ -80,10 +80,10 @@ def test_it_marks_progress_while_paused() -> None:
 def test_it_continues_after_a_time_limit_and_ignores_that_request() -> None:
     agent = Agent((0, NEXT))
     assert agent.boundary(7)
-    assert agent.passed_s == pytest.approx(STAND_S, abs=0.1)
+    assert agent.passed_s == pytest.approx(MAX_PAUSE_S, abs=0.1)
     assert not agent.boundary(8)
     agent.words = ((0, 9),)
-    assert not agent.boundary(8) and agent.standing.is_asked(9), "another word is another request"
+    assert not agent.boundary(8) and agent.worker_pause.is_asked(9), "another word is another request"
 
 
 def test_saving_is_tried_again() -> None:
