@@ -17,9 +17,10 @@ from lmres.cli.text import columns, seconds, table, wrap
 from lmres.drill.campaign import SHIPPED, Campaign, load_campaign
 from lmres.drill.cluster import exit_on_signals
 from lmres.drill.conduct import DrillResult, carry_out
+from lmres.drill.outages import length_days
 from lmres.drill.schedule import due_faults
 from lmres.drill.score import BurstScore, Effectiveness, effectiveness
-from lmres.drill.trace import length_days, read_trace
+from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError, ExitCode
 from lmres.policy.load import load_policy
 from lmres.policy.schema import AUTO, Policy

@@ -14,7 +14,8 @@ import msgspec
 from lmres.cli.bars import Bar, bars
 from lmres.cli.command import Command, CommandOutput, between, write_file
 from lmres.cli.text import columns, table, wrap
-from lmres.drill.trace import DAYS, SERVERS, read_trace
+from lmres.drill.outages import DAYS, SERVERS
+from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError
 from lmres.fleet.faults import DAY_S, KINDS, RATES, REPAIR_S, RUN_LOST, Fault, drawn, replayed
 from lmres.fleet.history import measured, restart_s

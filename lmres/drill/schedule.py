@@ -9,7 +9,7 @@ from typing import Literal
 
 from lmres.drill.campaign import Campaign, RandomFaults
 from lmres.drill.faults import KINDS
-from lmres.drill.trace import Outage, length_days
+from lmres.drill.outages import Outage, length_days
 
 BACK_S = 2.0
 """A node is repaired so long after a listed fault, if the run has recovered."""

@@ -1,7 +1,7 @@
 """Read a trace of real faults: which server failed when, with what, and until when.
 
-The shipped trace has the faults of ``SERVERS`` servers in ``DAYS`` days; ``data/README.md`` says where it comes from. A
-file of your own has the same columns. ``end_days`` may be empty if the fault had not ended.
+``data/README.md`` says where the shipped trace comes from. A file of your own has the same columns.
+``end_days`` may be empty if the fault had not ended.
 """
 
 from __future__ import annotations
@@ -9,33 +9,15 @@ from __future__ import annotations
 import csv
 import io
 import math
-from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 
+from lmres.drill.outages import Outage
 from lmres.errors import ConfigError
 from lmres.policy.messages import listed, shown
 
 SHIPPED = Path(__file__).parent / "data" / "fault_trace.csv"
-SERVERS = 400
-DAYS = 348.0
 COLUMNS = ("node", "start_days", "end_days", "level", "kind", "description")
 MAX_BYTES = 16 * 1024 * 1024
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Outage:
-    """A fault of a server. ``kind``: the part that failed. ``end_days``: infinite if the fault had not ended."""
-
-    node: str
-    start_days: float
-    end_days: float
-    kind: str
-
-
-def length_days(trace: Iterable[Outage]) -> float:
-    """Return the time of the last start or end."""
-    return max(time for each in trace for time in (each.start_days, each.end_days) if time < math.inf) or 1.0
 
 
 def read_trace(path: str | Path | None = None) -> tuple[Outage, ...]:

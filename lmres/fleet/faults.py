@@ -8,7 +8,7 @@ from itertools import accumulate
 from random import Random
 from typing import Final
 
-from lmres.drill.trace import DAYS, SERVERS, Outage
+from lmres.drill.outages import DAYS, SERVERS, Outage
 
 DAY_S: Final = 86_400.0
 KINDS: Final = ("node_lost", "node_unhealthy", "process_crash", "hang", "run_lost")

@@ -129,7 +129,7 @@ def connect_replica(place: RankPlace, *, timeout_s: float) -> tuple[Membership, 
     )
     folder = prepare_state_dir(default_state_dir(run_id=run, node_id="replicas"))
     found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
-    if found.server is None and (found.upkeep is None or options.is_host is False):  # else the store writes there
+    if found.server is None and (found.supervisor is None or options.is_host is False):  # else the store writes there
         with contextlib.suppress(OSError):
             folder.rmdir()
     membership, replicas = join_replicas(

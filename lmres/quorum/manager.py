@@ -309,8 +309,8 @@ class Manager:
             self._membership.close()
             self.replicas.stop()
         self.replicas.close()
-        if self._store.upkeep is not None:
-            self._store.upkeep.stop()
+        if self._store.supervisor is not None:
+            self._store.supervisor.stop()
         self._store.store.bye(timeout_ms=1000)
 
 

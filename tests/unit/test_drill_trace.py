@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from lmres.drill.trace import COLUMNS, DAYS, SERVERS, Outage, length_days, parse_trace, read_trace
+from lmres.drill.outages import DAYS, SERVERS, Outage, length_days
+from lmres.drill.trace import COLUMNS, parse_trace, read_trace
 from lmres.errors import ConfigError
 
 HEAD = ",".join(COLUMNS)

@@ -99,8 +99,8 @@ class QuorumHandler(LmresHandler):
     def shutdown(self) -> bool:
         if not hasattr(self, "_store"):  # the store has never answered
             return True
-        if self._store.upkeep is not None:
-            self._store.upkeep.stop()
+        if self._store.supervisor is not None:
+            self._store.supervisor.stop()
         ended = super().shutdown()
         if self._node is None:
             self._newest_node.events.emit("agent_left", 0, address=self._store.address, reason=self._why_ended)

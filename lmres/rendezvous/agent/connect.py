@@ -55,14 +55,14 @@ NO_MEMBER = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreConnection:
-    """``server``: the store process, if this agent started it. ``upkeep``: replaces lost members of etcd.
+    """``server``: the store process, if this agent started it. ``supervisor``: replaces lost members of etcd.
     ``address``: this host's address for its peers. ``secret``: that of the run."""
 
     store: StoreClient
     address: str
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
-    upkeep: MemberSupervisor | None = None
+    supervisor: MemberSupervisor | None = None
 
 
 def connect(
@@ -80,9 +80,9 @@ def _connect_etcd(
     options: AgentOptions, client_id: str, state_dir: Path, heartbeat_timeout_s: float | None, secret: Secret | None
 ) -> StoreConnection:
     store = EtcdStore(options.store, client_id=client_id, secret=secret)
-    upkeep = None
+    supervisor = None
     if options.store.etcd.user is None and not options.store.etcd.has_tls:  # these belong to a cluster that exists
-        upkeep = MemberSupervisor(
+        supervisor = MemberSupervisor(
             options,
             store,
             secret=secret,
@@ -91,14 +91,14 @@ def _connect_etcd(
             has_heartbeats=heartbeat_timeout_s is not None,
         )
     _first_answer(
-        store, options, options.timeout_s, prepare=upkeep.look if upkeep is not None else None, hint=NO_MEMBER
+        store, options, options.timeout_s, prepare=supervisor.look if supervisor is not None else None, hint=NO_MEMBER
     )
     if secret is None:
         _check_unsigned(store, options.run_key)
     address = _own_address(options, store)
-    if upkeep is not None:
-        upkeep.start(address)
-    return StoreConnection(store=signed(store, secret), address=address, secret=secret, upkeep=upkeep)
+    if supervisor is not None:
+        supervisor.start(address)
+    return StoreConnection(store=signed(store, secret), address=address, secret=secret, supervisor=supervisor)
 
 
 def _check_unsigned(store: StoreClient, run: str) -> None:

@@ -318,7 +318,7 @@ class Runtime:
     def close(self, torch_state: str, leave: Leave | None) -> None:
         """Leave the run and end all parts. Takes a limited time, never raises. ``leave``: why, if the caller knows."""
         self._leave = leave or self._leave
-        supervisor = self._connection.upkeep
+        supervisor = self._connection.supervisor
         run_each(
             lambda: supervisor.stop() if supervisor is not None else None,
             lambda: self._finish_unwatched(torch_state),

@@ -8,7 +8,8 @@ from random import Random
 
 import pytest
 
-from lmres.drill.trace import DAYS, SERVERS, read_trace
+from lmres.drill.outages import DAYS, SERVERS
+from lmres.drill.trace import read_trace
 from lmres.fleet.faults import DAY_S, RATES, Fault, drawn, replayed
 from lmres.fleet.losses import Times, in_quorum, restarting
 from lmres.fleet.reactions import reaction

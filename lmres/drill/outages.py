@@ -1,0 +1,26 @@
+"""The faults of a trace, as values. ``trace.py`` reads them from a file."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+SERVERS = 400
+DAYS = 348.0
+"""The shipped trace has the faults of ``SERVERS`` servers in ``DAYS`` days."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outage:
+    """A fault of a server. ``kind``: the part that failed. ``end_days``: infinite if the fault had not ended."""
+
+    node: str
+    start_days: float
+    end_days: float
+    kind: str
+
+
+def length_days(trace: Iterable[Outage]) -> float:
+    """Return the time of the last start or end."""
+    return max(time for each in trace for time in (each.start_days, each.end_days) if time < math.inf) or 1.0
