@@ -49,6 +49,9 @@ def attach(numbers: str) -> None:
     def with_torch(_: ModuleType) -> None:
         """Install the rest before the program's code runs."""
         try:
+            from lmres.adapters.runtime import gloo_threads
+
+            gloo_threads.install()
             counter = steps.install(session, hook.renew)
             if replica is not None:
                 from pkgutil import resolve_name

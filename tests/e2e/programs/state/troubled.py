@@ -131,7 +131,6 @@ def main():
                 wait(during="gate")
     dist.barrier()
     finish(model.module, optimizer, step)
-    os._exit(0)  # gloo's teardown may abort with a message, for which a full pipe has no room
 
 
 def on_the_way_back(step):

@@ -1,0 +1,56 @@
+"""Let gloo's threads free their last operations before a process group or the interpreter is taken down.
+
+A thread of gloo frees an operation after the program has got its result. For that it needs the interpreter lock, since
+the operation holds Python objects. On a busy host the program may be at its end by then, and torch fails in two ways:
+
+- DDP's reducer drops the last reference to a destroyed group, and waits for the group's threads while it holds the
+  interpreter lock. The process hangs where the model is freed, usually when ``main`` returns.
+- The interpreter is already exiting and ends the thread, which aborts the process.
+
+So the main thread waits until these threads sleep: after ``destroy_process_group``, and when the interpreter exits.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import time
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+LIMIT_S = 2.0
+_PAUSE_S = 0.001
+_RUNNABLE = b"(pt_gloo_runloop) R"
+
+
+def install() -> None:
+    if not dist.is_available():
+        return
+    original = dist.destroy_process_group
+
+    @functools.wraps(original)
+    def destroy_process_group(*args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        wait_until_idle()
+
+    dist.destroy_process_group = dist.distributed_c10d.destroy_process_group = destroy_process_group
+    atexit.register(wait_until_idle)
+
+
+def wait_until_idle() -> None:
+    """Wait without the interpreter lock until no thread of gloo can run, for at most ``LIMIT_S``."""
+    end_s = time.monotonic() + LIMIT_S
+    # Twice, since a thread may wake one that was just read.
+    while (_any_runnable() or _any_runnable()) and time.monotonic() < end_s:
+        time.sleep(_PAUSE_S)
+
+
+def _any_runnable() -> bool:
+    for stat in Path("/proc/self/task").glob("*/stat"):
+        with contextlib.suppress(OSError):  # the thread has ended
+            if _RUNNABLE in stat.read_bytes():
+                return True
+    return False
