@@ -5,7 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.cluster import cluster
+from tests.e2e.running import running
+
+WATCHED = "detection: {hang_timeout_s: 3}\n"
 
 
 def test_last_ranks_ten_seconds_apart(tmp_path: Path) -> None:
@@ -16,6 +21,25 @@ def test_last_ranks_ten_seconds_apart(tmp_path: Path) -> None:
         for node in nodes:
             assert node.events("run_finished")[0]["outcome"] == "succeeded"
         c.assert_nothing_left(within_s=15)
+
+
+@pytest.mark.parametrize("how", ["thread", "handler"])
+def test_an_upload_after_the_end_is_reported_and_not_ended(tmp_path: Path, how: str) -> None:
+    with running(tmp_path, "scout/ends.py", how, "FOLDER", nnodes="1:1", nproc=2, policy=WATCHED) as run:
+        node = run.cluster.start("a")
+        node.wait_event("protection_off", adapter="scout", rank=0)
+        (tmp_path / "uploaded").touch()
+        assert node.wait_exit() == 0
+        assert len(node.events("plan_committed")) == 1 and node.events("fault_detected") == []
+
+
+def test_a_teardown_that_never_ends_is_a_hang(tmp_path: Path) -> None:
+    settings = {"nnodes": "1:1", "nproc": 2, "policy": WATCHED, "imported": ("tests.e2e.short_limits",)}
+    with running(tmp_path, "scout/ends.py", "teardown", "FOLDER", **settings) as run:
+        node = run.cluster.start("a")
+        assert node.wait_exit() == 0
+        assert [e["failure_class"] for e in node.events("fault_detected")] == ["hang"]
+        assert run.generation() == 2
 
 
 def test_functions_as_entry_points_end_too(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ at        content
 128       1 from the first forward on: the program's set-up is over
 136       1 while the main thread waits for one of the first batches of a data loader's iterator
 144       calls that are saving a checkpoint, in any thread; then the time when the last one ended
+160       once the main module has ended: the completed steps at that time, plus 1
 256       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32
 ========= ==========================================================================================================
 
@@ -49,7 +50,7 @@ GROUPS_AT = 112
 PAUSE = struct.Struct("@Q")
 PAUSE_AT = 120
 NOTE = struct.Struct("@Q")
-IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT = 128, 136, 144, 152
+IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT, RETURNED_AT = 128, 136, 144, 152, 160
 
 MAX_GROUPS = 16
 GROUP_AT = 256

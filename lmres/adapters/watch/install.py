@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import json
 import os
+import threading
 
 import torch
 
@@ -28,7 +29,37 @@ def build(session: WorkerSession, *, stacks_signal: int = SIGNAL) -> WorkerWatch
     stacks = Stacks(stacks_signal)
     watch.on_detach.append(stacks.detach)
     watch.begin()
-    atexit.register(watch.ending)  # registered early, so it runs after the program's own exit functions
+    _watch_exit(watch)
     message = {"kind": "watch", "armed": True, "signal": stacks.signal, "stacks_fd": stacks.fd}
     session.send(json.dumps(message).encode())
     return watch
+
+
+def _watch_exit(watch: WorkerWatch) -> None:
+    """Record the end of the main module, and the end of the last exit handler."""
+    join_threads = vars(threading)["_shutdown"]  # the interpreter calls it first when it exits
+
+    def shutdown() -> None:
+        watch.returned()
+        try:
+            join_threads()
+        finally:
+            watch.returned()  # a thread may have trained until now
+
+    vars(threading)["_shutdown"] = shutdown
+    atexit.register(_AfterExitHandlers(watch))
+
+
+class _AfterExitHandlers:
+    """Handlers that were registered earlier run later. But ``atexit`` frees its handlers only when all have run."""
+
+    def __init__(self, watch: WorkerWatch) -> None:
+        self._watch = watch
+        self._is_exiting = False
+
+    def __call__(self) -> None:
+        self._is_exiting = True
+
+    def __del__(self) -> None:
+        if self._is_exiting:
+            self._watch.ending()

@@ -48,6 +48,7 @@ from lmres.adapters.runtime.page import (
     OP,
     PAGE_BYTES,
     RANKS_BYTES,
+    RETURNED_AT,
     RING,
     RING_AT,
     SAVED_AT,
@@ -109,8 +110,13 @@ class WorkerWatch:
         ARMED.pack_into(self._page, ARMED_AT, 1)
         self.on = True
 
+    def returned(self) -> None:
+        """Record that the main module has ended. The program's other threads and its exit handlers may still run."""
+        if self.on:
+            NOTE.pack_into(self._page, RETURNED_AT, COUNTERS.unpack_from(self._page, COUNTERS_AT)[0] + 1)
+
     def ending(self) -> None:
-        """Record that the program has ended and the interpreter is exiting."""
+        """Record that all exit handlers have run, and only the interpreter's teardown is left."""
         if self.on:
             now = time.monotonic_ns()
             self.codes[0] = END

@@ -42,6 +42,8 @@ class PageView:
 
     ``in_loop``: the first forward has begun. ``first_batch``: it waits for one of the first batches of an iterator.
     ``saves``: calls that are saving a checkpoint, in any thread. ``saved_ns``: when the last one ended.
+    ``in_exit_handlers``: the main module has ended, no thread has made a step since, and the interpreter waits for the
+    program's threads or runs its exit handlers.
 
     ``groups`` holds the used groups with more than one rank, in the order of their first use. There is room for 16; a
     further one replaces the group that was not used for the longest time. An ``OpMark`` with number 0 is a send or a
@@ -66,6 +68,7 @@ class PageView:
     first_batch: bool = False
     saves: int = 0
     saved_ns: int = 0
+    in_exit_handlers: bool = False
 
 
 class ProgressPage:
@@ -158,9 +161,9 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         raise ValueError(
             f"the page has phase {phase} and {groups} groups, which are invalid: other code has written to it"
         )
-    in_loop, first_batch, saves, saved_ns = (
+    in_loop, first_batch, saves, saved_ns, returned = (
         page.NOTE.unpack_from(data, at)[0]
-        for at in (page.IN_LOOP_AT, page.FIRST_BATCH_AT, page.SAVES_AT, page.SAVED_AT)
+        for at in (page.IN_LOOP_AT, page.FIRST_BATCH_AT, page.SAVES_AT, page.SAVED_AT, page.RETURNED_AT)
     )
     return PageView(
         pid=writer,
@@ -180,6 +183,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         first_batch=bool(first_batch),
         saves=saves,
         saved_ns=saved_ns,
+        in_exit_handlers=returned == step + 1 and PHASES[phase] != "end",
     )
 
 

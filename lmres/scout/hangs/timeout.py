@@ -4,7 +4,7 @@ A worker is quiet while nothing is recorded on its page: no event and no step. (
 in a thread whose phases are not recorded.) The policy's ``hang_timeout_s`` sets how long a worker may be quiet:
 
 - **A number** applies as it is, except before the first step after a worker start (imports, compilation, first contact
-  of the ranks) and while the interpreter exits. There the limit is three times the setting, and at least ten minutes. A
+  of the ranks) and after the last exit handler. There the limit is three times the setting, and at least ten minutes. A
   stopped process compiles nothing, so the setting applies to it at once.
 - **``auto``** is ten times the longest pause between two events after the first step in this run, from one minute to
   half an hour. It is at least ten minutes until the third step after a worker start, and later in every phase that is

@@ -9,7 +9,8 @@ handler in C runs in the worker. Rules:
 2. A worker raises an alarm when it makes no progress for longer than its timeout (``lmres.scout.hangs.timeout``). The
    alarm is repeated after each further timeout and ends when the worker moves. Whether a rank hangs, and which one, is
    decided from the reports of all nodes (``lmres.scout.hangs.localize``).
-3. A worker is not watched after it has ended or raised an exception, or while it is being stopped.
+3. A worker is not watched after it has ended or raised an exception, or while it is being stopped. Nor is it while
+   its exit handlers run; if they take longer than its timeout, this is reported once.
 4. Watching never harms the run. If it fails for one rank (a broken page, a program without torch), this is reported
    once and the other ranks stay watched. If the thread itself fails, this is reported once and training continues. The
    next generation gets a new thread.
@@ -203,6 +204,8 @@ class HangMonitor:
             self._report_off_once(seen, "watch", f"its progress can not be recorded: {reported.unwatched}")
         elif reported.attached and reported.unwatched is None and at_ms - seen.began_ms > UNARMED_MS:
             self._report_off_once(seen, "torch", "the program has not imported torch, so its progress is unknown")
+        elif seen.in_exit_handlers and seen.quiet.quiet_ms >= seen.timeout_ms:
+            self._report_off_once(seen, "exit", "its program has ended; the run waits for its threads or exit handlers")
 
     def _report_off_once(self, seen: WatchedWorker, what: str, reason: str) -> None:
         key = (seen.worker.pid, what)

@@ -112,9 +112,14 @@ class WatchedWorker:
     @property
     def watched(self) -> bool:
         """Whether a lack of progress would count as a hang."""
-        if self.ended or self.excused:
+        if self.ended or self.excused or self.in_exit_handlers:
             return False
         return self.is_stopped or (self.view is not None and self.view.armed and not self.problem)
+
+    @property
+    def in_exit_handlers(self) -> bool:
+        """Whether the program has ended, and its threads or exit handlers still run. They may upload files for long."""
+        return self.view is not None and self.view.in_exit_handlers and not self.is_stopped
 
     @property
     def is_stopped(self) -> bool:
