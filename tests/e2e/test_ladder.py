@@ -27,8 +27,9 @@ BROKEN_WAYS_BACK = [
 
 
 def _killed_once(run: Run) -> None:
+    run.cluster.env["HOLD_AT"] = "19"  # so that the program cannot end before the kill
     run.cluster.form("a", "b")
-    run.wait_steps(12)
+    run.wait_step(12)
     run.kill_worker(random.Random(1))
 
 

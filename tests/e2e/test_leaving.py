@@ -72,7 +72,8 @@ def test_no_step_is_lost_however_the_job_is_told_to_end(tmp_path: Path) -> None:
     settings = {"nnodes": "2:2", "policy": f"checkpoint: {{interval_steps: 50, durable: {files}}}\n", "run_id": "again"}
     last = 0
     for how in (to_agents, warning_to_all_processes, by_the_operator, to_process_groups):
-        with running(tmp_path / how.__name__, *LONG, **settings) as run:
+        crawl = {"CRAWL_AT": str(last + 4)}  # so that steps are left for the next jobs
+        with running(tmp_path / how.__name__, *LONG, env=crawl, **settings) as run:
             reached = ended(run, how)
             assert min(printed(run)) == last + 1, f"{how.__name__}: no step is made again, and none is left out"
             last = reached

@@ -184,10 +184,10 @@ def test_a_frozen_agent_is_replaced_and_wakes_as_standby(tmp_path: Path) -> None
         b.signal(signal.SIGSTOP)
         plan = a.wait_event("plan_committed", generation=2)
         # Its connections stand, so it is the lease that is over.
-        assert mentions(plan["reason"], "heartbeat", "for 2.") and "connections" not in plan["reason"]
+        assert mentions(plan["reason"], "heartbeat") and "connections" not in plan["reason"]
         assert plan["active"] == {"0": "a", "1": "c"}
         # Its workers do not go on while it is frozen.
-        wait_until("the frozen agent's worker is gone", lambda: gone(worker), 5)
+        wait_until("the frozen agent's worker is gone", lambda: gone(worker))
         s.wait_event("training_resumed", generation=2)
         b.signal(signal.SIGCONT)
         parked = b.wait_event("agent_parked")

@@ -241,7 +241,7 @@ def test_no_memory_for_the_state_is_said_and_training_goes_on(tmp_path: Path) ->
 
 def test_vaults_that_are_killed_come_back(tmp_path: Path) -> None:
     """One, then all at once. A worker that is killed after that comes back to a step captured since."""
-    with running(tmp_path, "epochs.py", "--epochs", "30") as run:
+    with running(tmp_path, "epochs.py", "--epochs", "30", env={"CRAWL_AT": "40"}) as run:
         nodes = run.cluster.form("a", "b", "s")
         run.wait_steps(4)
         for victims in (nodes[:1], nodes):

@@ -91,7 +91,7 @@ def test_without_policy_nothing_is_attached_and_a_crash_costs_only_the_victim(tm
 
 
 def test_a_crash_near_the_end_is_no_success(tmp_path: Path) -> None:
-    """Rank 0 ends well; rank 1 crashes seconds later: both run again."""
+    """Rank 0 ends well; rank 1 crashes after that: both run again."""
     with cluster(tmp_path, env={"STEPS": "5", "LAST_S": "2", "PLANT_LATE": "1:5"}) as c:
         a, b = c.form("a", "b")
         assert [a.wait_exit(), b.wait_exit()] == [0, 0]

@@ -1,5 +1,6 @@
 """A tiny DDP program. Knows nothing of lmres. Prints a line a step; faults are planted through its environment."""
 
+import contextlib
 import os
 import time
 from pathlib import Path
@@ -60,6 +61,8 @@ def main() -> None:
             break
     time.sleep(float(os.environ.get("LAST_S", "0")) * rank)
     if fault("LATE", STEPS):
+        with contextlib.suppress(RuntimeError):
+            dist.barrier()  # fails when another rank is done and closes its connections
         os._exit(9)
     dist.destroy_process_group()
     print(f"rank {rank} done", flush=True)
