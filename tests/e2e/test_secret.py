@@ -29,7 +29,7 @@ def test_only_those_who_know_the_secret_take_part(tmp_path: Path) -> None:
         for process in run.processes():
             with contextlib.suppress(psutil.NoSuchProcess):  # short helpers among them
                 words = process.cmdline()
-                if "torch.distributed.run" in words or "vault_main" in str(words):
+                if "torch.distributed.run" in words or "gemini.vault.main" in str(words):
                     used = {c.laddr.port for c in process.net_connections("tcp") if c.status == psutil.CONN_LISTEN}
                     assert used <= set(ports), f"{words} listens on {used}"
         assert run.start("stranger").wait_exit() == ExitCode.BAD_CONFIGURATION

@@ -286,7 +286,7 @@ def vaults_of(node: Node) -> list[psutil.Process]:
     found = []
     for process in psutil.process_iter(["cmdline"]):
         words = " ".join(process.info["cmdline"] or [])
-        if "vault_main" in words and str(node.folder) in words:
+        if "gemini.vault.main" in words and str(node.folder) in words:
             found.append(process)
     assert found, f"no vault of {node.name}"
     return found

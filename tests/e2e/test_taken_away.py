@@ -82,7 +82,7 @@ def test_dropped_lines_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 def vault_of(run: Run, rank: int) -> psutil.Process:
     children = psutil.Process(node_of(run, rank).process.pid).children()
-    return next(child for child in children if "vault_main" in " ".join(child.cmdline()))
+    return next(child for child in children if "gemini.vault.main" in " ".join(child.cmdline()))
 
 
 @pytest.mark.parametrize("failure", ["killed", "raises", "vault too"])
