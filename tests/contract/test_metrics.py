@@ -32,7 +32,7 @@ def start(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> 
 
     def logged() -> list[str]:
         """Return the lines of the metrics. Threads of earlier tests may still log, too."""
-        return [record.getMessage() for record in caplog.records if record.module == "metrics"]
+        return [record.getMessage() for record in caplog.records if record.module == "exporter"]
 
     with ExitStack() as started:
 
