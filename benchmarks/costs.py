@@ -165,7 +165,7 @@ class CountingProxy:
         self._listener.close()
 
 
-_PARTS = {"vault_main": "vault", "guardian": "guardian", "store": "store"}
+_PARTS = {"gemini.vault.main": "vault", "guardian": "guardian", "store": "store"}
 
 
 def _processes(trial: Trial) -> dict[tuple[str, str], psutil.Process]:

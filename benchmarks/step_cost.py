@@ -92,7 +92,7 @@ def _kind(process: psutil.Process, workers: set[int]) -> str:
     words = " ".join(process.cmdline())
     if "torch.distributed.run" in words:
         return "agent"
-    return "vault" if "vault_main" in words else "other"
+    return "vault" if "gemini.vault.main" in words else "other"
 
 
 def block(trial: Trial, into: Blocks) -> None:

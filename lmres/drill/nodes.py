@@ -32,6 +32,9 @@ SLOW_TICKS = 3
 """A slow worker runs in one of so many ticks."""
 LAST_CHARS = 3000
 
+_HELPERS = {"kill_vault": "lmres.gemini.vault.main", "kill_guardian": "guardian_main"}
+"""What the command line of each helper process contains, by the fault that kills it."""
+
 
 class RunFailed(ClusterError):
     """The run has ended or makes no progress, although it could recover from every fault."""
@@ -180,8 +183,8 @@ class DrillNodes:
                 at_s = self._ask_program(kind, rank)
             else:
                 self._hurt_worker(kind, name, process)
-        elif kind in ("kill_vault", "kill_guardian"):
-            self._kill_helpers(f"{kind.removeprefix('kill_')}_main", name)
+        elif kind in _HELPERS:
+            self._kill_helpers(_HELPERS[kind], name)
         else:
             self._hurt_node(kind, name)
         self._hit.add(name)
@@ -233,7 +236,7 @@ class DrillNodes:
                     agent.kill()
                 else:
                     agent.kill_node()
-                    self._kill_helpers("vault_main", name)
+                    self._kill_helpers(_HELPERS["kill_vault"], name)
                 agent.wait_exit(30)
 
     def _kill_helpers(self, module: str, name: str) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from lmres.drill.cluster import free_port
-from lmres.store.etcd.embedded.members import KnownMember
+from lmres.store.etcd.members import KnownMember
 from lmres.store.tcp.client import TcpStore
 from tests.contract.etcd_members import client_of
 

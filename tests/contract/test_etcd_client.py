@@ -22,9 +22,9 @@ from lmres.rendezvous.protocol.records import Keys, RunConfig
 from lmres.store.address import EtcdAccess
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Range, Txn
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.embedded.members import NAME
 from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login, ask_for_logins
+from lmres.store.etcd.members import NAME
 from lmres.store.signed import FOREIGN, SignedStore
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline

@@ -12,9 +12,9 @@ from lmres.drill.cluster import free_port, wait_until
 from lmres.rendezvous.options import parse_options
 from lmres.store.api import DeletePrefix, Get, Put, Txn
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.embedded.members import KnownMember
 from lmres.store.etcd.embedded.sidecar import member_environment
 from lmres.store.etcd.embedded.supervisor import MemberSupervisor, have_one_here
+from lmres.store.etcd.members import KnownMember
 from tests.contract.etcd_members import EtcdMember, answers, client_of, etcd_binary
 from tests.contract.store_servers import LONG_MS
 

@@ -106,7 +106,7 @@ class Cluster(drill.Cluster):
         """Check that no process of this run lives ``within_s`` after its agents. The store may need a moment more."""
         began = time.monotonic()
         while left := self._living():
-            is_only_store = all("tcp_server" in each for each in left)
+            is_only_store = all("store.tcp.server" in each for each in left)
             assert time.monotonic() < began + (STORE_S if is_only_store else within_s), left
             time.sleep(0.1)
 

@@ -113,7 +113,7 @@ class Checkpointer:
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
         self._late: deque[tuple[ResumeJournal, int, Late]] = deque()
         self._armed = False
-        self._contents = ProgramContents(engine, loaders, rng.pack(rng.get_rng()))
+        self._contents = ProgramContents(engine, loaders.notes, rng.pack(rng.get_rng()))
         self._verdict = Verdict(engine, self._contents, settings, report, findings)
         self._restorer = Restorer(engine, self._contents, loaders, settings, self._verdict)
 

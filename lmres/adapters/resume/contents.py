@@ -15,6 +15,7 @@ import socket
 import sys
 import time
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -27,7 +28,6 @@ from lmres.adapters.capture.rng import state_of
 from lmres.adapters.capture.state import State
 from lmres.adapters.resume import generators, tuning
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.patches.loaders import Loaders
 from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.resume.variables import frames
 from lmres.adapters.resume.variables.bundles import Bundles, bundle
@@ -59,7 +59,7 @@ LIFE_VARIABLES = (
 class ProgramContents:
     """Collects the program's state. ``initial_rng``: the packed random generators from the first start."""
 
-    def __init__(self, engine: ResumeEngine, loaders: Loaders, initial_rng: bytes) -> None:
+    def __init__(self, engine: ResumeEngine, loader_notes: Callable[[], Any], initial_rng: bytes) -> None:
         self.added: dict[str, Any] = {}
         """Objects that the program has added, by name."""
         self.initial_rng = initial_rng
@@ -72,7 +72,7 @@ class ProgramContents:
         self.first_objects: set[int] = set()
         """The ids of the objects that the program held when its loop began."""
         self._engine = engine
-        self._loaders = loaders
+        self._loader_notes = loader_notes
         self._constants = Constants()
         self._bundles = Bundles()
         self._first_notes: dict[str, Any] = {}
@@ -164,7 +164,7 @@ class ProgramContents:
         own = {id(t) for t in tensors.values()}
         tensors |= {n: t for n, t in tensors_of(arguments).items() if id(t) not in own}
         of_torch = {p: g for p, g in held.generators.items() if isinstance(g, torch.Generator)}
-        notes = msgspec.msgpack.encode((self.initial_rng, self._loaders.notes()))
+        notes = msgspec.msgpack.encode((self.initial_rng, self._loader_notes()))
         first, values = self.first_values, held.values
         extra = {
             "changed": {

@@ -21,6 +21,7 @@ from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import as_bytes, local
 from lmres.adapters.resume import generators, ranks, tuning
 from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.comparison import Comparison
 from lmres.adapters.resume.contents import ARGUMENT, ProgramContents, command_numbers, is_usable, offset_of, tensors_of
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.journal import JournalReader
@@ -28,7 +29,6 @@ from lmres.adapters.resume.patches.loaders import Loaders
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.variables import frames
 from lmres.adapters.resume.variables.bundles import unbundle
-from lmres.adapters.resume.variables.compare import Comparison
 from lmres.adapters.resume.variables.constants import trace_of
 from lmres.adapters.resume.variables.package_tensors import MARK
 from lmres.adapters.resume.variables.verify import MISSING, Difference, one_of_each, variable

@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 
 from lmres.gemini.files import layout
-from lmres.gemini.files.listing import Listing
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.inventory import Copy, Key, in_past, to_report
@@ -22,6 +21,7 @@ from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.vault.fetch import Fetched
+from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, whole_keys

@@ -28,9 +28,9 @@ from lmres.errors import StoreDenied, StoreError, StoreLost, StoreProtocolError,
 from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Get, Txn, TxnResult
 from lmres.store.etcd import messages
-from lmres.store.etcd.embedded.members import KnownMember, is_started_by_agents
 from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login
+from lmres.store.etcd.members import KnownMember, is_started_by_agents
 from lmres.store.limits import TxnRejected, check_txn, check_wait
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret

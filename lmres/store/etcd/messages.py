@@ -14,7 +14,7 @@ import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
 from lmres.store.api import DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
-from lmres.store.etcd.embedded.members import KnownMember
+from lmres.store.etcd.members import KnownMember
 from lmres.store.limits import TxnRejected, unreachable
 
 T = TypeVar("T")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.store.etcd.embedded.members import (
+from lmres.store.etcd.members import (
     KnownMember,
     MemberAddress,
     Step,

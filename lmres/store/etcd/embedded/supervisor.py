@@ -26,7 +26,10 @@ import msgspec
 from lmres.errors import ConfigError, LmresError, StoreError, StoreProtocolError, StoreRefused, StoreUnavailable
 from lmres.store.address import EtcdAccess, StoreAddress
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.embedded.members import (
+from lmres.store.etcd.embedded.sidecar import SidecarSettings
+from lmres.store.etcd.http import MemberConnection
+from lmres.store.etcd.login import Login, ask_for_logins
+from lmres.store.etcd.members import (
     KnownMember,
     MemberAddress,
     Step,
@@ -37,9 +40,6 @@ from lmres.store.etcd.embedded.members import (
     member_addresses,
     next_step,
 )
-from lmres.store.etcd.embedded.sidecar import SidecarSettings
-from lmres.store.etcd.http import MemberConnection
-from lmres.store.etcd.login import Login, ask_for_logins
 from lmres.store.etcd.messages import AlreadyExists, MembersReply, decode
 from lmres.store.limits import MAX_TXN_BYTES
 from lmres.system import oom_score

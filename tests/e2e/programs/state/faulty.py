@@ -22,7 +22,7 @@ PARTS = {
     "restore": ("lmres.adapters.resume.restore", "Restorer.put"),
     "log": ("lmres.adapters.resume.journal", "JournalReader.pass_mark"),
     "tensors": ("lmres.adapters.resume.restore", "Restorer._places"),
-    "variables": ("lmres.adapters.resume.variables.compare", "Comparison.write_back"),
+    "variables": ("lmres.adapters.resume.comparison", "Comparison.write_back"),
     "settings": ("lmres.adapters.resume.restore", "Restorer._weigh"),
     "verdict": ("lmres.adapters.resume.verdict", "Verdict.compare"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),

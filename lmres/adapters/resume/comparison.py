@@ -1,4 +1,4 @@
-"""Compare the program's variables with the captured ones, and write back what can be written (see ``verify``)."""
+"""Compare the program's variables with the captured ones, and write back what can be written (``variables.verify``)."""
 
 from __future__ import annotations
 
