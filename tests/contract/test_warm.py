@@ -21,12 +21,12 @@ import pytest
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
 from lmres.adapters.runtime.modules import unpack
-from lmres.rendezvous.workers import fork_process
-from lmres.rendezvous.workers.fork_process import ForkedChild, ForkProcess
-from lmres.rendezvous.workers.fork_server import _MAX_EXCLUDED, FIRST_GUESS, ForkServer
+from lmres.rendezvous.workers import fork_server_link
+from lmres.rendezvous.workers.fork_server_link import ForkedChild, ForkProcess
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.stop import stop_workers
 from lmres.rendezvous.workers.warm_fit import Launch
+from lmres.rendezvous.workers.warm_start import _MAX_EXCLUDED, FIRST_GUESS, ForkServer
 from tests.contract.workers_kit import BOUND_S, Watched, gone, read_when_there, until, wait_gone
 
 SOME = ("json", "decimal", "multiprocessing", "logging", "concurrent.futures")
@@ -312,7 +312,7 @@ def test_a_server_that_does_not_answer_is_replaced(pair: Pair, monkeypatch: pyte
     pair.warm_up()
     before = pair.server.pid
     assert before is not None
-    monkeypatch.setattr(fork_process, "_ANSWER_S", 0.3)
+    monkeypatch.setattr(fork_server_link, "_ANSWER_S", 0.3)
     monkeypatch.setattr(ForkProcess, "why_not_waiting", lambda self: None)  # it is stopped after this check
     os.kill(before, signal.SIGSTOP)
     worker = pair.launch(script)

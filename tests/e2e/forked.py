@@ -32,7 +32,7 @@ from typing import Any
 
 from lmres.adapters.bootstrap import ONPATH
 from lmres.adapters.bootstrap.fork_server import MARK_VARIABLE
-from lmres.rendezvous.workers.fork_process import adopting
+from lmres.rendezvous.workers.fork_server_link import adopting
 from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
 from tests.e2e.forked_workers import TOKEN_LENGTH, begin, end_with_parent, split_off
 

@@ -49,9 +49,9 @@ def split_off(fits: Callable[[Mapping[str, str]], bool]) -> CodeType | str | Non
 
 def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) -> None:
     """Let this agent send a request for each fork server."""
-    from lmres.rendezvous.workers import fork_process, fork_server
+    from lmres.rendezvous.workers import fork_server_link, warm_start
 
-    start_server, adopting = fork_process.start_server, fork_process.adopting
+    start_server, adopting = fork_server_link.start_server, fork_server_link.adopting
     lock = threading.Lock()
 
     @contextlib.contextmanager
@@ -71,16 +71,16 @@ def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) ->
                 request = json.dumps([launch.args, env, os.getpid()]).encode()
                 socket.send_fds(helper, [request], [theirs.fileno(), reply.fileno()])
             (pid,) = struct.unpack("!I", answer.recv(4))
-        ours.settimeout(fork_process._ANSWER_S)
+        ours.settimeout(fork_server_link._ANSWER_S)
         set_score(pid, FORK_SERVER)
-        return fork_process.ForkProcess(
-            child=fork_process.ForkedChild(pid, launch.args),  # type: ignore[arg-type]
+        return fork_server_link.ForkProcess(
+            child=fork_server_link.ForkedChild(pid, launch.args),  # type: ignore[arg-type]
             channel=ours,
             launch=launch,
         )
 
-    fork_process.adopting = adopting_one
-    fork_server.start_server = start
+    fork_server_link.adopting = adopting_one
+    warm_start.start_server = start
 
 
 def _serve(agent: socket.socket) -> CodeType | str:

@@ -16,12 +16,12 @@ from lmres.adapters.resume.findings import Findings
 from lmres.adapters.resume.limits import Limits
 from lmres.adapters.resume.patches import (
     caches,
+    checkpoint_loads,
     collectives,
     compilers,
     compute,
     cycles,
     loaders,
-    loads,
     orders,
     scalars,
     steps,
@@ -96,7 +96,7 @@ def build(
     compilers.install(engine)
     suppressor = suppress.Suppressor(engine)
     if engine.resume_step or settings.steps_made:
-        loads.watch(engine)
+        checkpoint_loads.watch(engine)
     checkpointer = Checkpointer(engine, settings, vault, restored, noted, report, findings)
     checkpointer.prepare()
     outputs.Outputs(engine, suppressor, findings)

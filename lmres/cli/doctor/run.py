@@ -12,7 +12,7 @@ from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.run_selection import select_run
 from lmres.cli.text import clean
 from lmres.errors import ConfigError
-from lmres.gemini.vault.replication.sender import UNREACHABLE
+from lmres.gemini.vault.replication.announcer import UNREACHABLE
 from lmres.observer.client import NoSuchRun, Observer, RunAddress
 from lmres.observer.replicas import find_replicas
 from lmres.observer.run import run_policy

@@ -24,9 +24,9 @@ from lmres.gemini.vault.fetch import Fetched
 from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
 from lmres.gemini.vault.ranks import LocalRank
+from lmres.gemini.vault.replication.announcer import CopyAnnouncer
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, whole_keys
 from lmres.gemini.vault.replication.receiver import CopyReceiver
-from lmres.gemini.vault.replication.sender import CopySender
 from lmres.gemini.vault.restoring import Restoration
 from lmres.gemini.vault.saving import Saver
 from lmres.gemini.vault.services import Services
@@ -59,7 +59,7 @@ class VaultCore:
         self._anchor: Key | None = None
         self._reported_safe = False
         self.receiver = CopyReceiver(services, local_passed=self._local_passed, on_change=self.changed)
-        self.sender = CopySender(
+        self.announcer = CopyAnnouncer(
             services, parts_port=parts_port, sealed_copies=self._own_copies, on_change=self.changed
         )
         self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
@@ -69,7 +69,7 @@ class VaultCore:
             copies=self._copies,
             files=lambda: self._listing.found.images,
             on_disk=self.persister.on_disk,
-            is_held=lambda rank, key: self.sender.verdict(rank, key) is True,
+            is_held=lambda rank, key: self.announcer.verdict(rank, key) is True,
             world_size=lambda: self.assignment.world_size if self.assignment is not None else 0,
             until=self._conditions.until,
         )
@@ -201,7 +201,7 @@ class VaultCore:
                 },
             )
             rank.drop_except(self._is_past_of(copy.key))
-            self.sender.announce(copy)
+            self.announcer.announce(copy)
             self.receiver.on_new_part()
         self._answer_workers()
         self._conditions.check()
@@ -221,7 +221,7 @@ class VaultCore:
             self._new_generation(assignment, safe, history)
             if assignment.late:  # the vault before this one wrote files in this generation: they count
                 self._listing.refresh()
-        self.sender.assign(assignment)
+        self.announcer.assign(assignment)
         self.receiver.assign(assignment)
         self.persister.assign(assignment, history)
         self.coordinator.assign(assignment, safe, new=new)
@@ -292,7 +292,7 @@ class VaultCore:
     def withdraw(self, rank: LocalRank, step: int) -> None:
         copy = rank.withdraw(step, safe=self.coordinator.safe)
         if copy is not None:
-            self.sender.withdrawn(copy)
+            self.announcer.withdrawn(copy)
             self._services.log(f"rank {rank.rank}: the snapshot of step {step} was withdrawn")
             self.changed()
 
@@ -346,7 +346,7 @@ class VaultCore:
             key = rank.table.key(index)
             open_yet = key is not None and (self.coordinator.safe is None or key >= self.coordinator.safe)
             if key is not None and open_yet and key.origin == self.generation and not rank.unwanted(key):
-                verdict = self.sender.verdict(rank.rank, key)
+                verdict = self.announcer.verdict(rank.rank, key)
                 if verdict is not None:
                     keys[key] = verdict and rank.table.state(index) is SlotState.SEALED
         return rank.last_step, keys
@@ -418,14 +418,14 @@ class VaultCore:
                 "finite": copy.finite,
             },
         )
-        self.sender.announce(copy)
+        self.announcer.announce(copy)
         self.receiver.on_new_part()
 
     def leave_group(self) -> None:
         """Stop working in the group, since there is no agent. The snapshots stay available to other vaults."""
         self.frozen = True
         self.coordinator.leave_group()
-        self.sender.leave_group()
+        self.announcer.leave_group()
 
     def close(self) -> None:
         """Stop all threads and connections, after the loop has ended. The memory is freed with the process."""

@@ -38,7 +38,7 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         "replicas": core.receiver.status(),
         "pulled_bytes": core.receiver.pulled_bytes,
         "bytes_per_s": core.receiver.bytes_per_s,
-        "copies": core.sender.status(),
+        "copies": core.announcer.status(),
         "is_rescuing": core.is_rescuing,
         "durable": core.persister.status(),
     }

@@ -14,7 +14,7 @@ import msgspec
 
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
-from lmres.adapters.resume.patches import loads
+from lmres.adapters.resume.patches import checkpoint_loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.log_output import say
@@ -126,7 +126,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     session.attachment = attachment = build(resume, vault, stored, reporter, on_step, on_failure=on_failure)
     engine, log_handler.say = attachment.engine, attachment.suppressor.say
     if stored is None:  # else it does so already
-        loads.watch(engine)
+        checkpoint_loads.watch(engine)
     replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
     loop_start = LoopStart(engine, program, rank, replicas.first_results)
     before = [loop_start.at_boundary]

@@ -1,6 +1,6 @@
 """An agent as torch's main thread uses it: wait for a group, ask whether to continue, end.
 
-The other threads belong to its ``Runtime``, from which the main thread reads their results.
+The other threads belong to its ``ControlLoop``, from which the main thread reads their results.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from pathlib import Path
 from lmres.errors import ConfigError, ExitCode, StoreError
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import Extensions, MetricsSink, ReplicaPart
+from lmres.rendezvous.agent.control_loop import AT_EXIT, CONTINUES, ControlLoop, run_each
 from lmres.rendezvous.agent.event_log import EventLog
-from lmres.rendezvous.agent.runtime import AT_EXIT, CONTINUES, Runtime, run_each
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
 from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.options import AgentOptions
@@ -66,10 +66,10 @@ class AgentNode:
         self.is_closed = False
         self._extensions = extensions
         self._metrics: MetricsSink | None = None
-        self._runtime = self._new_runtime()
+        self._loop = self._new_loop()
 
-    def _new_runtime(self) -> Runtime:
-        return Runtime(
+    def _new_loop(self) -> ControlLoop:
+        return ControlLoop(
             self.options,
             self.policy,
             attach=self._attach,
@@ -84,17 +84,17 @@ class AgentNode:
     def join_replica(self, replica: ReplicaPart, options: AgentOptions, policy: Policy) -> None:
         """Before ``start``, in quorum mode: take part in the run of this replica, with its options and policy."""
         self.replica, self.options, self.policy = replica, options, policy
-        self._runtime = self._new_runtime()
+        self._loop = self._new_loop()
 
     @property
     def generation(self) -> int:
         """The generation of the newest workers, 0 before the first."""
-        return self._runtime.generation
+        return self._loop.generation
 
     @property
     def sickness(self) -> str:
         """In quorum mode, why a standby should replace this node now."""
-        return self._runtime.sickness
+        return self._loop.sickness
 
     def start(self, *, local_world_size: int, role: str, event_handler: str, launch: Launch | None) -> None:
         """Connect to the store and start the threads. Raises ConfigError or StoreLost.
@@ -104,10 +104,10 @@ class AgentNode:
         self.events.destination = event_handler
         os.environ["LMRES_RUN_ID"] = self._run_id  # also marks the store process and the guardian
         self._local_world_size = local_world_size
-        address = self._runtime.connect()
+        address = self._loop.connect()
         log.info("this agent is %s; its events are in %s", self.node_id, self.state_dir / "events.jsonl")
         self.start_metrics(address)
-        self._runtime.start(
+        self._loop.start(
             local_world_size=local_world_size, role=role, launch=launch, at_exit=lambda: self.close(AT_EXIT)
         )
 
@@ -132,9 +132,9 @@ class AgentNode:
     def next_group(self, restarts_left: int | None) -> FormedGroup | End:
         """Block until this node is in a formed group, or must end."""
         self._blame_unseen_restart()
-        with self._runtime.ready(restarts_left) as wait:
+        with self._loop.ready(restarts_left) as wait:
             while True:
-                ended = self._runtime.ending()
+                ended = self._loop.ending()
                 if ended is not None:
                     return ended
                 group = self._formed_group()
@@ -148,42 +148,42 @@ class AgentNode:
 
         False: continue. True: call ``next_group`` again, since the old workers are gone. ``End``: end the agent.
         """
-        if self._runtime.workers.unkillable:
+        if self._loop.workers.unkillable:
             return self._unkillable_end()
-        ended = self._runtime.ending()
+        ended = self._loop.ending()
         if ended is not None and ended.exit_code != 0:
-            self._runtime.workers.stop()
-            if self._runtime.workers.alive:
+            self._loop.workers.stop()
+            if self._loop.workers.alive:
                 return False
-            self._runtime.workers.open_gate()  # the workers are gone, so torch has nothing to stop
+            self._loop.workers.open_gate()  # the workers are gone, so torch has nothing to stop
             return ended
-        outcome = self._runtime.outcome
-        if outcome is None or ended is not None or not self._must_stop(outcome) or self._runtime.workers.alive:
+        outcome = self._loop.outcome
+        if outcome is None or ended is not None or not self._must_stop(outcome) or self._loop.workers.alive:
             return False
         if outcome.standing == "ended":  # the run is over, but this agent still writes its state
             return False
-        self._runtime.workers.open_gate()
+        self._loop.workers.open_gate()
         # The charged node returns False: torch then sees the failure itself and uses up a restart.
-        return not (outcome.charged and self._runtime.workers.has_failure)
+        return not (outcome.charged and self._loop.workers.has_failure)
 
     def stop_workers(self) -> bool:
         """Stop the workers, and return whether they are gone, so that torch can call ``next_rendezvous``."""
-        self._runtime.workers.stop()
-        if self._runtime.workers.alive:
+        self._loop.workers.stop()
+        if self._loop.workers.alive:
             return False
-        self._runtime.workers.open_gate()
+        self._loop.workers.open_gate()
         return True
 
     def leave_on_signal(self, name: str) -> bool:
         """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
-        return self._runtime.hear_signal(name)
+        return self._loop.hear_signal(name)
 
     def fail(self, error: BaseException) -> None:
         """Stop the workers and end this agent with the error. Any thread may call it."""
-        self._runtime.fail(error)
+        self._loop.fail(error)
 
     def report_store_lost(self, error: StoreError) -> None:
-        self._runtime.report_store_lost(error)
+        self._loop.report_store_lost(error)
 
     def step_down(self, reason: str) -> None:
         """Leave the run, although this process continues. It may create another node then."""
@@ -192,25 +192,25 @@ class AgentNode:
 
     def close(self, torch_state: str, leave: Leave | None = None) -> None:
         """Leave the run and end everything that this agent started. Idempotent, takes a limited time, never raises."""
-        if self.is_closed or not self._runtime.is_started:
+        if self.is_closed or not self._loop.is_started:
             return
         self.is_closed = True
-        self._runtime.close(torch_state, leave)
+        self._loop.close(torch_state, leave)
         run_each(lambda: self._metrics.close() if self._metrics is not None else None, self.events.close)
 
     # -- helpers -------------------------------------------------------------------------------------------------------
 
     def _must_stop(self, outcome: Outcome) -> bool:
         order = outcome.order(StopWorkers)
-        return order is not None and order.generation == self._runtime.workers.generation
+        return order is not None and order.generation == self._loop.workers.generation
 
     def _formed_group(self) -> FormedGroup | None:
         """Return the newest group if it has formed, includes this node, and has no workers here yet."""
-        outcome = self._runtime.outcome
+        outcome = self._loop.outcome
         if outcome is None or outcome.formed is None or outcome.plan is None or outcome.slot is None:
             return None
         formed = outcome.formed
-        if formed.generation <= self._runtime.workers.generation or formed.generation != outcome.plan.generation:
+        if formed.generation <= self._loop.workers.generation or formed.generation != outcome.plan.generation:
             return None
         return FormedGroup(
             generation=formed.generation,
@@ -222,13 +222,13 @@ class AgentNode:
 
     def _enter(self, group: FormedGroup) -> None:
         """Prepare everything for the workers of this generation, which torch starts next."""
-        outcome = self._runtime.outcome
+        outcome = self._loop.outcome
         assert outcome is not None and outcome.plan is not None
         self._folder.renew()
         self._write_context(outcome.plan, group)
         env = self._worker_env(outcome.plan, group)
         os.environ.update(env)
-        self._runtime.begin(outcome.plan, group.slot, env, self.worker_env)
+        self._loop.begin(outcome.plan, group.slot, env, self.worker_env)
 
     def _worker_env(self, plan: Plan, group: FormedGroup) -> dict[str, str]:
         step = str(plan.recovery_step)
@@ -261,12 +261,12 @@ class AgentNode:
 
         torch does so when the workers are functions instead of a command, because lmres does not start those.
         """
-        outcome, generation = self._runtime.outcome, self._runtime.workers.generation
+        outcome, generation = self._loop.outcome, self._loop.workers.generation
         if outcome is None or outcome.plan is None or generation == 0 or outcome.plan.generation != generation:
             return
         if outcome.order(StopWorkers) is not None or outcome.end is not None:
             return
-        me = self._runtime.me
+        me = self._loop.me
         cause = Cause(
             failure_class="process_crash",
             node_id=me.node_id,
@@ -276,18 +276,16 @@ class AgentNode:
             rank=(outcome.slot or 0) * self._local_world_size,
             local_rank=0,
         )
-        self._runtime.workers.add_evidence(cause, "primary", now_ms())
+        self._loop.workers.add_evidence(cause, "primary", now_ms())
 
     def _unkillable_end(self) -> End:
-        pids = ", ".join(map(str, self._runtime.workers.unkillable))
+        pids = ", ".join(map(str, self._loop.workers.unkillable))
         reason = f"worker processes on this node can not be killed (pid {pids}), so the node is unfit"
-        me = self._runtime.me
+        me = self._loop.me
         cause = Cause(
             failure_class="node_unhealthy", node_id=me.node_id, incarnation=me.incarnation, host=me.host, detail=reason
         )
-        plan = (
-            self._runtime.outcome.plan if self._runtime.outcome is not None else None
-        )  # may be newer than the workers
+        plan = self._loop.outcome.plan if self._loop.outcome is not None else None  # may be newer than the workers
         generation = plan.generation if plan is not None else None
-        self._runtime.workers.add_evidence(cause, "primary", now_ms(), generation=generation, fit=False)
+        self._loop.workers.add_evidence(cause, "primary", now_ms(), generation=generation, fit=False)
         return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)

@@ -26,12 +26,12 @@ from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
 from lmres.rendezvous.workers import patch
-from lmres.rendezvous.workers.fork_server import ForkServer
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.saving import await_saves
 from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
+from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.evidence import FaultFinding, classify_exception, classify_exit, killed_loader, may_be_out_of_memory
 from lmres.scout.health.probes.oom import OomWatch
 

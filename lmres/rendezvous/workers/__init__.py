@@ -12,7 +12,7 @@ torch until the recovery plan has decided what to do. The parts:
 - ``stop``: sends SIGTERM, waits for the grace period, then kills the whole process tree.
 - ``guardian`` and ``guardian_main``: a small process that cleans up when the agent itself is killed or frozen.
 - ``proctree``: finds the processes that belong to a worker, and kills no others.
-- ``fork_server``, ``fork_process`` and ``warm_fit``: a process that has already imported the program's modules. Workers
+- ``warm_start``, ``fork_server_link`` and ``warm_fit``: a process that has imported the modules of the program. Workers
   are forked from it, for fast restarts.
 
 This file imports nothing, so that each part can be imported without the others.

@@ -20,9 +20,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-from lmres.rendezvous.workers.fork_server import ForkServer
 from lmres.rendezvous.workers.process import Gate, WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.reports import ReportReader
+from lmres.rendezvous.workers.warm_start import ForkServer
 
 log = logging.getLogger(__name__)
 

@@ -10,8 +10,8 @@ import torch
 from torch.compiler import is_compiling
 
 from lmres.adapters.resume.interfaces import ComputeEngine
-from lmres.adapters.resume.patches import uses
-from lmres.adapters.resume.patches.caught import CaughtErrors
+from lmres.adapters.resume.patches import used_forwards
+from lmres.adapters.resume.patches.caught_errors import CaughtErrors
 from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
 from lmres.adapters.resume.patches.steps import InnerStep
@@ -76,7 +76,7 @@ class ForwardPatch:
 
     def end(self, module: Any, result: Any) -> None:
         if torch.is_grad_enabled():
-            uses.note(self._engine, module, result)
+            used_forwards.note(self._engine, module, result)
 
     def skipped(self, module: Any) -> None:
         """Leave a skipped module as its framework would."""

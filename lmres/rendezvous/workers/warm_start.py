@@ -26,7 +26,7 @@ from typing import IO, Any
 from lmres.adapters.bootstrap import ONPATH
 from lmres.adapters.runtime.modules import MAX_NAMES, OWN, SET
 from lmres.gemini.memory import host_room
-from lmres.rendezvous.workers.fork_process import ForkProcess, start_server
+from lmres.rendezvous.workers.fork_server_link import ForkProcess, start_server
 from lmres.rendezvous.workers.process import Gate, WorkerPipe, WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE
 from lmres.rendezvous.workers.warm_fit import (

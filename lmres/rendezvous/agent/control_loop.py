@@ -62,9 +62,9 @@ from lmres.rendezvous.protocol.rounds import (
     StopWorkers,
 )
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
-from lmres.rendezvous.workers.fork_server import ForkServer
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.warm_fit import Launch
+from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.store.client import StoreClient
 
 log = logging.getLogger("lmres")
@@ -78,7 +78,7 @@ AT_EXIT = "exit"
 """In place of torch's state, if the interpreter exits before torch has ended the agent."""
 
 
-class Runtime:
+class ControlLoop:
     """The parts of one agent and the threads that drive them. ``AgentNode`` owns it, and calls its public methods.
 
     Call ``connect``, then ``start``. ``attach``: the user gave a policy. The control thread writes ``outcome``

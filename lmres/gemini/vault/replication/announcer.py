@@ -42,7 +42,7 @@ class _Holder:
         return key in self.held.get(rank, ())
 
 
-class CopySender:
+class CopyAnnouncer:
     """Has snapshots copied to other vaults. ``sealed_copies``: returns the snapshots that are readable here."""
 
     def __init__(
