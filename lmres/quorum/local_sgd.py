@@ -133,8 +133,8 @@ class _Fragment:
         """Step from the global parameters along the mean, and mix in the local ones."""
         self._outer.zero_grad()  # it may also have other fragments, whose gradients differ between the replicas
         self._set_grads()
-        own = {name: local_part(parameter) for name, parameter in self._model.named_parameters()}
-        outer_step(list(own.values()), [self.original_parameters[name] for name in own], self._step, self._alpha)
+        common = [self.original_parameters[name] for name, _ in self._model.named_parameters()]
+        outer_step(lambda: list(map(local_part, self._model.parameters())), common, self._step, self._alpha)
         self._outer.zero_grad()
 
     def _step(self) -> bool:

@@ -20,7 +20,10 @@ WITHOUT_TORCH = [
     "lmres.rendezvous.plugin:get_handler",
 ]
 WITH_TORCH = [
+    "lmres.adapters.any_source:any_source",
+    "lmres.adapters.frameworks.checkpoints:saved,to_begin_with",
     "lmres.adapters.frameworks.interface:Framework",
+    "lmres.adapters.session:Session",
     "lmres.quorum:DistributedDataParallel,Manager,Optimizer",
     *(f"lmres.quorum.{path}" for path in QUORUM),
 ]

@@ -30,7 +30,7 @@ small trainer. Most adapters only patch some functions, with these means:
                                                  there again after a restart, before the program begins
 ``engine.is_lost(path)``                         whether a file was written in steps that are repeated now
 ``with any_source():``                           mark broadcasts of tensors that are the same on every rank, so that
-                                                 quorum mode continues without the source
+                                                 quorum mode continues without the source (``adapters.any_source``)
 ``engine.refuse("reason")``                      end protection, because something cannot be restored
 ``checkpoints.saved(engine, path)``              note a checkpoint of the framework, at which it could begin after a
                                                  failure

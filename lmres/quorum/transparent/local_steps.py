@@ -131,7 +131,7 @@ class LocalSteps:
                 self._outer[parameter] = mean.clone(), torch.zeros_like(mean)
                 continue
             common, momentum = self._outer[parameter]
-            outer_step([mean], [common], functools.partial(_nesterov, mean, common - mean, momentum))
+            outer_step([mean].copy, [common], functools.partial(_nesterov, mean, common - mean, momentum))
 
 
 def _nesterov(parameter: torch.Tensor, gradient: torch.Tensor, momentum: torch.Tensor) -> bool:

@@ -64,7 +64,7 @@ class Monitor:
 
 
 @dataclass
-class FakeCrew:
+class FakeWorkerGroup:
     monitor: Monitor
     generation: int = 1
     stopping: bool = False
@@ -111,7 +111,7 @@ class Scene:
     def __init__(self, *, slot: int = 0, setting: float | str = 3.0, action: str = "report", ranks: int = 2) -> None:
         me = os.getpid()
         self.workers = [Worker(r, me + r, Page(view(1, T0))) for r in (0, 1)]
-        self.worker_group = FakeCrew(Monitor(self.workers))
+        self.worker_group = FakeWorkerGroup(Monitor(self.workers))
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.pokes = 0
         straggler = Straggler(action=cast(Any, action))
@@ -123,7 +123,7 @@ class Scene:
             poke=self._poke,
         )
         self.history = History()
-        self.scouting = self.watch(1, slot=slot, ranks=ranks)
+        self.hang_monitor = self.watch(1, slot=slot, ranks=ranks)
         self.now_ms = T0
 
     def watch(self, generation: int, *, slot: int = 0, ranks: int = 2) -> HangMonitor:
@@ -143,12 +143,12 @@ class Scene:
                     w.progress.view = replace(
                         seen, event_count=seen.event_count + 1, event_ns=self.now_ms * MS, step=seen.step + 1
                     )
-            self.scouting.turn(self.now_ms)
+            self.hang_monitor.turn(self.now_ms)
 
     @property
     def hang_report(self) -> HangReport:
-        assert self.scouting.hang_report is not None
-        return self.scouting.hang_report
+        assert self.hang_monitor.hang_report is not None
+        return self.hang_monitor.hang_report
 
     def off(self) -> list[dict[str, Any]]:
         return [fields for event, fields in self.events if event == "protection_off"]
@@ -157,14 +157,14 @@ class Scene:
 def test_nothing_is_reported_while_all_workers_make_progress() -> None:
     scene = Scene()
     scene.go(10_000, 0, 1)
-    assert scene.scouting.hang_report is None and scene.pokes == 0
+    assert scene.hang_monitor.hang_report is None and scene.pokes == 0
 
 
 def test_a_quiet_worker_raises_an_alarm_until_it_moves_again() -> None:
     scene = Scene()
     scene.go(1_000, 0, 1)
     scene.go(2_750, 0)
-    assert scene.scouting.hang_report is None
+    assert scene.hang_monitor.hang_report is None
     scene.go(500, 0)
     first = scene.hang_report
     assert (first.alarm, first.number, first.timeout_ms, first.node_id) == (True, 1, 3_000, "a")
@@ -186,11 +186,11 @@ def test_an_alarm_is_repeated_after_the_same_time() -> None:
 def test_a_repeated_request_is_answered_only_after_a_while() -> None:
     scene = Scene()
     scene.go(500, 0, 1)
-    scene.scouting.look(1)
-    scene.scouting.look(2)
+    scene.hang_monitor.look(1)
+    scene.hang_monitor.look(2)
     scene.go(250, 0, 1)
     assert (scene.hang_report.alarm, scene.hang_report.number) == (False, 1)
-    scene.scouting.look(1)
+    scene.hang_monitor.look(1)
     scene.go(250, 0, 1)
     assert scene.hang_report.number == 1
     scene.go(500, 0, 1)
@@ -202,7 +202,7 @@ def test_the_first_step_gets_more_time() -> None:
     for w in scene.workers:
         w.progress.view = view(1, T0, phase="collective", started=False)
     scene.go(60_000)
-    assert scene.scouting.hang_report is None
+    assert scene.hang_monitor.hang_report is None
 
 
 @pytest.mark.parametrize("why", ["ended", "excused", "stopping", "unarmed", "older"])
@@ -221,14 +221,14 @@ def test_a_worker_that_is_not_watched_raises_no_alarm(why: str) -> None:
         case "older":
             scene.worker_group.generation = 2
     scene.go(20_000, 0)
-    assert scene.scouting.hang_report is None
+    assert scene.hang_monitor.hang_report is None
 
 
 def test_the_report_includes_workers_that_have_ended() -> None:
     scene = Scene()
     scene.go(500, 0, 1)
     scene.workers[1].status = -6
-    scene.scouting.look(1)
+    scene.hang_monitor.look(1)
     scene.go(250, 0)
     assert scene.hang_report.workers[1].state == "Z"
     assert scene.hang_report.workers[1].step == 7
@@ -281,7 +281,7 @@ def test_auto_learns_from_pauses_that_ended() -> None:
     scene.go(1_000, 0, 1)
     assert 20_000 <= scene.history.longest_ms <= 20_500
     scene.go(150_000, 0)
-    assert scene.scouting.hang_report is None
+    assert scene.hang_monitor.hang_report is None
     scene.go(60_000, 0)
     assert scene.hang_report.alarm and scene.hang_report.auto
 
@@ -329,8 +329,8 @@ def test_a_false_alarm_is_learned_from_when_the_workers_are_stopped(how: str) ->
             scene.worker_group.generation = 2
             scene.go(1_000)
         case "closed":
-            scene.scouting.close()
-            scene.scouting._run()
+            scene.hang_monitor.close()
+            scene.hang_monitor._run()
     assert 600_000 <= scene.history.longest_ms <= 602_000, "of rank 1, in its own code; rank 0 only waited"
 
 
@@ -351,7 +351,7 @@ def test_a_program_that_trains_in_another_thread_makes_progress() -> None:
             assert w.progress.view is not None
             w.progress.view = replace(w.progress.view, step=5 + n, step_ns=scene.now_ms * MS)
         scene.go(500)
-    assert scene.scouting.hang_report is None
+    assert scene.hang_monitor.hang_report is None
 
 
 def test_with_auto_the_watch_begins_after_three_steps() -> None:
@@ -359,7 +359,7 @@ def test_with_auto_the_watch_begins_after_three_steps() -> None:
     in_phase(scene, "collective", 0, 1)
     scene.go(250, 0, 1)
     scene.go(100_000)
-    assert scene.scouting.hang_report is None
+    assert scene.hang_monitor.hang_report is None
     scene.go(500, 0, 1)
     scene.go(61_000)
     assert scene.hang_report.alarm
@@ -378,8 +378,10 @@ def test_paces_count_from_the_first_step() -> None:
         loader_ns=100 * MS,
         io_ns=50 * MS,
     )
-    scene.scouting.turn(scene.now_ms + 1_000)
-    assert scene.scouting.paces[0] == RankPace(rank=0, steps=10, busy_us=550_000, input_us=100_000, waiting_us=300_000)
+    scene.hang_monitor.turn(scene.now_ms + 1_000)
+    assert scene.hang_monitor.paces[0] == RankPace(
+        rank=0, steps=10, busy_us=550_000, input_us=100_000, waiting_us=300_000
+    )
 
 
 def goes_slowly(scene: Scene, ranks: int) -> None:
@@ -393,7 +395,7 @@ def goes_slowly(scene: Scene, ranks: int) -> None:
         return {"abc"[r]: (one(r),) for r in range(ranks)}
 
     for n in range(5):
-        scene.scouting.all_paces = paces(10 * n)
+        scene.hang_monitor.all_paces = paces(10 * n)
         scene.go(1_250, 0, 1)
 
 
@@ -419,7 +421,7 @@ def test_with_two_ranks_no_straggler_is_replaced() -> None:
 @pytest.mark.parametrize(("again", "reaction"), [("b", "report"), ("c", "replace")])
 def test_a_slot_that_is_slow_again_with_another_node_is_not_replaced_again(again: str, reaction: str) -> None:
     scene = Scene(action="replace", ranks=3)
-    scene.scouting.in_place_of_slow = frozenset(again)
+    scene.hang_monitor.in_place_of_slow = frozenset(again)
     goes_slowly(scene, 3)
     assert [how for _, how in scene.worker_group.evidence] == [reaction]
 
@@ -531,19 +533,19 @@ def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation() 
     scene = Scene()
     broken = scene.workers[0].progress
     broken.look = lambda pid=None: 1 / 0  # type: ignore[method-assign,assignment]
-    scene.scouting.start()
-    thread = scene.scouting._thread
+    scene.hang_monitor.start()
+    thread = scene.hang_monitor._thread
     thread.join(10)
     assert not thread.is_alive()
     assert [event for event, _ in scene.events] == ["protection_armed", "protection_off"]
     assert "ZeroDivisionError" in scene.off()[0]["reason"]
-    scene.scouting.look(1)
+    scene.hang_monitor.look(1)
     scene.workers[0].progress = Page(view(1, time.monotonic_ns() // MS))
     scene.worker_group.generation = 2
-    scene.scouting = scene.watch(2)
-    scene.scouting.start()
+    scene.hang_monitor = scene.watch(2)
+    scene.hang_monitor.start()
     assert scene.events[-1][0] == "protection_armed" or _soon(lambda: len(scene.events) == 3)
-    scene.scouting.close(10)
+    scene.hang_monitor.close(10)
     assert len(scene.off()) == 1
     assert not any(t.name == "lmres-scout" for t in threading.enumerate())
 
@@ -553,3 +555,13 @@ def _soon(condition: Any) -> bool:
     while not condition() and time.monotonic() < end:
         time.sleep(0.01)
     return bool(condition())
+
+
+def test_exit_handlers_have_two_hours() -> None:
+    scene = Scene()
+    for worker in scene.workers:
+        worker.progress.view = view(2, T0, in_exit_handlers=True)
+    scene.go(7_100_000)
+    assert scene.hang_monitor.hang_report is None
+    scene.go(200_000)
+    assert scene.hang_report.alarm

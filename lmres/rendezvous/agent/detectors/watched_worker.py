@@ -8,7 +8,7 @@ from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
 from lmres.scout.hangs.report import RankPace, WorkerObservation
-from lmres.scout.hangs.timeout import History, Quiet, teaches, timeout_ms, way_back_ms
+from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, teaches, timeout_ms, way_back_ms
 
 _SURE_STATES = frozenset("TtZX")
 """Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
@@ -118,8 +118,10 @@ class WatchedWorker:
 
     @property
     def in_exit_handlers(self) -> bool:
-        """Whether the program has ended, and its threads or exit handlers still run. They may upload files for long."""
-        return self.view is not None and self.view.in_exit_handlers and not self.is_stopped
+        """Whether the program has ended, and its threads or exit handlers still run. They may upload files, so they
+        get as much time as a set-up."""
+        has_time = not self.is_stopped and self.quiet.quiet_ms < SET_UP_MS
+        return self.view is not None and self.view.in_exit_handlers and has_time
 
     @property
     def is_stopped(self) -> bool:
