@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lmres.observer.event_files import read_events
-from lmres.rendezvous.agent.reporting import event_log
+from lmres.rendezvous.agent import event_log
 
 
 def test_a_full_file_is_kept_beside_the_new_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -308,7 +308,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
     """The replica that trained is lost while this one repeats its loop, and the state in a vault is older."""
     engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), resume_step=450, steps=500, roots=())
     here: Any = SimpleNamespace(log_bytes=9, take_part=print)
-    receiver = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
+    receiver = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print, aim_at=print), None)  # type: ignore[arg-type]
     receiver._has_state = True
     with pytest.raises(SystemExit):
         assert not receiver.read_on()
@@ -316,7 +316,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
 
 
 def test_a_newcomer_reads_each_part_of_the_log_once() -> None:
-    memory, anything = LogMemory(), SimpleNamespace(note=print)
+    memory, anything = LogMemory(), SimpleNamespace(note=print, aim_at=print)
     receiver = HealReceiver(anything, anything, anything, memory, anything, None)  # type: ignore[arg-type]
     for first, present in ((0, 3), (3, 3), (3, 5)):
         log = ResumeJournal(bytearray(1 << 10))
@@ -341,7 +341,7 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
     engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), end_return=lambda: None)
     here: Any = SimpleNamespace(least=2, state=None, enter=enter)
     membership: Any = SimpleNamespace(join=lambda: Epoch(number=1, members=()))
-    has_begun: Any = SimpleNamespace(note=print)
+    has_begun: Any = SimpleNamespace(note=print, aim_at=print)
     with pytest.raises(SystemExit):
         HealReceiver(engine, here, membership, LogMemory(), has_begun, None).open()  # type: ignore[arg-type]
     assert asked == [2]
