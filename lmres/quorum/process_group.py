@@ -115,6 +115,8 @@ for _name in (
     "barrier",
     "broadcast",
     "gather",
+    "gather_into_tensor",
+    "gather_single",
     "reduce",
     "scatter",
 ):

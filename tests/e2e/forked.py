@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
-import importlib
+import importlib.util
 import json
 import os
 import signal
@@ -38,8 +38,9 @@ from tests.e2e.forked_workers import TOKEN_LENGTH, begin, end_with_parent, split
 
 PROGRAM = "exec(__import__('tests.e2e.forked', fromlist=['serve']).serve({}))"
 """That of the helper. Its module ``__main__`` has no other names, so it can become that of a worker."""
-IMPORTS = ("numpy", "torch", "torch.distributed.run", "torch.nn.parallel", "torch.optim",
-           "torch.profiler._cupti_monitor", "lmres.assembly",
+LAZY = "torch.profiler._cupti_monitor"
+"""The first optimizer step imports it, in those versions of torch that have it."""
+IMPORTS = ("numpy", "torch", "torch.distributed.run", "torch.nn.parallel", "torch.optim", LAZY, "lmres.assembly",
            "lmres.adapters.bootstrap.attach")  # fmt: skip
 COMPILER = "torch._dynamo"
 """Optimizers import it. Programs with other frameworks set variables before that, so they import it themselves."""
@@ -168,7 +169,7 @@ def serve(number: int) -> CodeType | str:
     for name in sys.argv[1:]:
         if "=" in name:
             os.environ.update([name.split("=")])
-        else:
+        elif name != LAZY or importlib.util.find_spec(name):
             importlib.import_module(name)
     del sys.modules["torch.distributed.run"]  # it runs as __main__
     gc.collect()

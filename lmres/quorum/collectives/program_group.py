@@ -66,8 +66,9 @@ REFUSED = (
 
 
 class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
-    """Takes the place of ``ProcessGroupGloo`` and ``ProcessGroupNCCL``, with their arguments. ``replicas`` is set for
-    the class before torch makes the first group, or given."""
+    """Takes the place of ``ProcessGroupGloo`` and ``ProcessGroupNCCL``, with the arguments that any version of torch
+    gives them; those after the size have no effect. ``replicas`` is set for the class before torch makes the first
+    group, or given."""
 
     replicas: Replicas
     Options: Any = None
@@ -82,12 +83,12 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         store: dist.Store | None,
         rank: int,
         size: int,
-        options: object = None,
-        *,
-        timeout: timedelta | None = None,
+        *options: Any,
         replicas: Replicas | None = None,
+        **settings: Any,
     ) -> None:
         super().__init__(rank, size)
+        self._rank, self._size = rank, size
         if replicas is not None:
             self.replicas = replicas
         self._slots = self.replicas.size
@@ -101,6 +102,13 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             self._register_backend(torch.device(device), dist.ProcessGroup.BackendType.GLOO, placeholder)
         self._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
         self.options = placeholder.options
+
+    # Since 2.14 torch would ask the placeholder.
+    def getRank(self) -> int:
+        return self._rank
+
+    def getSize(self) -> int:
+        return self._size
 
     def getBackendName(self) -> str:
         return "gloo"
@@ -213,6 +221,12 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def gather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any) -> Work:
         places = outputs if outputs else [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
         return self.allgather(places, inputs)
+
+    def gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any) -> Work:
+        is_destination = opts.rootRank == self.rank()
+        return self._allgather_base(output if is_destination else own.new_empty((self.size(), *own.shape)), own)
+
+    gather_into_tensor = gather_single
 
     def barrier(self, opts: Any = None) -> Work:
         self._in_replica("barrier")

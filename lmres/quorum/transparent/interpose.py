@@ -23,6 +23,7 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.transparent import dcp, ddp_join
 
 rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.distributed hides it behind a function
+_BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")
 
 
 def _allow_copies() -> None:
@@ -79,7 +80,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
     """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""
-    ordinary = {name: getattr(distributed_c10d, name, None) for name in ("ProcessGroupGloo", "ProcessGroupNCCL")}
+    ordinary = {name: getattr(distributed_c10d, name, None) for name in _BACKENDS}
     ProgramGroup.Options = getattr(ordinary["ProcessGroupNCCL"], "Options", None)
     _use_store(store, rank, size)
     create_group = distributed_c10d._new_process_group_helper
