@@ -40,6 +40,7 @@ from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.restore import apply, read
 from lmres.adapters.capture.state import State
+from lmres.system import linux
 
 LAYERS = 12
 STEP_S = 0.1
@@ -48,7 +49,7 @@ OVERHEAD_GB = 0.02
 
 def memory(size: int) -> memoryview:
     """Return touched memory of a ``memfd``."""
-    descriptor = os.memfd_create("lmres-benchmark")
+    descriptor = linux.memfd_create("lmres-benchmark")
     os.ftruncate(descriptor, size)
     mapped = memoryview(mmap.mmap(descriptor, size))
     os.close(descriptor)

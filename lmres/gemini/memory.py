@@ -27,7 +27,7 @@ from lmres.errors import VaultError
 from lmres.gemini.client.populate import forget, populate
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.protocol.limits import MemoryRoom
-from lmres.system import cgroups
+from lmres.system import cgroups, linux
 
 PAGE_BYTES = mmap.PAGESIZE
 _TOUCH_BYTES = 64 << 20
@@ -74,16 +74,16 @@ class Segment:
             self._adopt(fd)
             return
         try:
-            self.fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            self.fd = linux.memfd_create(name, may_be_sealed=True)
             os.ftruncate(self.fd, self.capacity)
         except OSError as error:
             raise MemoryRefused(f"a memory segment of {self.capacity} bytes cannot be created: {error}") from error
-        fcntl.fcntl(self.fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+        fcntl.fcntl(self.fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
 
     def _adopt(self, fd: int) -> None:
         """Use an existing segment. Its size must be sealed: reading memory that shrinks would kill this process."""
         try:
-            fits = os.fstat(fd).st_size == self.capacity and fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK
+            fits = os.fstat(fd).st_size == self.capacity and fcntl.fcntl(fd, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK
         except OSError:  # not a memory segment
             fits = False
         if not fits:

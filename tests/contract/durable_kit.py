@@ -17,6 +17,7 @@ import xxhash
 from lmres.gemini.files.layout import read_part, scan
 from lmres.gemini.files.write import write_image
 from lmres.gemini.protocol.inventory import Copy, StatePart
+from lmres.system import linux
 
 RUN = "run/1"
 TOPOLOGY = "2 ranks as 2 nodes of 1"
@@ -48,7 +49,7 @@ class Made:
         with ExitStack() as files:
             fds = {}
             for name in ("shared", "own", "log"):
-                memory = files.enter_context(os.fdopen(os.memfd_create(name), "wb"))
+                memory = files.enter_context(os.fdopen(linux.memfd_create(name), "wb"))
                 memory.write(changed.get(name, getattr(self, name)))
                 memory.flush()
                 fds[name] = memory.fileno()

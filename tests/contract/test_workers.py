@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import signal
@@ -129,7 +130,10 @@ def test_wait_ignores_the_gate(watched: Watched) -> None:
 
 
 def test_without_pidfd_only_the_latency_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "pidfd_open")
+    def refuse(pid: int) -> int:
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
     watched = Watched()
     try:
         watched.open = False

@@ -33,6 +33,7 @@ import time
 from lmres.adapters.bootstrap.preimport import CannotStartWarm, Warmed, refuse_customization
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.modules import Places
+from lmres.system import linux
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -125,7 +126,7 @@ class HeldOutput:
     def __init__(self) -> None:
         self._kept = []
         for number in (1, 2):
-            memory = os.memfd_create("lmres-warm", os.MFD_CLOEXEC)
+            memory = linux.memfd_create("lmres-warm")
             os.dup2(memory, number)
             self._kept.append(memory)
 

@@ -13,6 +13,8 @@ import os
 import resource
 import signal
 
+from lmres.system import linux
+
 SIGNAL = int(signal.SIGRTMAX) - 3
 NAME = "lmres-stacks"
 _HIGHEST = 1024
@@ -37,7 +39,7 @@ class Stacks:
 
 
 def _file() -> int:
-    memory = os.memfd_create(NAME, os.MFD_CLOEXEC)
+    memory = linux.memfd_create(NAME)
     try:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         highest = _HIGHEST if limit == resource.RLIM_INFINITY else min(limit, _HIGHEST)

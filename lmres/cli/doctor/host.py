@@ -14,7 +14,7 @@ import psutil
 from lmres.cli.doctor.finding import CheckResult
 from lmres.errors import ConfigError, StoreUnavailable
 from lmres.rendezvous.options import parse_endpoint
-from lmres.system import cgroups
+from lmres.system import cgroups, linux
 from lmres.system.addresses import (
     Lookup,
     is_local_endpoint,
@@ -172,8 +172,8 @@ def check_open_files() -> CheckResult:
 def check_process_control(ptrace_scope: Path = _PTRACE_SCOPE) -> CheckResult:
     """Check that the agent can wait for processes by descriptor, and read the stacks of workers."""
     try:
-        os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError) as error:
+        os.close(linux.pidfd_open(os.getpid()))
+    except OSError as error:
         return CheckResult(
             "warn",
             f"process descriptors (pidfd) do not work: {error}",

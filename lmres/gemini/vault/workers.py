@@ -15,6 +15,7 @@ from lmres.gemini.vault.core import VaultCore
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
+from lmres.system import linux
 
 
 class WorkerLink:
@@ -30,8 +31,8 @@ class WorkerLink:
         self.pid = pid
         self.awaits = False
         self._pidfd = -1
-        with contextlib.suppress(OSError, AttributeError):  # on an old kernel only the socket shows it
-            self._pidfd = os.pidfd_open(pid)
+        with contextlib.suppress(OSError):  # on an old kernel only the socket shows it
+            self._pidfd = linux.pidfd_open(pid)
             services.loop.watch(self._pidfd, self._died)
         channel.on_message = self._receive
         channel.on_close = self._closed

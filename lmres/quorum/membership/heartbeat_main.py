@@ -4,7 +4,7 @@ It sends a byte to each watcher, several times a second, except while the watche
 process, which closes the connections. A thread of the watched process could not do this: a call that holds Python's
 interpreter lock, such as ``pickle.load`` of a large file, would make the process look dead.
 
-It is started by path with ``python -I -S`` and imports nothing else, so it starts in a hundredth of a second.
+It is started by path with ``python -I -S`` and imports only ``linux``, so it starts in a hundredth of a second.
 """
 
 from __future__ import annotations
@@ -16,25 +16,32 @@ import socket
 import sys
 import time
 
+if __name__ == "__main__":
+    sys.path.append(__file__.rsplit("/", 4)[0])  # the folder that holds ``lmres``
+
+from lmres.system import linux
+
 INTERVAL_S = 0.25
 SIGN = b"."
+_POLL_S = 0.02
 _END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def main(listener: socket.socket, pid: int) -> None:
     for number in _END_SIGNALS:  # the job's processes all get them
         signal.signal(number, signal.SIG_IGN)
-    pidfd = os.pidfd_open(pid)
-    if os.getppid() != pid:
-        return
     listener.setblocking(False)
     poller = select.poll()
-    for each in (pidfd, listener.fileno()):
-        poller.register(each, select.POLLIN)
+    poller.register(listener, select.POLLIN)
+    try:
+        pidfd, turn_s = linux.pidfd_open(pid), INTERVAL_S
+        poller.register(pidfd, select.POLLIN)
+    except OSError:  # the kernel has no pidfds: only a new parent shows the end
+        pidfd, turn_s = -1, _POLL_S
     watchers: list[socket.socket] = []
     due_s = 0.0
-    while True:
-        ready = {number for number, _ in poller.poll(max(0.0, due_s - time.monotonic()) * 1000)}
+    while os.getppid() == pid:
+        ready = {number for number, _ in poller.poll(min(turn_s, max(0.0, due_s - time.monotonic())) * 1000)}
         if pidfd in ready:
             return
         if listener.fileno() in ready:
@@ -65,8 +72,11 @@ def _send_sign(watcher: socket.socket) -> bool:
 
 def _is_stopped(pid: int) -> bool:
     """Return whether the process does not run because of a signal or a debugger."""
-    with open(f"/proc/{pid}/stat", "rb") as stat:
-        return stat.read().rpartition(b") ")[2][:1] in b"Tt"
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as stat:
+            return stat.read().rpartition(b") ")[2][:1] in b"Tt"
+    except (FileNotFoundError, ProcessLookupError):  # it has just ended
+        return True
 
 
 if __name__ == "__main__":

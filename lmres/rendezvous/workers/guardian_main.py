@@ -12,7 +12,7 @@ It holds one end of a socket pair; only the agent has the other end. The agent s
    overloaded, the measurement starts again. So it may kill the workers late, but never wrongly.
 4. On ``bye``, the guardian ends and kills nothing.
 
-It is started by path with ``python -I -S`` and imports only the module ``proctree`` next to it, without torch or any
+It is started by path with ``python -I -S`` and imports only ``proctree`` and ``linux``, without torch or any other
 package. So it needs only about 10 MB. It ignores the terminal's and the job's signals to stop.
 """
 
@@ -24,12 +24,11 @@ import signal
 import sys
 import time
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lmres.rendezvous.workers import proctree
-else:
-    sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))  # noqa: PTH100, PTH120 (no pathlib here)
-    import proctree
+if __name__ == "__main__":
+    sys.path.append(__file__.rsplit("/", 4)[0])  # the folder that holds ``lmres``
+
+from lmres.rendezvous.workers import proctree
+from lmres.system import linux
 
 KILL_S = 10.0
 _MESSAGE_BYTES = 4096
@@ -121,8 +120,8 @@ class GuardianProcess:
 def watch_agent(poller: select.poll, agent: int) -> None:
     """Watch the agent's pidfd too, because a fork of the agent may keep its end of the socket open."""
     try:
-        descriptor = os.pidfd_open(agent)
-    except (AttributeError, OSError):
+        descriptor = linux.pidfd_open(agent)
+    except OSError:
         return
     if os.getppid() == agent:
         poller.register(descriptor, select.POLLIN)

@@ -30,6 +30,7 @@ from typing import IO, Any, Protocol
 from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE, read_process
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import Reported
+from lmres.system import linux
 
 FDS_VARIABLE = "LMRES_WORKER_FDS"
 STATUS_LOST = 255
@@ -218,7 +219,7 @@ class WorkerProcess:
             os.close(fd)
 
     def _peek(self, flags: int) -> int | None:
-        kind, number = (os.P_PIDFD, self._pidfd) if self._pidfd >= 0 else (os.P_PID, self.pid)
+        kind, number = (linux.P_PIDFD, self._pidfd) if self._pidfd >= 0 else (os.P_PID, self.pid)
         try:
             result = os.waitid(kind, number, os.WEXITED | os.WNOWAIT | flags)
         except ChildProcessError:
@@ -244,9 +245,15 @@ class WorkerProcess:
 
 def _open_pidfd(pid: int) -> int:
     try:
-        return os.pidfd_open(pid)
-    except (AttributeError, OSError):
+        descriptor = linux.pidfd_open(pid)
+    except OSError:
         return -1
+    try:
+        os.waitid(linux.P_PIDFD, descriptor, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+    except OSError:  # Linux 5.3 has the descriptor, but cannot wait for it
+        os.close(descriptor)
+        return -1
+    return descriptor
 
 
 def handled_by_torch() -> frozenset[signal.Signals]:

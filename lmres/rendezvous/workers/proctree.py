@@ -12,7 +12,7 @@ A process is identified by its pid and the start time in ``/proc/PID/stat``, nev
 checked again after the pidfd is open and before the signal is sent. A process is not found if it cleared its
 environment, left the session and lost its parent before the first search.
 
-The guardian loads this file alone and must stay small. So the file uses only modules that are cheap to import: no
+The guardian imports this file and must stay small. So the file uses only modules that are cheap to import: no
 dataclasses, no typing, and no psutil, which alone would double the guardian's size.
 """
 
@@ -22,6 +22,8 @@ import os
 import select
 import signal
 import time
+
+from lmres.system import linux
 
 TOKEN_VARIABLE = "LMRES_WORKER_TOKEN"
 
@@ -78,15 +80,15 @@ def carries(pid: int, marker: bytes) -> bool:
 def send_signal(process: Process, signum: int) -> bool:
     """Send a signal to exactly this process. Return False if it is gone or the signal is not permitted."""
     try:
-        descriptor = os.pidfd_open(process.pid)
-    except (AttributeError, OSError):
+        descriptor = linux.pidfd_open(process.pid)
+    except OSError:
         descriptor = -1
     try:
         now = read_process(process.pid)
         if now is None or now.started != process.started:
             return False
         if descriptor >= 0:
-            signal.pidfd_send_signal(descriptor, signum)
+            linux.pidfd_send_signal(descriptor, signum)
         else:
             os.kill(process.pid, signum)
     except OSError:
@@ -112,10 +114,10 @@ def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
     try:
         for process in processes:
             try:
-                descriptor = os.pidfd_open(process.pid)
+                descriptor = linux.pidfd_open(process.pid)
             except ProcessLookupError:
                 continue
-            except (AttributeError, OSError):  # an old kernel, or no free descriptor: poll instead
+            except OSError:  # an old kernel, or no free descriptor: poll instead
                 unwatched.append(process)
                 continue
             watched[descriptor] = process

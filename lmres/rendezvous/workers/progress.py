@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 from lmres.adapters.runtime import page
 from lmres.scout.hangs.report import MAX_RECENT, PHASES, GroupObservation, OpMark, Phase
+from lmres.system import linux
 
 MAX_RANKS = 65536
 """Groups with more ranks are shown without their ranks."""
@@ -75,7 +76,7 @@ class ProgressPage:
     """The agent's side of one worker's page."""
 
     def __init__(self) -> None:
-        self._fd = os.memfd_create("lmres-progress", os.MFD_CLOEXEC)
+        self._fd = linux.memfd_create("lmres-progress")
         try:
             os.ftruncate(self._fd, page.PAGE_BYTES)
             os.pwrite(self._fd, page.HEAD.pack(page.PAGE_MAGIC, page.PAGE_VERSION, 0), 0)

@@ -40,6 +40,7 @@ from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.worker import WITHOUT_VAULT, set_up_log
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.system import linux
 from tests.contract.quorum import managed, sampled, trouble
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.e2e.forked_workers import end_with_parent
@@ -140,7 +141,7 @@ def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> in
     live = {}
     for slot in range(slots):
         pid = start(method, port, out, slot, slots, steps)
-        live[os.pidfd_open(pid)] = slot, pid
+        live[linux.pidfd_open(pid)] = slot, pid
     statuses, deaths = [], len(kills) + trouble.deaths()
     while live:
         for fd in select.select(list(live), [], [], 0.005)[0]:
@@ -156,7 +157,7 @@ def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> in
                 break
             if status == -signal.SIGKILL and not os.environ.get("STAY_AWAY"):
                 pid = start(method, port, out, slot, slots, steps, is_new=True)
-                live[os.pidfd_open(pid)] = slot, pid
+                live[linux.pidfd_open(pid)] = slot, pid
         are_dead = not due and statuses.count(-signal.SIGKILL) >= deaths
         if are_dead and all(steps_of(out, slot, pid) >= steps for slot, pid in live.values()):
             (out / "stop").touch()

@@ -19,6 +19,7 @@ from lmres.adapters.capture.copy import FULL_CHECKS_FIRST, Copier, Pending
 from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import State
 from lmres.errors import CaptureError
+from lmres.system import linux
 from tests.messages import mentions
 from tests.unit.adapters import capture_kit as kit
 
@@ -198,7 +199,7 @@ def test_a_new_copy_can_start_before_the_old_memory_is_released() -> None:
 @pytest.mark.parametrize("end", [Pending.finish, lambda pending: None], ids=["finished", "given up"])
 def test_memory_can_be_unmapped_after_its_references_are_dropped(end: Callable[[Pending], object]) -> None:
     slot = Slot()
-    descriptor = os.memfd_create("test")
+    descriptor = linux.memfd_create("test")
     os.ftruncate(descriptor, len(slot.shared))
     mapped = mmap.mmap(descriptor, len(slot.shared))
     os.close(descriptor)

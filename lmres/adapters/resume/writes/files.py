@@ -41,6 +41,7 @@ from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.resume.writes.copying import PREFIX
 from lmres.adapters.resume.writes.drafts import Draft, DraftEntry, Drafts, Entries
 from lmres.adapters.resume.writes.scaffolds import Scaffolds
+from lmres.system import linux
 
 Replace = Callable[[Any, str, Any], None]
 
@@ -335,13 +336,13 @@ def _copy(source: int, target: int) -> None:
 
 
 def _in_memory(*_: Any) -> int:
-    return os.memfd_create("held-back", os.MFD_CLOEXEC)
+    return linux.memfd_create("held-back")
 
 
 def _copy_in_memory(path: Any, flags: int) -> int:
     source = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # fails if there is no file, as usual
     try:
-        target = os.memfd_create("held-back", os.MFD_CLOEXEC)
+        target = linux.memfd_create("held-back")
         _copy(source, target)
         os.lseek(target, 0, os.SEEK_SET)
         return target

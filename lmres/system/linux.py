@@ -1,0 +1,59 @@
+"""System calls and constants of Linux that not every Python has. No other module takes them from the standard library.
+
+A Python has only what the headers of its build knew. That of conda-forge is built for old systems, so it lacks
+``memfd_create``, the pidfd calls and their constants, although the kernel has them. The kernel may lack pidfds too
+(before 5.3, or under seccomp): the callers expect OSError then.
+
+Small processes and every worker import this module, so it imports only what is cheap.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+
+P_PIDFD = 3
+F_ADD_SEALS, F_GET_SEALS = 1033, 1034
+F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
+
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # calls since Linux 5.1 have one number on all of these processors
+_MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "loongarch64": 279, "ppc64le": 360, "s390x": 350}
+
+
+def memfd_create(name: str, *, may_be_sealed: bool = False) -> int:
+    """Return the descriptor of a new file in memory. It is closed on exec. Raises OSError."""
+    flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if may_be_sealed else 0)
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, flags)
+    return _call(_MEMFD_CREATE.get(os.uname().machine, -1), os.fsencode(name), flags)
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor that becomes readable when the process ends. Raises OSError."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _call(_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, signum: int) -> None:
+    """Send a signal to the process of a descriptor. Raises OSError."""
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(pidfd, signum)
+    else:
+        _call(_PIDFD_SEND_SIGNAL, pidfd, signum, 0, 0)
+
+
+def _call(number: int, *arguments: int | bytes) -> int:
+    import ctypes
+
+    if os.uname().machine not in _MEMFD_CREATE:  # the number may mean another call there
+        raise OSError(errno.ENOSYS, f"this Python lacks a system call, and lmres does not know {os.uname().machine}")
+    syscall = ctypes.CDLL(None, use_errno=True).syscall
+    syscall.restype = ctypes.c_long
+    result: int = syscall(*(each if isinstance(each, bytes) else ctypes.c_long(each) for each in (number, *arguments)))
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
