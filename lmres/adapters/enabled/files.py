@@ -34,7 +34,7 @@ import torch.distributed as dist
 
 from lmres.adapters.capture.image import Loaded, read
 from lmres.errors import ConfigError, DurableError, LmresError
-from lmres.gemini.files import layout
+from lmres.gemini.files import layout, mount
 from lmres.gemini.files.write import write_image
 from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
@@ -179,23 +179,52 @@ class StateFiles:
     def _claim(self) -> str:
         """Lock the directory until this process ends, and return a mark that is in the lock's file. Raises OSError."""
         self._folder.mkdir(parents=True, exist_ok=True)
+        mark = secrets.token_hex(16)
+        try:
+            if not mount.probe(self._folder).renames:
+                self._claim_bucket(mark)
+            else:
+                self._claim_file(mark)
+        except OSError as error:
+            if error.errno not in mount.NOT_OFFERED:
+                raise
+            self._claim_bucket(mark)
+        return mark
+
+    def _claim_file(self, mark: str) -> None:
         self._lock = (self._folder / LOCK_NAME).open("a")
+        self._wait_for(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
+        self._lock.truncate(0)
+        self._lock.write(mark)
+        self._lock.flush()
+        mount.sync(self._lock.fileno())
+
+    def _claim_bucket(self, mark: str) -> None:
+        """A file in a bucket cannot be changed, and others see it only when it is closed. So the lock is on the folder,
+        and holds only on this host."""
+        folder = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        held = contextlib.ExitStack()
+        held.callback(os.close, folder)
+        os.register_at_fork(after_in_child=held.close)  # a loader's process that outlives this one must not keep it
+        try:
+            self._wait_for(lambda: fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB))
+        except OSError as error:
+            if error.errno not in mount.NOT_OFFERED:
+                raise
+        say(f"{self._directory} cannot be locked for all hosts: take care that no other program saves its state there")
+        (self._folder / LOCK_NAME).unlink(missing_ok=True)
+        mount.create(self._folder / LOCK_NAME, mark.encode())
+
+    def _wait_for(self, lock: Callable[[], None]) -> None:
         end_s = time.monotonic() + LOCK_S
         while True:
             try:
-                fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
+                return lock()
             except BlockingIOError:
                 if time.monotonic() > end_s:
                     raise
                 say(f"another program saves its state in {self._directory}: waiting up to {LOCK_S:g} s for its end")
                 time.sleep(0.1)
-        self._lock.truncate(0)
-        mark = secrets.token_hex(16)
-        self._lock.write(mark)
-        self._lock.flush()
-        os.fsync(self._lock.fileno())
-        return mark
 
     def _has(self, mark: str) -> bool:
         try:

@@ -19,7 +19,9 @@ Rules:
    file ``set-aside`` in its folder and is never removed. If a job has ended with an older step, it also has a file
    ``banned``, and is restored only if there is no other. Both files are empty.
 8. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
-   begins with a dot belongs to something incomplete or removed.
+   begins with a dot belongs to something incomplete or removed. Where nothing can be renamed, the manifests go first.
+9. A manifest that is not valid is damage, unless its hidden draft is beside it. Then its writer has not finished, and
+   it counts as absent.
 
 Versions of the manifest:
 
@@ -48,11 +50,13 @@ import msgspec
 import xxhash
 
 from lmres.errors import DurableError, RecordError
+from lmres.gemini.files.mount import try_rename
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, Trust
 
 MAX_PROBLEMS = 50
 SET_ASIDE = "set-aside"
 BANNED = "banned"
+DRAFT = ".draft-"
 _VERSIONS = (1, 2, 3)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
@@ -236,14 +240,26 @@ class _Reader:
         return found
 
     def entries(self, folder: Path) -> list[Path]:
-        """Return what is in a folder, without hidden names."""
+        """Return what is in a folder, without hidden names and unfinished manifests."""
         try:
-            return sorted(path for path in folder.iterdir() if not path.name.startswith("."))
+            paths = sorted(folder.iterdir())
+            drafted = {path.stem.removeprefix(DRAFT) for path in paths if path.name.startswith(DRAFT)}
+            shown = (path for path in paths if not path.name.startswith("."))
+            return [path for path in shown if not (path.name in drafted and self._is_torn(path))]
         except FileNotFoundError:
             pass  # no file was written yet, or another host has removed the folder
         except OSError as error:
             self._note(str(folder), error)
         return []
+
+    def _is_torn(self, manifest: Path) -> bool:
+        key, name = _key_of(manifest.parent), _RANK.fullmatch(manifest.name)
+        try:
+            if key is not None and name is not None:
+                _read_manifest(manifest.parent, self.run_id, key, int(name[1]))
+        except (OSError, RecordError) as error:  # ``image`` reports what says nothing about the file's content
+            return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, _UnknownFormat)
+        return False
 
     def ranks(self, entries: list[Path]) -> dict[int, bool]:
         """Return the ranks that have files among these entries of a step, and whether each has a manifest."""
@@ -396,6 +412,13 @@ def _may_remove(folder: Path, run_id: str, key: Key, history: int, ranks: Collec
     return all(image is not None and image.root == history for image in images)
 
 
+def _remove_in_place(folder: Path) -> None:
+    """Remove the manifests first: if this process ends meanwhile, the rest looks like what a dead writer has left."""
+    for manifest in sorted(folder.glob("rank-*.json"), reverse=True):  # the lowest rank says which host removes
+        manifest.unlink(missing_ok=True)
+    shutil.rmtree(folder)
+
+
 def _remove_steps(
     directory: str | Path,
     run_id: str,
@@ -410,7 +433,8 @@ def _remove_steps(
     for key, folder in steps.items():
         if unwanted(key) and _may_remove(folder, run_id, key, history, ranks):
             try:
-                folder.rename(run / f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}")
+                if not try_rename(folder, run / f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}"):
+                    _remove_in_place(folder)
                 removed.append(key)
             except FileNotFoundError:
                 pass  # another host has removed it

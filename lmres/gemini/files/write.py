@@ -3,16 +3,18 @@
 The bytes go to temporary files in the same folder. They are synchronised and renamed, the manifest last. The bytes are
 hashed while they are written, and the digest must match the manifest. So memory that changed meanwhile is noticed.
 Temporary files of a dead writer are removed with the folder of their step.
+
+A file system that cannot rename gets each file under its final name, in one pass, again the manifest last. The hidden
+draft of the manifest stays until the end. It tells a reader that a torn manifest was never complete (``layout``).
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import secrets
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import xxhash
@@ -20,6 +22,7 @@ import xxhash
 from lmres.errors import DurableError
 from lmres.gemini.files.layout import (
     BANNED,
+    DRAFT,
     SET_ASIDE,
     data_files,
     encode_manifest,
@@ -28,9 +31,11 @@ from lmres.gemini.files.layout import (
     set_aside_after,
     step_folder,
 )
+from lmres.gemini.files.mount import create, make_folder, sync, sync_folder, try_rename
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart
 
 CHUNK_BYTES = 4 << 20
+_TEMPORARY = ".part-"
 _SYNC_BYTES = 64 << 20  # more unwritten data would slow down other writers on this host
 
 
@@ -45,12 +50,9 @@ def write_image(
     folder = step_folder(run_folder(directory, run_id), image.key)
     writer = _Writer(folder, image, cancel or threading.Event())
     try:
-        _make_folder(folder)
+        make_folder(folder)
         writer.check_room()
-        for name, parts in data_files(image).items():
-            writer.write(name, (chunk for part in parts for chunk in writer.chunks(image.part(part), fds[part])))
-        writer.write(manifest_name(image.rank), [memoryview(encode_manifest(run_id, image))])
-        writer.put_in_place()
+        writer.write(fds, encode_manifest(run_id, image))
     except _Cancelled:
         return None
     except OSError as error:
@@ -60,7 +62,7 @@ def write_image(
             f"{writer.done} of {writer.total} bytes, {'unknown' if free is None else free} bytes free"
         ) from error
     finally:
-        writer.remove_temporary()
+        writer.remove_unfinished()
     return folder
 
 
@@ -68,8 +70,7 @@ def mark_set_aside(directory: str | Path, run_id: str, key: Key) -> None:
     """Protect the files of this step from being removed. Raises DurableError."""
     folder = step_folder(run_folder(directory, run_id), key)
     try:
-        (folder / SET_ASIDE).touch()
-        _sync_folder(folder)
+        _mark(folder / SET_ASIDE)
     except OSError as error:
         raise DurableError(f"{folder} cannot be marked as set aside: {error.strerror or error}") from error
 
@@ -78,8 +79,7 @@ def ban_after(directory: str | Path, run_id: str, image: Copy) -> None:
     """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
     try:
         for folder in set_aside_after(directory, run_id, image):
-            (folder / BANNED).touch()
-            _sync_folder(folder)
+            _mark(folder / BANNED)
         own = step_folder(run_folder(directory, run_id), image.key) / BANNED
         if own.exists():
             own.unlink(missing_ok=True)  # another host may be faster
@@ -87,12 +87,18 @@ def ban_after(directory: str | Path, run_id: str, image: Copy) -> None:
         raise DurableError(f"the next job may continue from another step than {image.step}: {error}") from error
 
 
+def _mark(path: Path) -> None:
+    with contextlib.suppress(FileExistsError):
+        create(path)
+    sync_folder(path.parent)
+
+
 class _Cancelled(Exception):
     pass
 
 
 class _Writer:
-    """The temporary files of one snapshot."""
+    """The unfinished files of one snapshot."""
 
     def __init__(self, folder: Path, image: Copy, cancel: threading.Event) -> None:
         self.done = 0
@@ -100,7 +106,7 @@ class _Writer:
         self._folder = folder
         self._image = image
         self._cancel = cancel
-        self._temporary: dict[str, Path] = {}
+        self._unfinished: list[Path] = []
 
     def check_room(self) -> None:
         free = _free_bytes(self._folder)
@@ -131,31 +137,83 @@ class _Writer:
                 f"bytes should have the digest {part.digest} and have {state.hexdigest()})"
             )
 
-    def write(self, name: str, chunks: Iterator[memoryview] | list[memoryview]) -> None:
-        path = self._temporary[name] = self._folder / f".part-{name}.{secrets.token_hex(8)}"
+    def write(self, fds: Mapping[str, int], manifest: bytes) -> None:
+        """Write all files. The draft of the manifest is first: it shows whether this file system renames."""
+        name = manifest_name(self._image.rank)
+        draft, temporary = self._hidden(DRAFT, name), self._hidden(_TEMPORARY, name)
+        self._create(draft, [memoryview(manifest)])
+        contents = {file: self._content(parts, fds) for file, parts in data_files(self._image).items()}
+        if try_rename(draft, temporary):
+            self._unfinished = [temporary]
+            self._write_and_rename(contents)
+            sync_folder(self._folder)
+            temporary.rename(self._folder / name)
+            self._unfinished = []
+        else:
+            self._write_in_place(contents, manifest)
+            self._unfinished = [draft]
+        sync_folder(self._folder)
+
+    def _content(self, parts: Iterable[str], fds: Mapping[str, int]) -> Iterator[memoryview]:
+        for part in parts:
+            yield from self.chunks(self._image.part(part), fds[part])
+
+    def _write_and_rename(self, contents: Mapping[str, Iterator[memoryview]]) -> None:
+        temporary = {name: self._hidden(_TEMPORARY, name) for name in contents}
+        for name, chunks in contents.items():
+            self._create(temporary[name], chunks, syncs_early=True)
+        for name, path in temporary.items():
+            path.rename(self._folder / name)
+
+    def _write_in_place(self, contents: Mapping[str, Iterator[memoryview]], manifest: bytes) -> None:
+        """Files that have the right bytes already stay, so a complete snapshot is not at risk. Others are removed
+        first, since such file systems do not overwrite."""
+        path = self._folder / manifest_name(self._image.rank)
+        for name, chunks in contents.items():
+            if not self._is_intact(name):
+                path.unlink(missing_ok=True)
+                (self._folder / name).unlink(missing_ok=True)
+                self._create(self._folder / name, chunks)
+        if not (path.is_file() and path.stat().st_size == len(manifest) and path.read_bytes() == manifest):
+            sync_folder(self._folder)
+            path.unlink(missing_ok=True)
+            self._create(path, [memoryview(manifest)])
+
+    def _is_intact(self, name: str) -> bool:
+        path, parts = self._folder / name, [self._image.part(part) for part in data_files(self._image)[name]]
+        if not path.is_file() or path.stat().st_size != sum(part.length for part in parts):
+            return False
+        with path.open("rb") as file:
+            for part in parts:
+                state = xxhash.xxh3_128()
+                for start in range(0, part.length, CHUNK_BYTES):
+                    if self._cancel.is_set():
+                        raise _Cancelled
+                    state.update(file.read(min(CHUNK_BYTES, part.length - start)))
+                if state.hexdigest() != part.digest:
+                    return False
+        return True
+
+    def _hidden(self, prefix: str, name: str) -> Path:
+        return self._folder / f"{prefix}{name}.{secrets.token_hex(8)}"
+
+    def _create(self, path: Path, chunks: Iterable[memoryview], *, syncs_early: bool = False) -> None:
+        """``syncs_early``: also before the end. In a bucket, that may end the upload."""
         unsynced = 0
         with path.open("xb", buffering=0) as file:
+            self._unfinished.append(path)
             for chunk in chunks:
                 _write_all(file.fileno(), chunk)
                 unsynced += len(chunk)
-                if unsynced >= _SYNC_BYTES:
+                if syncs_early and unsynced >= _SYNC_BYTES:
                     os.fdatasync(file.fileno())
                     unsynced = 0
-            os.fsync(file.fileno())
+            sync(file.fileno())
             with contextlib.suppress(OSError):  # keep the host's memory free for training
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    def put_in_place(self) -> None:
-        """Give the files their names, in the order in which they were written."""
-        for name in list(self._temporary):
-            if name == manifest_name(self._image.rank):
-                _sync_folder(self._folder)
-            self._temporary[name].rename(self._folder / name)
-            del self._temporary[name]
-        _sync_folder(self._folder)
-
-    def remove_temporary(self) -> None:
-        for path in self._temporary.values():
+    def remove_unfinished(self) -> None:
+        for path in reversed(self._unfinished):
             with contextlib.suppress(OSError):
                 path.unlink()
         with contextlib.suppress(OSError):  # a folder that is not empty stays
@@ -165,25 +223,6 @@ class _Writer:
 def _write_all(fd: int, data: memoryview) -> None:
     while data:
         data = data[os.write(fd, data) :]
-
-
-def _make_folder(folder: Path) -> None:
-    """Create the folder and its parents, and synchronise each."""
-    missing = [path for path in (folder, *folder.parents) if not path.exists()]
-    for path in reversed(missing):
-        path.mkdir(exist_ok=True)
-        _sync_folder(path.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    except OSError as error:
-        if error.errno not in {errno.EINVAL, errno.EBADF}:  # some file systems need no synchronising
-            raise
-    finally:
-        os.close(fd)
 
 
 def _free_bytes(folder: Path) -> int | None:

@@ -1,0 +1,101 @@
+"""What the file system of a directory can do.
+
+A bucket that is mounted through FUSE often cannot rename, synchronise, overwrite or append. A file is created once,
+written from its beginning to its end, and closed. Snapshots need no more than that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import secrets
+from dataclasses import dataclass
+from pathlib import Path
+
+NOT_OFFERED = frozenset({errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EXDEV})
+"""How file systems say that they do not have an operation."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Probed:
+    """``problem``: what failed, and why; empty if snapshots can be kept here. ``renames``: false if the file system
+    has no rename, so that they are written under their final names."""
+
+    problem: str = ""
+    renames: bool = True
+
+
+def probe(directory: str | Path) -> Probed:
+    """Write, rename, read and remove a small file, as the writer of snapshots does. Folders that it has to create for
+    that are removed again. It waits as long as the disk does."""
+    folder = Path(directory) / f".probe-{secrets.token_hex(8)}"
+    path, data, renames, doing = folder / "written", secrets.token_bytes(64), True, "create a folder"
+    made: list[Path] = []
+    try:
+        made = make_folder(folder)
+        doing = "write a file"
+        create(path, data)
+        doing = "rename a file"
+        if renames := try_rename(path, folder / "renamed"):
+            path = folder / "renamed"
+        sync_folder(folder)
+        doing = "read a file"
+        if path.read_bytes() != data:
+            raise OSError(errno.EIO, "it has other bytes than were written")
+        doing = "remove a file"
+        path.unlink()
+    except OSError as error:
+        return Probed(problem=f"cannot {doing} in {directory}: {error.strerror or error}", renames=renames)
+    finally:
+        with contextlib.suppress(OSError):
+            path.unlink()
+        with contextlib.suppress(OSError):
+            for each in made:
+                each.rmdir()
+    return Probed(renames=renames)
+
+
+def try_rename(path: Path, to: Path) -> bool:
+    """Rename, or return False if this file system cannot. Raises OSError for other errors."""
+    try:
+        path.rename(to)
+    except OSError as error:
+        if error.errno in NOT_OFFERED or error.errno == errno.EMFILE:  # gcsfuse, for a folder with many files
+            return False
+        raise
+    return True
+
+
+def create(path: Path, data: bytes = b"") -> None:
+    """Write a small file that does not exist yet."""
+    with path.open("xb") as file:
+        file.write(data)
+        file.flush()
+        sync(file.fileno())
+
+
+def make_folder(folder: Path) -> list[Path]:
+    """Create the folder and its parents, and synchronise each. Return those that were missing, the innermost first."""
+    missing = [path for path in (folder, *folder.parents) if not path.exists()]
+    for path in reversed(missing):
+        path.mkdir(exist_ok=True)
+        sync_folder(path.parent)
+    return missing
+
+
+def sync_folder(folder: Path) -> None:
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        sync(fd, needless=NOT_OFFERED | {errno.EINVAL, errno.EBADF})
+    finally:
+        os.close(fd)
+
+
+def sync(fd: int, needless: frozenset[int] = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EINVAL})) -> None:
+    """Synchronise, unless the file system answers with one of ``needless``. It then stores a file when it is closed."""
+    try:
+        os.fsync(fd)
+    except OSError as error:
+        if error.errno not in needless:
+            raise
