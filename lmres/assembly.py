@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from pathlib import Path
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
@@ -38,7 +37,7 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
     )
     policy = None
     if options.policy_path is not None:
-        policy = load_policy(Path(options.policy_path))
+        policy = load_policy(options.policy_path)
         problem = unavailable(policy)
         if problem is not None:
             raise ConfigError(f"{options.policy_path}: {problem}")

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from lmres.cli.command import Command, CommandOutput, new_folder, up_to
+from lmres.cli.command import Command, CommandOutput, file_to_read, new_folder, up_to
 from lmres.cli.text import columns, seconds, table, wrap
 from lmres.drill.bench import FAULTS, QUIET_S, Bench
 from lmres.drill.cluster import Cluster, exit_on_signals
@@ -30,7 +30,7 @@ MAX_TIMEOUT_S = 3600.0
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--policy", metavar="FILE", help="policy of the run (default: all defaults)")
+    parser.add_argument("--policy", metavar="FILE", type=file_to_read, help="policy of the run (default: all defaults)")
     parser.add_argument(
         "--faults",
         nargs="+",

@@ -8,7 +8,6 @@ and an exit code.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import sys
 from collections.abc import Callable
@@ -18,6 +17,8 @@ from typing import Any, NoReturn
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import shown
+from lmres.policy.paths import local_path
+from lmres.policy.values import number, whole_number
 
 
 class Parser(argparse.ArgumentParser):
@@ -32,32 +33,40 @@ class Parser(argparse.ArgumentParser):
 
 
 def up_to(most: float, unit: str) -> Callable[[str], float]:
-    """Return a type of argument: so many seconds or other units, more than 0 and at most ``most``."""
+    """Return a type of argument: so many seconds or other units of time, more than 0 and at most ``most``."""
 
     def parse(text: str) -> float:
-        with contextlib.suppress(ValueError):
-            if 0 < float(text) <= most:
-                return float(text)
-        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: {unit}, more than 0, at most {most:.0f}")
+        found = number(text, unit)
+        if found is not None and 0 < found <= most:
+            return found
+        raise argparse.ArgumentTypeError(
+            f"found {shown(text)}; allowed: {unit}, more than 0, at most {most:.0f}, or a time such as 90s or 2m"
+        )
 
     return parse
 
 
-def between(kind: type[int] | type[float], least: float, most: float) -> Callable[[str], Any]:
-    """Return a type of argument: a number in these limits."""
+def between(kind: type[int] | type[float], least: float, most: float, unit: str | None = None) -> Callable[[str], Any]:
+    """Return a type of argument: a number in these limits. With a ``unit`` of time, also a duration such as 2m."""
 
     def parse(text: str) -> float:
-        with contextlib.suppress(ValueError):
-            if least <= kind(text) <= most:
-                return kind(text)
-        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: a number from {least:g} to {most:g}")
+        found = whole_number(text) if kind is int else number(text, unit)
+        if found is not None and least <= found <= most:
+            return found
+        also = " without a fraction" if kind is int else f" ({unit}), or a time such as 90s or 2h" if unit else ""
+        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: a number from {least:g} to {most:g}{also}")
 
     return parse
+
+
+def file_to_read(text: str) -> str:
+    """A type of argument: the path of something that exists. Raises ConfigError."""
+    return local_path(text, what="path", to_read=True)
 
 
 def new_folder(option: str, given: str) -> Path:
     """Make the folder that an option names. Raises ConfigError."""
-    path = Path(given).absolute()
+    path = Path(local_path(given, what=option)).absolute()
     try:
         path.mkdir(parents=True)
     except OSError as error:
@@ -68,7 +77,7 @@ def new_folder(option: str, given: str) -> Path:
 def write_file(option: str, path: str, text: str) -> None:
     """Write the file that an option names. Raises ConfigError."""
     try:
-        Path(path).write_text(text, encoding="utf-8")
+        Path(local_path(path, what=option)).write_text(text, encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"{option} {shown(path)}: can not be written ({error.strerror})") from error
 

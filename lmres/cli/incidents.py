@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from lmres.cli.command import Command, CommandOutput, write_file
+from lmres.cli.command import Command, CommandOutput, file_to_read, write_file
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
 from lmres.cli.status import lost_text, unreadable_lines
 from lmres.cli.text import columns, cut, seconds, table, wrap
@@ -206,6 +206,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--events",
         metavar="FILE_OR_DIR",
+        type=file_to_read,
         nargs="+",
         help="read the events.jsonl of these agents (files or state folders), for example of a run that is over",
     )

@@ -6,15 +6,16 @@ import argparse
 from pathlib import Path
 
 from lmres.cli.command import Command, CommandOutput
+from lmres.policy.paths import local_path
 from lmres.system.auth import make_secret
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("file", metavar="FILE", type=Path, help="where to write it; the file must not exist")
+    parser.add_argument("file", metavar="FILE", help="where to write it; the file must not exist")
 
 
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    path = arguments.file.absolute()
+    path = Path(local_path(arguments.file, what="FILE")).absolute()
     make_secret(path)
     output.emit({"secret_file": str(path)}, f"copy this file to every host, and add to --rdzv-conf: secret_file={path}")
     return 0

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from lmres.cli.bars import Bar, bars
-from lmres.cli.command import Command, CommandOutput, between, write_file
+from lmres.cli.command import Command, CommandOutput, between, file_to_read, write_file
 from lmres.cli.text import columns, table, wrap
 from lmres.drill.outages import DAYS, SERVERS
 from lmres.drill.trace import read_trace
@@ -21,7 +21,7 @@ from lmres.fleet.faults import DAY_S, KINDS, RATES, REPAIR_S, RUN_LOST, Fault, d
 from lmres.fleet.history import measured, restart_s
 from lmres.fleet.sizing import RESTART_S, RESTORE_S_PER_GIB, Advice, PlannedRun, Played, advise
 from lmres.observer.event_files import read_events
-from lmres.policy.load import load_policy
+from lmres.policy.load import read_policy
 from lmres.policy.messages import nearest_name, shown
 
 MAX_NODES = 100_000
@@ -33,9 +33,10 @@ MAX_FAULTS = 2_000_000
 
 def _configure(parser: argparse.ArgumentParser) -> None:
     count, amount = between(int, 0, MAX_NODES), between(float, 0.001, 1e6)
+    seconds, hours = between(float, 0.001, 1e6, "seconds"), between(float, 0.001, 1e6, "hours")
     add, source = parser.add_argument, parser.add_mutually_exclusive_group()
     add("--nodes", required=True, type=between(int, 1, MAX_NODES), help="number of nodes that train")
-    add("--days", default=30.0, type=between(float, 0.01, 3650), help="length of the run (default: 30)")
+    add("--days", default=30.0, type=between(float, 0.01, 3650, "days"), help="length of the run (default: 30)")
     source.add_argument(
         "--rates",
         nargs="+",
@@ -43,12 +44,19 @@ def _configure(parser: argparse.ArgumentParser) -> None:
         default=["llama3"],
         help=f"{', '.join(RATES)} or KIND=FAULTS_PER_NODE_AND_DAY; later ones replace earlier ones (default: llama3)",
     )
-    source.add_argument("--events", nargs="+", metavar="STATE_DIR", help="take rates and restart time from this run")
-    add("--repair-hours", default=REPAIR_S / 3600, type=amount, help="mean time of a host's repair (default: 132)")
-    add("--step-s", default=5.0, type=amount, help="time of an optimizer step (default: 5)")
+    source.add_argument(
+        "--events", nargs="+", metavar="STATE_DIR", type=file_to_read, help="take rates and restart time from this run"
+    )
+    add("--repair-hours", default=REPAIR_S / 3600, type=hours, help="mean time of a host's repair (default: 132)")
+    add("--step-s", default=5.0, type=seconds, help="time of an optimizer step (default: 5)")
     add("--state-gib", default=4.0, type=amount, help="training state of one worker (default: 4)")
-    add("--restart-s", type=amount, help="from the detection of a fault to the next step (default: by --state-gib)")
-    add("--bench", metavar="FILE", help="take the restart time from this output of 'lmres bench --json'")
+    add("--restart-s", type=seconds, help="from the detection of a fault to the next step (default: by --state-gib)")
+    add(
+        "--bench",
+        metavar="FILE",
+        type=file_to_read,
+        help="take the restart time from this output of 'lmres bench --json'",
+    )
     add("--replica-nodes", default=0, type=count, help="nodes in one replica of the model, to compare quorum mode")
     add("--standbys", nargs="+", metavar="N", type=count, default=[], help="compare only these numbers of standbys")
     add("--policy", metavar="FILE", help="policy of the run (default: all defaults)")
@@ -133,7 +141,7 @@ def _planned(arguments: argparse.Namespace) -> tuple[PlannedRun, dict[str, float
         state_gib=arguments.state_gib,
         restart_s=restart or starts_s + RESTORE_S_PER_GIB * arguments.state_gib,
         lost_s=DAY_S / rates["run_lost"] if rates.get("run_lost") else math.inf,
-        policy=load_policy(arguments.policy),
+        policy=read_policy(arguments.policy),
         replicas=arguments.nodes // arguments.replica_nodes if arguments.replica_nodes else 0,
     )
     return run, rates

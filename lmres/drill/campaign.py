@@ -12,7 +12,7 @@ faults:
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -20,8 +20,9 @@ from msgspec import Meta
 
 from lmres.drill.faults import KINDS
 from lmres.errors import ConfigError
-from lmres.policy.load import read_text
+from lmres.policy.load import on_this_host, read_text
 from lmres.policy.messages import nearest_name, shown
+from lmres.policy.paths import local_path
 from lmres.policy.schema import AUTO, Count, Line, Policy, Seconds, setting
 from lmres.policy.strict_yaml import Section, read_section
 
@@ -119,8 +120,9 @@ def _unknown(field: str, kinds: tuple[str, ...]) -> Iterator[tuple[str, str]]:
 
 def load_campaign(name: str) -> Campaign:
     """Return the shipped campaign with this name, or the one in this file. Raises ConfigError."""
-    path = FOLDER / f"{name}.yaml" if name in SHIPPED else Path(name)
-    if name not in SHIPPED and path.suffix not in (".yaml", ".yml"):
+    path = FOLDER / f"{name}.yaml" if name in SHIPPED else local_path(name, what="campaign", to_read=True)
+    if Path(path).suffix.lower() not in (".yaml", ".yml"):
         raise ConfigError(f"no campaign {shown(name)}; allowed: {', '.join(SHIPPED)}, or the path of a .yaml file")
     text = read_text(path, what="campaign")
-    return read_section(text, Campaign, source=f"campaign {path}", version="schema_version")
+    campaign = read_section(text, Campaign, source=f"campaign {path}", version="schema_version")
+    return replace(campaign, policy=on_this_host(campaign.policy, source=f"campaign {path}"))

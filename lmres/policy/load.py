@@ -2,35 +2,75 @@
 
 from __future__ import annotations
 
+import codecs
+from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
+from lmres.policy.paths import escaped, local_path
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
 
 MAX_BYTES = 4 * MAX_CHARS
+DIRECTORY = "checkpoint.durable.directory"
 
 
 def load_policy(path: str | Path | None) -> Policy:
-    """Return the policy in this file, or the default policy without a path. Raises ConfigError."""
+    """Return the policy in this file for a run on this host, or the default one without a path. Raises ConfigError."""
+    return on_this_host(read_policy(path), source=f"policy {path}")
+
+
+def read_policy(path: str | Path | None) -> Policy:
+    """Return the policy as it is written, with its variables. Raises ConfigError."""
     return Policy() if path is None else parse_policy(read_text(path, what="policy"), source=str(path))
 
 
-def read_text(path: str | Path, *, what: str) -> str:
-    """Return the text of a small file. ``what`` it is, for messages. Raises ConfigError."""
+def on_this_host(policy: Policy, *, source: str) -> Policy:
+    """Return the policy with the values of its variables. Raises ConfigError.
+
+    Agents compare the result. So a variable that differs between hosts, such as that of a local disk, is noticed
+    before the files of one step are spread over several folders. A ``~`` stays, like a relative path.
+    """
+    durable = policy.checkpoint.durable
+    if durable.directory is None:
+        return policy
+    path = local_path(durable.directory, what=f"{source}: {DIRECTORY}")
+    if durable.directory.startswith("~") and "$" not in durable.directory:
+        return policy
+    return replace(policy, checkpoint=replace(policy.checkpoint, durable=replace(durable, directory=escaped(path))))
+
+
+def read_text(path: str | Path, *, what: str, most_bytes: int = MAX_BYTES, else_encoding: str | None = None) -> str:
+    """Return the text of a file in Unicode, or in ``else_encoding``. ``what`` it is, for messages. Raises
+    ConfigError."""
     try:
-        with Path(path).expanduser().open("rb") as file:
+        with Path(local_path(path, what=what, to_read=True)).open("rb") as file:
             # Limited, because the path may be a device or a checkpoint by mistake.
-            data = file.read(MAX_BYTES + 1)
-    except (OSError, ValueError, RuntimeError) as error:
+            data = file.read(most_bytes + 1)
+    except (OSError, ValueError) as error:
         raise ConfigError(f"{what} {path}: can not be read ({error}); give the path of a readable file") from error
-    if len(data) > MAX_BYTES:
-        raise ConfigError(f"{what} {path}: found more than {MAX_BYTES} bytes; this is no {what} file")
+    if len(data) > most_bytes:
+        raise ConfigError(f"{what} {path}: found more than {most_bytes} bytes; this is no {what} file, or too long")
+    if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")):
+        raise ConfigError(f"{what} {path}: found an archive or a file of an office program; save it as plain text")
+    encoding = _encoding(data)
     try:
-        return data.decode("utf-8-sig")
+        text = data.decode(encoding)
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{what} {path}: line {line} is not UTF-8; save the file as UTF-8") from error
+        if else_encoding is None or encoding != "utf-8" or b"\0" in data or data.startswith(codecs.BOM_UTF16_LE):
+            line = data.count(b"\n", 0, error.start) + 1
+            raise ConfigError(f"{what} {path}: line {line} is not UTF-8; save the file as UTF-8") from error
+        text = data.removeprefix(codecs.BOM_UTF8).decode(else_encoding, "backslashreplace")
+    return text.lstrip("\ufeff").removesuffix("\x1a")  # the marks of Windows for the beginning and the end
+
+
+def _encoding(data: bytes) -> str:
+    """Return the form of Unicode, by the byte order mark or the zeros of a first character in ASCII (YAML 1.2, 5.2)."""
+    for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
+        first = data[: len("a".encode(encoding))].decode(encoding, "replace")
+        if len(data) > 2 and (first == "\ufeff" or "\0" < first < "\x7f"):
+            return encoding
+    return "utf-8"
 
 
 def unavailable(policy: Policy) -> str | None:

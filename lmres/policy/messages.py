@@ -6,6 +6,8 @@ import difflib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from lmres.policy.values import unit_of
+
 MAX_SHOWN_CHARS = 80
 
 
@@ -30,10 +32,10 @@ def nearest_name(name: str, valid: Iterable[str]) -> str:
     return f"did you mean '{near[0]}'?" if near else f"valid here: {', '.join(names)}"
 
 
-def allowed(schema: Mapping[str, Any]) -> str:
-    """Say in words which values this JSON Schema of a single value or a list allows."""
+def allowed(schema: Mapping[str, Any], name: str = "") -> str:
+    """Say in words which values this JSON Schema of a single value or a list allows. ``name``: that of its field."""
     if "anyOf" in schema:
-        return " or ".join(map(allowed, schema["anyOf"]))
+        return " or ".join(allowed(each, name) for each in schema["anyOf"])
     if "enum" in schema:
         return ", ".join(map(str, schema["enum"]))
     match schema["type"]:
@@ -50,7 +52,9 @@ def allowed(schema: Mapping[str, Any]) -> str:
     low = f"more than {schema['exclusiveMinimum']}" if "exclusiveMinimum" in schema else f"from {schema['minimum']}"
     most = schema.get("exclusiveMaximum", schema.get("maximum"))
     high = f"{'less than' if 'exclusiveMaximum' in schema else 'at most'} {most:.10g}"
-    return f"a {'whole number' if schema['type'] == 'integer' else 'number'} {low}, {high}"
+    unit = unit_of(name, schema)
+    also = "" if unit is None else " (or a share such as 1%)" if unit == "%" else " (or a time such as 30s, 2m, 1h)"
+    return f"a {'whole number' if schema['type'] == 'integer' else 'number'} {low}, {high}{also}"
 
 
 def listed(names: Sequence[str], most: int = 20) -> str:

@@ -25,6 +25,7 @@ from msgspec import Meta
 
 from lmres.policy.messages import shown
 from lmres.policy.strict_yaml import Section, StrictDumper, read_section
+from lmres.policy.values import with_spellings
 
 SCHEMA_VERSION: Final = 1
 MIN_HEARTBEATS_PER_TIMEOUT: Final = 3
@@ -286,11 +287,13 @@ def policy_schema() -> dict[str, Any]:
 
 
 def _describe(section: Section, definitions: dict[str, Any]) -> None:
-    """Complete the definition of a section: descriptions of its fields, and no other fields."""
+    """Complete the definition of a section: descriptions and spellings of its fields, and no other fields."""
     definition = definitions[type(section).__name__]
     definition["additionalProperties"] = False
     for declared in fields(section):
-        definition["properties"][declared.name].update(declared.metadata)
+        plain = definition["properties"][declared.name]
+        notes = {**declared.metadata, **({"default": plain.pop("default")} if "default" in plain else {})}
+        definition["properties"][declared.name] = {**with_spellings(declared.name, plain), **notes}
         if isinstance(declared.default, Section):
             _describe(declared.default, definitions)
 

@@ -7,6 +7,8 @@ here:
 * Size, number of items and depth are limited. This is checked on the flat event stream, before any recursive code runs.
 * Anchors, aliases, explicit tags and merge keys are refused, because they make a policy hard to read.
 * Unquoted values mean what they mean in YAML 1.2: JSON's numbers, ``true``, ``false``, ``null``. All others are text.
+  A text that does not fit its field is read by the field's type (``values``): ``no`` is false only for a switch.
+* Editors and web pages put in spaces and quotes that YAML does not know. The spaces are mended, the quotes are named.
 * One message lists all mistakes in the order of their lines, each with line, field, value and remedy.
 
 msgspec checks each value against the type of its field.
@@ -24,12 +26,17 @@ import yaml
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import allowed, nearest_name, shown
+from lmres.policy.values import meant
 
 MAX_CHARS = 256 * 1024
 MAX_EVENTS = 20_000
 MAX_DEPTH = 16
 MAX_REPORTED = 20
 
+_CURLY_QUOTES = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
+_ODD_SPACE = "[\u00a0\u2002-\u200a\u202f\u3000]"
+_ODD_LAYOUT = re.compile(rf"(?:^[ -]*|[:,] *){_ODD_SPACE}|{_ODD_SPACE} *(?:#|\r?$)", re.MULTILINE)
+"""Such a space where it can not be part of a value."""
 _TAG = "tag:yaml.org,2002:"
 _FLOAT = re.compile(
     r"^(?:[-+]?(?:(?:0|[1-9][0-9]*)(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN))$"
@@ -75,6 +82,8 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
     """
     reader = _Reader()
     built: AnySection | None = None
+    if _ODD_LAYOUT.search(text[:MAX_CHARS]):
+        text = re.sub(_ODD_SPACE, " ", text)
     try:
         root = reader.compose(text)
         if root is not None and reader.is_version(root, section, version):
@@ -128,6 +137,8 @@ class _Reader:
                     self._refuse(event, f"the anchor &{event.anchor}", "remove it")
                 if event.tag is not None:
                     self._refuse(event, f"the tag {shown(event.tag)}", "remove it")
+            if isinstance(event, yaml.ScalarEvent) and event.style is None and event.value.startswith(_CURLY_QUOTES):
+                self.add(event.start_mark, f'found {shown(event.value)} in curly quotes; write straight ones: "')
         if self.problems:
             return None
         root = yaml.compose(text, Loader=_Loader)
@@ -206,16 +217,27 @@ class _Reader:
         return None
 
     def _value(self, node: yaml.Node, kind: Any, path: str) -> object:
-        found = _node_shown(node)
+        found, schema = _node_shown(node), msgspec.json.schema(kind)
         try:
             if not isinstance(node, yaml.MappingNode):
                 value = _Loader("").construct_object(node, deep=True)
                 found = shown(value)
-                return msgspec.convert(value, kind)
+                try:
+                    return msgspec.convert(value, kind)
+                except msgspec.ValidationError:
+                    return msgspec.convert(_meant(node, value, path, schema), kind)
         except (msgspec.ValidationError, yaml.constructor.ConstructorError, ValueError):
             pass  # ValueError: thousands of digits
-        self.add(node.start_mark, f"{path}: found {found}; allowed: {allowed(msgspec.json.schema(kind))}")
+        self.add(node.start_mark, f"{path}: found {found}; allowed: {allowed(schema, path)}")
         return None
+
+
+def _meant(node: yaml.Node, value: Any, name: str, schema: dict[str, Any]) -> object:
+    """Return what the node means for a field with this schema, or else its ``value`` in YAML."""
+    if isinstance(node, yaml.SequenceNode) and "items" in schema:
+        return [_meant(*pair, name, schema["items"]) for pair in zip(node.value, value, strict=True)]
+    found = meant(node.value, name, schema) if isinstance(node, yaml.ScalarNode) else None
+    return value if found is None else found
 
 
 def _node_shown(node: yaml.Node) -> str:

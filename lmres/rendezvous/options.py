@@ -5,6 +5,8 @@ are found here, before a socket is opened, and reported in one message. The rule
 
 - An unknown key is an error that names the nearest valid key.
 - The endpoint stays as it was written. The agent resolves a host name later.
+- ``store_type=file`` is ``tcp`` on one host: the path in its endpoint stands for a port of the loopback address.
+- Paths and durations are read as in the policy (``lmres.policy.paths``, ``lmres.policy.values``).
 - Run id and node id become parts of store keys, file names and log lines. So both have a maximum length and only safe
   characters: the run id is encoded (``run_key``), the node id is restricted.
 - torchrun itself always adds ``timeout`` (900 if the user gave none).
@@ -14,24 +16,23 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final, TypeVar
 from urllib.parse import quote
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import nearest_name, shown
+from lmres.policy.paths import local_path
+from lmres.policy.values import number, switch
 from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
 
 BACKEND = "lm_resiliency"
-NO_STORE_TYPE: Final = {
-    "file": "the file store was removed; use tcp, which needs no other service and also works on one host "
-    "(--rdzv-endpoint=127.0.0.1:29400)",
-}
-"""Why a known store type can not be used."""
-STORE_TYPES: Final = ("tcp", "etcd")
+STORE_TYPES: Final = ("tcp", "etcd", "file")
+FILE_PORTS: Final = range(10_000, 29_000)
+"""For ``store_type=file``: below torch's ports, and below those that Linux gives to connections."""
 
 DEFAULT_PORT: Final = 29400
 """The port of torch's own ``c10d`` backend."""
@@ -48,9 +49,10 @@ MAX_PREFIX_CHARS: Final = 256
 MAX_ENDPOINTS: Final = 9
 """More members would only make each write slower."""
 
-ETCD_KEYS: Final = frozenset(
-    {"etcd_prefix", "etcd_ca_cert", "etcd_cert", "etcd_key", "etcd_user", "etcd_password_file", "etcd_binary"}
-)
+_ETCD_FILES: Final = ("etcd_ca_cert", "etcd_cert", "etcd_key", "etcd_password_file")
+ETCD_KEYS: Final = frozenset({*_ETCD_FILES, "etcd_prefix", "etcd_user", "etcd_binary"})
+PATH_KEYS: Final = frozenset({*_ETCD_FILES, "secret_file"})
+"""The keys about the store that are paths."""
 STORE_KEYS: Final = ETCD_KEYS | {"store_type", "secret_file"}
 KEYS: Final = STORE_KEYS | {
     "lm_resiliency_worker_config",
@@ -68,12 +70,10 @@ KEYS: Final = STORE_KEYS | {
 
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _HOST_NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,252})")
-_DECIMAL = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _PORT = re.compile(r"[0-9]{1,5}")
 MIN_PORTS = 4
 """An agent listens on one, its vault on two, and the store of rank 0 on one."""
-_TRUE = frozenset({"1", "true", "t", "yes", "y"})
-_FALSE = frozenset({"0", "false", "f", "no", "n"})
+_SHORT_SWITCH = {"1": True, "t": True, "y": True, "0": False, "f": False, "n": False}
 
 
 Parsed = TypeVar("Parsed")
@@ -132,17 +132,17 @@ def parse_options(
     read_timeout_s = reader.seconds("read_timeout", 60.0)
     store = reader.store(endpoint, run_id, max_nodes, read_timeout_s)
     options = AgentOptions(
-        endpoint=endpoint,
+        endpoint=reader.file_endpoint or endpoint,
         store=store,
-        etcd_binary=reader.text("etcd_binary"),
+        etcd_binary=reader.path("etcd_binary", to_read=True),
         run_id=run_id,
         run_key=store.run,
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         local_addr=reader.local_addr(local_addr),
         policy_path=reader.policy_path(),
-        restart_context_path=reader.text("lm_resiliency_restart_context_path"),
-        state_dir=reader.text("state_dir"),
+        restart_context_path=reader.path("lm_resiliency_restart_context_path"),
+        state_dir=reader.path("state_dir"),
         node_id=reader.node_id(),
         failure_domain=reader.text("failure_domain"),
         is_host=reader.flag("is_host"),
@@ -190,6 +190,21 @@ def encode_run_id(run_id: str) -> str:
         digest = hashlib.sha256(run_id.encode()).hexdigest()[:32]
         key = f"{key[: MAX_RUN_KEY_CHARS - 33]}~{digest}"
     return key
+
+
+def endpoint_of_file(endpoint: str) -> str:
+    """Return ``HOST:PORT`` for the endpoint of ``store_type=file``. The same file gives the same port, and nothing is
+    written to it. Raises ConfigError."""
+    if re.fullmatch(r"[^/]+:[0-9]+", endpoint.strip()):
+        return endpoint
+    if not 0 < len(endpoint) <= MAX_TEXT_CHARS or not endpoint.isprintable():
+        raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}; allowed with store_type=file: the path of a file")
+    try:
+        path = Path(local_path(endpoint, what="--rdzv-endpoint")).resolve()
+    except (OSError, RuntimeError, ValueError) as error:
+        raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}, which leads to no file: {error}") from error
+    digest = hashlib.sha256(bytes(path)).digest()
+    return f"127.0.0.1:{FILE_PORTS[int.from_bytes(digest, 'big') % len(FILE_PORTS)]}"
 
 
 def parse_endpoints(endpoint: str, store_type: str, max_nodes: int = 1) -> tuple[tuple[str, int], ...]:
@@ -269,6 +284,7 @@ class _OptionReader:
 
     config: Mapping[str, object]
     problems: list[str] = field(default_factory=list)
+    file_endpoint: str | None = None
 
     def add(self, key: str, value: object, allowed: str) -> None:
         self.problems.append(f"{key}: found {shown(value)}; allowed: {allowed}")
@@ -297,10 +313,12 @@ class _OptionReader:
 
     def store(self, endpoint: str, run_id: str, max_nodes: int, read_timeout_s: float = 60.0) -> StoreAddress:
         """Return where the store is. After a problem, the result is incomplete."""
-        kind = self.text("store_type") or "tcp"
+        kind = (self.text("store_type") or "tcp").lower()
         if kind not in STORE_TYPES:
-            why = NO_STORE_TYPE.get(kind) or nearest_name(kind, STORE_TYPES)
-            self.problems.append(f"store_type: found {shown(kind)}; {why}")
+            self.problems.append(f"store_type: found {shown(kind)}; {nearest_name(kind, STORE_TYPES)}")
+        if kind == "file":
+            kind = "tcp"
+            endpoint = self.file_endpoint = self.attempt(lambda: endpoint_of_file(endpoint)) or "localhost"
         unused = sorted(self.config.keys() & ETCD_KEYS) if kind == "tcp" else []
         for key in unused:
             self.problems.append(f"{key}: found {shown(self.config[key])}; it needs store_type=etcd")
@@ -325,7 +343,7 @@ class _OptionReader:
         return int(first), int(last)
 
     def secret_file(self) -> str | None:
-        value = self.text("secret_file")
+        value = self.path("secret_file", to_read=True)
         if value is not None and not value.startswith("/"):  # other processes read it from their own folders
             self.add("secret_file", value, "a path that begins with /")
         return value
@@ -336,7 +354,7 @@ class _OptionReader:
             self.add(
                 "etcd_prefix", prefix, f"/ and a name, at most {MAX_PREFIX_CHARS} characters, without / at the end"
             )
-        found = {key: self.text(key) for key in sorted(ETCD_KEYS)}
+        found = {key: self.path(key, to_read=True) for key in _ETCD_FILES} | {"etcd_user": self.text("etcd_user")}
         for one, other in (("etcd_cert", "etcd_key"), ("etcd_user", "etcd_password_file")):
             if (found[one] is None) != (found[other] is None):
                 self.problems.append(f"{one}, {other}: found only one of them; give both")
@@ -360,6 +378,10 @@ class _OptionReader:
             return None
         return value
 
+    def path(self, key: str, *, to_read: bool = False) -> str | None:
+        value = self.text(key)
+        return value and (self.attempt(lambda: local_path(value, what=key, to_read=to_read)) or value)
+
     def node_id(self) -> str | None:
         value = self.text("node_id")
         if value is not None and not is_node_id(value):
@@ -367,7 +389,7 @@ class _OptionReader:
         return value
 
     def policy_path(self) -> str | None:
-        name, alias = self.text("lm_resiliency_worker_config"), self.text("policy")
+        name, alias = (self.path(key, to_read=True) for key in ("lm_resiliency_worker_config", "policy"))
         if name is not None and alias is not None and name != alias:
             self.problems.append(
                 f"lm_resiliency_worker_config: found {shown(name)}, while its alias policy has "
@@ -380,23 +402,23 @@ class _OptionReader:
         if value is None or isinstance(value, bool):
             return value
         word = str(value).strip().lower() if isinstance(value, (int, str)) and len(str(value)) < 8 else ""
-        if word not in _TRUE | _FALSE:
+        found = _SHORT_SWITCH.get(word, switch(word))
+        if found is None:
             self.add(key, value, "true or false")
-            return None
-        return word in _TRUE
+        return found
 
     def seconds(self, key: str, default: float) -> float:
         value = self.config.get(key, default)
-        number = math.nan
+        found = None
         # torch's default is a number; a user's value arrives as text.
         if isinstance(value, str):
-            number = float(value) if _DECIMAL.fullmatch(value.strip()) else math.nan
+            found = number(value, "s")
         elif isinstance(value, (int, float)) and not isinstance(value, bool) and value <= MAX_TIMEOUT_S:
-            number = float(value)
-        if not 0 < number <= MAX_TIMEOUT_S:
-            self.add(key, value, f"seconds as a number more than 0, at most {MAX_TIMEOUT_S:.10g}")
+            found = float(value)
+        if found is None or not 0 < found <= MAX_TIMEOUT_S:
+            self.add(key, value, f"seconds or a time such as 5m, more than 0, at most {MAX_TIMEOUT_S:.10g} s")
             return default
-        return number
+        return found
 
     def local_addr(self, value: str | None) -> str | None:
         # An empty PET_LOCAL_ADDR means the same as none.

@@ -28,6 +28,7 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.session import Session, check_addable
 from lmres.errors import CaptureError
+from lmres.policy.paths import local_path
 
 T = TypeVar("T")
 _KINDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
@@ -41,13 +42,13 @@ def enable(
     """See ``lmres.enable``."""
     models = _all_of(torch.nn.Module, "model", model)
     optimizers = [_innermost(each) for each in _all_of(torch.optim.Optimizer, "optimizer", optimizer)]
-    place = Path(directory).absolute()
     worker = attached.current()
     if worker is not None and worker.attachment is not None:
         worker.attachment.engine.expect_jump()  # the program starts its loop at ``resume_step`` itself
         return Session(worker)
     if Session.enabled is not None:
         raise ValueError("lmres.enable was already called: name all models and optimizers in one call")
+    place = Path(local_path(directory, what="lmres.enable: directory")).absolute()
     builtin.register()
     parameter = next((p for each in models for p in each.parameters()), torch.empty(0))
     Session.enabled = session = EnabledSession(models, optimizers, StateFiles(place, Ranks(parameter.device)))

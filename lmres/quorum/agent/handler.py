@@ -25,6 +25,7 @@ from torch.distributed.elastic.rendezvous import RendezvousInfo
 
 from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE
 from lmres.errors import ConfigError, ExitCode, LmresError, StoreError, StoreLost
+from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.agent.agents import AgentList
 from lmres.quorum.agent.earlier_job import EarlierJob, replica_run_id
@@ -40,7 +41,7 @@ from lmres.rendezvous.agent.context import Extensions, ReplicaPart
 from lmres.rendezvous.agent.node import AgentNode
 from lmres.rendezvous.agent.registration import make_config
 from lmres.rendezvous.handler import LmresHandler
-from lmres.rendezvous.options import AgentOptions, encode_run_id
+from lmres.rendezvous.options import PATH_KEYS, AgentOptions, encode_run_id
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.records import Keys, RunConfig
 from lmres.store.api import Compare, DeletePrefix, Get, Txn
@@ -374,7 +375,7 @@ def conf_of_replicas(options: AgentOptions) -> str:
     conf = {**options.store.conf, "is_host": "false", "read_timeout": str(options.read_timeout_s)}
     if options.ports != ANY:
         conf["ports"] = "{}-{}".format(*options.ports)
-    return ",".join(f"{key}={value}" for key, value in conf.items())
+    return ",".join(f"{key}={escaped(value) if key in PATH_KEYS else value}" for key, value in conf.items())
 
 
 def check_nodes(options: AgentOptions, quorum: Quorum) -> None:

@@ -1,0 +1,89 @@
+"""Read a path that a user has given: in the policy, in ``--rdzv-conf``, to ``lmres.enable`` or on the command line.
+
+* ``$NAME``, ``${NAME}`` and a leading ``~`` are expanded. A variable that is unset or empty is an error: without it,
+  ``$SCRATCH/ck`` would be another folder. ``$$`` is one ``$``.
+* A URL is no path, also after pathlib has made ``s3:/bucket`` of it. Only ``file://`` names a local one.
+* Files under the unexpanded name are never passed over. Version 0.1 wrote to folders named ``$SCRATCH`` and ``s3:``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from pathlib import Path
+from urllib.parse import unquote
+
+from lmres.errors import ConfigError
+from lmres.policy.messages import shown
+
+_DOLLAR = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\}|[{(])", re.ASCII)
+_URL = re.compile(r"(?:\w+::)*([A-Za-z][A-Za-z0-9+.-]+):/")
+_FILE_URL = re.compile(r"file:(?://(?:localhost)?(?=/)|(?=/[^/]))(.*)", re.IGNORECASE)
+
+
+def local_path(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
+    """Return the path that is meant. ``what`` names the setting in messages. Raises ConfigError.
+
+    If something exists under exactly the given name, it is taken if the path is only ``to_read``. Otherwise a folder
+    with files under that name is an error, since the run would begin again without them.
+    """
+    text = os.fspath(given)
+    if to_read and os.path.lexists(text):
+        return text
+    try:
+        path = _local(_home(_DOLLAR.sub(_variable, text)))
+    except ValueError as error:
+        raise ConfigError(f"{what}: found {shown(text)}; {error}{_left_behind(text)}") from None
+    if path != text and (left := _left_behind(text)):
+        raise ConfigError(f"{what}: found {shown(text)}, which means {path}{left}")
+    return path
+
+
+def escaped(path: str) -> str:
+    """Return the text that ``local_path`` reads as this path."""
+    return path.replace("$", "$$")
+
+
+def _variable(found: re.Match[str]) -> str:
+    if found[0] == "$$":
+        return "$"
+    name = found[1] or found[2]
+    if name is None:
+        raise ValueError("allowed: variables as $NAME or ${NAME}, and $$ for a $")
+    if not os.environ.get(name):
+        raise ValueError(
+            f"the variable {name} is {'empty' if name in os.environ else 'not set'} here: export it, also to check "
+            "this setting outside the job, or write $$ for a $"
+        )
+    return os.environ[name]
+
+
+def _home(text: str) -> str:
+    path = os.path.expanduser(text)  # noqa: PTH111 - pathlib would change a URL
+    if path.startswith("~"):
+        raise ValueError(f"the home folder {path.partition('/')[0]} is not known here: write the path out")
+    return path
+
+
+def _local(text: str) -> str:
+    if file := _FILE_URL.fullmatch(text):
+        return unquote(file[1])
+    if url := _URL.match(text):
+        raise ValueError(
+            f"a URL ({url[1]}://) is not supported; allowed: a path on this host, such as the folder where the "
+            "storage is mounted"
+        )
+    return text
+
+
+def _left_behind(text: str) -> str:
+    """Return the end of a message if a folder with files has exactly this name."""
+    with contextlib.suppress(OSError, ValueError):
+        if any(Path(text).iterdir()):
+            folder = Path(text).absolute()
+            return (
+                f". The folder {folder} has files, perhaps of an earlier run: move them to the folder that you mean, "
+                f"or keep using them with the path {escaped(str(folder))}"
+            )
+    return ""

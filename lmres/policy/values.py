@@ -1,0 +1,117 @@
+"""Read numbers, durations, switches and names as people write them: ``1e3``, ``1_000``, ``2m``, ``1%``, ``yes``.
+
+The type of a setting decides what a text may mean: ``2m`` is 120 for seconds, and nothing for steps. What could mean
+two things (``1,000``, ``1.000`` steps, ``1:30``, ``2M``) is not read. The functions return None then, and the caller
+says what is allowed. The patterns are valid in Python and in JSON Schema, so the schema accepts what is read.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from fractions import Fraction
+from typing import Any, Final
+
+MAX_CHARS: Final = 100
+_SECONDS: Final = {
+    name: Fraction(seconds)
+    for seconds, names in {
+        "0.001": "ms msec millisecond milliseconds",
+        "1": "s sec secs second seconds",
+        "60": "m min mins minute minutes",
+        "3600": "h hr hrs hour hours",
+        "86400": "d day days",
+    }.items()
+    for name in names.split()
+}
+_SWITCH: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+
+_DIGITS = "[0-9]+(?:_[0-9]+)*"
+_AMOUNT = rf"(?:{_DIGITS}(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]{{1,2}})?"
+_NUMBER = f"[-+]?{_AMOUNT}"
+_PERCENT = rf"({_AMOUNT})\s*%"
+_TERM = rf"({_AMOUNT})\s*({'|'.join(sorted(_SECONDS, key=len, reverse=True))})\s*"
+_DURATION = f"(?:{_TERM})+"
+
+
+def _exact(text: str) -> Fraction:
+    return Fraction(text.replace("_", ""))
+
+
+def _is(pattern: str, text: str) -> bool:
+    return len(text) <= MAX_CHARS and re.fullmatch(pattern, text.strip()) is not None
+
+
+def number(text: str, unit: str | None = None) -> float | None:
+    """Return the number. With a ``unit`` of time, such as "s" or "minutes", the text may be a duration such as
+    ``1h30m``. With "%" it may be a percentage, and the result is a fraction."""
+    if _is(_NUMBER, text):
+        return float(text)
+    if unit == "%" and _is(_PERCENT, text):
+        return float(_exact(text.partition("%")[0]) / 100)
+    if unit in _SECONDS and _is(_DURATION, text):
+        terms = [(_exact(amount), _SECONDS[name]) for amount, name in re.findall(_TERM, text)]
+        return float(sum(amount * seconds for amount, seconds in terms) / _SECONDS[unit])
+    return None
+
+
+def whole_number(text: str) -> int | None:
+    """Return the whole number. In many countries ``1.000`` is a thousand, so it is not read."""
+    if not _is(_NUMBER, text) or _is(r"[1-9][0-9]{0,2}\.000", text):
+        return None
+    exact = _exact(text)
+    return exact.numerator if exact.denominator == 1 else None
+
+
+def switch(text: str) -> bool | None:
+    return _SWITCH.get(text.strip().lower())
+
+
+def unit_of(name: str, schema: Mapping[str, Any]) -> str | None:
+    """Return the unit of a field with this JSON Schema. A unit of time stands last in its name."""
+    if schema.get("type") != "number":
+        return None
+    last = re.split(r"[._]", name)[-1]
+    return last if last in _SECONDS else "%" if schema.get("exclusiveMaximum") == 1 else None
+
+
+def meant(text: str, name: str, schema: Mapping[str, Any]) -> object:
+    """Return what the text means for the field with this name and JSON Schema, or None. Limits are not checked."""
+    if "anyOf" in schema:
+        return next((found for each in schema["anyOf"] if (found := meant(text, name, each)) is not None), None)
+    if "enum" in schema:
+        return text.strip().lower() if text.strip().lower() in schema["enum"] else None
+    if re.match(r"\s*[-+]?0[0-9]", text):  # 010 is eight in YAML 1.1
+        return None
+    match schema["type"]:
+        case "boolean":
+            return switch(text)
+        case "integer":
+            return whole_number(text)
+        case "number":
+            return number(text, unit_of(name, schema))
+    return None
+
+
+def with_spellings(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the JSON Schema of a field that also accepts the texts that ``meant`` reads."""
+    choices = []
+    for each in schema.get("anyOf", [schema]):
+        choices.append({**each, "items": with_spellings(name, each["items"])} if "items" in each else each)
+        if pattern := _pattern(name, each):
+            choices.append({"type": "string", "pattern": rf"^\s*(?:{pattern})\s*$"})
+    return {"anyOf": choices} if len(choices) > 1 else dict(choices[0])
+
+
+def _pattern(name: str, schema: Mapping[str, Any]) -> str:
+    if "enum" in schema:
+        return _any_case(word for word in schema["enum"] if isinstance(word, str))
+    if schema.get("type") == "boolean":
+        return _any_case(_SWITCH)
+    if unit := unit_of(name, schema):
+        return f"{_NUMBER}|{_PERCENT if unit == '%' else _DURATION}"
+    return _NUMBER if schema.get("type") in ("integer", "number") else ""
+
+
+def _any_case(words: Iterable[str]) -> str:
+    return "|".join(re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", word) for word in words)
