@@ -228,6 +228,7 @@ class _Reader:
     unlisted: str = ""
     unreadable: str = ""
     damaged: str = ""
+    _unfinished: set[Path] = field(default_factory=set)
 
     def steps(self, run: Path) -> dict[Key, Path]:
         found = {}
@@ -244,8 +245,8 @@ class _Reader:
         try:
             paths = sorted(folder.iterdir())
             drafted = {path.stem.removeprefix(DRAFT) for path in paths if path.name.startswith(DRAFT)}
-            shown = (path for path in paths if not path.name.startswith("."))
-            return [path for path in shown if not (path.name in drafted and self._is_torn(path))]
+            self._unfinished |= {path for path in paths if path.name in drafted and self._is_torn(path)}
+            return [path for path in paths if not path.name.startswith(".") and path not in self._unfinished]
         except FileNotFoundError:
             pass  # no file was written yet, or another host has removed the folder
         except OSError as error:
@@ -273,6 +274,9 @@ class _Reader:
         return found
 
     def image(self, folder: Path, key: Key, rank: int) -> Copy | None:
+        if folder / manifest_name(rank) in self._unfinished:
+            self.problems.append(f"rank {rank} in {folder} is not completely written: skipped")
+            return None
         try:
             return _read_manifest(folder, self.run_id, key, rank)
         except (OSError, RecordError) as error:
