@@ -86,4 +86,5 @@ def replayed(trace: Sequence[Outage], seconds: float, standbys: int) -> list[Due
 
 def replayed_kind(kind: str) -> str:
     """Return the fault that stands for a real one of this kind."""
-    return "drain" if kind in PLANNED else "kill_node" if kind in SUDDEN else "unhealthy"
+    name = kind.title().rstrip(".")
+    return "drain" if name in PLANNED else "kill_node" if name in map(str.title, SUDDEN) else "unhealthy"

@@ -89,7 +89,9 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
         if root is not None and reader.is_version(root, section, version):
             built = reader.section(root, section, "")
     except yaml.MarkedYAMLError as error:
-        reader.add(error.problem_mark or error.context_mark, f"not YAML: {error.problem or error.context}")
+        problem = str(error.problem or error.context)
+        remedy = "; write spaces instead of tabs" if "'\\t'" in problem else ""
+        reader.add(error.problem_mark or error.context_mark, f"not YAML: {problem}{remedy}")
     except yaml.reader.ReaderError as error:
         line = len(f"{text[: max(error.position, 0)]}.".splitlines())
         reader.problems.append((line, f"not YAML: {error.reason} (character U+{int(error.character):04X})"))

@@ -80,7 +80,7 @@ def meant(text: str, name: str, schema: Mapping[str, Any]) -> object:
     if "anyOf" in schema:
         return next((found for each in schema["anyOf"] if (found := meant(text, name, each)) is not None), None)
     if "enum" in schema:
-        return text.strip().lower() if text.strip().lower() in schema["enum"] else None
+        return next((each for each in schema["enum"] if str(each) == text.strip().lower()), None)
     if re.match(r"\s*[-+]?0[0-9]", text):  # 010 is eight in YAML 1.1
         return None
     match schema["type"]:
@@ -105,7 +105,7 @@ def with_spellings(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
 
 def _pattern(name: str, schema: Mapping[str, Any]) -> str:
     if "enum" in schema:
-        return _any_case(word for word in schema["enum"] if isinstance(word, str))
+        return _any_case(map(str, schema["enum"]))
     if schema.get("type") == "boolean":
         return _any_case(_SWITCH)
     if unit := unit_of(name, schema):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from lmres.drill.outages import DAYS, SERVERS, Outage, length_days
+from lmres.drill.schedule import replayed_kind
 from lmres.drill.trace import COLUMNS, parse_trace, read_trace
 from lmres.errors import ConfigError
 
@@ -19,6 +20,15 @@ def test_the_shipped_trace() -> None:
     assert len(trace) == 584 and len({outage.node for outage in trace}) == 231 <= SERVERS
     assert [outage.start_days for outage in trace] == sorted(outage.start_days for outage in trace)
     assert math.floor(length_days(trace)) == DAYS
+
+
+def test_the_kind_of_a_fault_in_any_letter_case() -> None:
+    assert list(map(replayed_kind, ["CPU", "power supply", "TEST.", "gpu"])) == [
+        "kill_node",
+        "kill_node",
+        "drain",
+        "unhealthy",
+    ]
 
 
 def test_a_fault_that_has_not_ended() -> None:
@@ -49,3 +59,40 @@ def test_a_trace_that_can_not_be_read(tmp_path: Path) -> None:
     (tmp_path / "binary").write_bytes(b"\xff\xfe")
     with pytest.raises(ConfigError, match="not UTF-8"):
         read_trace(tmp_path / "binary")
+
+
+TABLE = f"{HEAD}\nnä,1.5,1200.25,Hardware,GPU,lost\nn2,2.125,,Hardware,NIC,down\n"
+GERMAN = TABLE.replace(",", ";").replace(".", ",")
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        TABLE.encode("utf-8-sig"),
+        TABLE.replace("\n", "\r").encode("cp1252"),
+        TABLE.replace(",", "\t").replace("\n", "\r\n").encode("utf-16"),
+        TABLE.replace("1200.25", '"1,200.25"').replace("start_days", "Start (days)").encode(),
+        f"sep=;\n{GERMAN}".encode(),
+        f"Faults, 2026;;;;;\n\n{GERMAN.replace('1200', '1.200')};;;;;\nTotal;3,625;;;;\n".encode(),
+        "kind,end_days,start_days,node,\nGPU,1200.25,1.5,nä,\nNIC,,2.125,n2,\n".encode(),
+    ],
+)
+def test_a_trace_as_spreadsheets_save_it(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "t.csv").write_bytes(data)
+    assert read_trace(tmp_path / "t.csv") == (
+        Outage(node="nä", start_days=1.5, end_days=1200.25, kind="GPU"),
+        Outage(node="n2", start_days=2.125, end_days=math.inf, kind="NIC"),
+    )
+
+
+@pytest.mark.parametrize(
+    ("rows", "words"),
+    [
+        ('n1,"1,234",,x,y,z', "line 2.*thousands"),
+        ('n1,1.5,"2,5",x,y,z', "line 2: end_days"),
+        ("n1,1,5,2,5,x,y,z", "line 2: found 8 values"),
+    ],
+)
+def test_numbers_that_could_mean_two_things(rows: str, words: str) -> None:
+    with pytest.raises(ConfigError, match=words):
+        parse_trace(f"{HEAD}\n{rows}\n", source="t")

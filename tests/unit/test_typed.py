@@ -1,0 +1,188 @@
+"""Paths and values mean what they say, wherever they are typed. What could mean two things is refused."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import jsonschema
+import pytest
+
+from lmres.cli.main import build_parser, main
+from lmres.drill.campaign import load_campaign
+from lmres.errors import ConfigError
+from lmres.policy.load import load_policy
+from lmres.policy.paths import escaped, local_path
+from lmres.policy.schema import Policy, parse_policy, policy_digest, policy_schema, policy_to_dict, policy_to_yaml
+from tests.messages import mentions
+from tests.unit.test_options import options, refusal
+
+
+@pytest.fixture(autouse=True)
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("UNSET", raising=False)
+    for name, value in {"SCRATCH": "/s", "HOME": "/h", "EMPTY": "", "REMOTE": "gs://b", "HERE": str(tmp_path)}.items():
+        monkeypatch.setenv(name, value)
+
+
+def with_directory(directory: str) -> Policy:
+    Path("p.yaml").write_text(f"schema_version: 1\ncheckpoint: {{durable: {{directory: '{directory}'}}}}")
+    return load_policy("$HERE/p.yaml")
+
+
+@pytest.mark.parametrize(
+    ("text", "path"),
+    [
+        ("$SCRATCH/ck", "/s/ck"),
+        ("${SCRATCH}2/ck", "/s2/ck"),
+        ("~/ck", "/h/ck"),
+        ("a$$SCRATCH/b$", "a$SCRATCH/b$"),
+        ("file:///a%20b", "/a b"),
+        ("file:/a", "/a"),
+        ("file://$SCRATCH/ck", "/s/ck"),
+        ("run:1/ck", "run:1/ck"),
+    ],
+)
+def test_a_path(text: str, path: str) -> None:
+    assert local_path(text, what="x") == path == local_path(escaped(path), what="x")
+    assert options({"state_dir": text}).state_dir == path
+    policy = with_directory(text)
+    assert local_path(policy.checkpoint.durable.directory, what="x") == path
+    Path("shown.yaml").write_text(policy_to_yaml(policy))
+    assert load_policy("shown.yaml") == policy
+
+
+@pytest.mark.parametrize(
+    ("text", "word"),
+    [
+        ("$UNSET/ck", "UNSET"),
+        ("${EMPTY}/ck", "empty"),
+        ("${SCRATCH:-/x}", "NAME"),
+        ("$(pwd)/ck", "NAME"),
+        ("~nobody-has-this-name/ck", "home"),
+        ("s3://b/ck", "URL"),
+        ("s3:/b/ck", "URL"),
+        ("$REMOTE/ck", "URL"),
+        ("file://host/ck", "URL"),
+    ],
+)
+def test_what_is_no_path_is_refused_everywhere(text: str, word: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(ConfigError, match=word):
+        with_directory(text)
+    for key in ("state_dir", "policy", "secret_file", "lm_resiliency_restart_context_path"):
+        assert mentions(refusal({key: text}), key, word)
+    for command in (["policy", "check", "p.yaml"], ["secret", text], ["incidents", "--events", text]):
+        assert main(command) == 64
+        assert word in capsys.readouterr().err
+    assert [path.name for path in Path().iterdir()] == ["p.yaml"]
+
+
+@pytest.mark.parametrize("text", ["$SCRATCH/ck", "$UNSET/ck", "s3://b/ck"])
+def test_files_under_the_unexpanded_name_are_not_passed_over(text: str) -> None:
+    old = Path(text).absolute()
+    (old / "run").mkdir(parents=True)
+    with pytest.raises(ConfigError) as caught:
+        with_directory(text)
+    advised = str(caught.value).split()[-1]
+    assert local_path(with_directory(advised).checkpoint.durable.directory, what="x") == str(old)
+    assert local_path(text, what="x", to_read=True) == text
+
+
+def test_agents_compare_the_values_of_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    here, home = policy_digest(with_directory("$SCRATCH/ck")), policy_digest(with_directory("~/ck"))
+    assert here == policy_digest(with_directory("/s/ck"))
+    monkeypatch.setenv("SCRATCH", "/local")
+    monkeypatch.setenv("HOME", "/other")
+    assert here != policy_digest(with_directory("$SCRATCH/ck"))
+    assert home == policy_digest(with_directory("~/ck"))
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [
+        ("schema_version", "1", 1),
+        ("heartbeat.interval_s", "500ms", 0.5),
+        ("heartbeat.timeout_s", "5 s", 5.0),
+        ("detection.hang_timeout_s", "2m", 120.0),
+        ("detection.hang_timeout_s", "AUTO", "auto"),
+        ("recovery.strikes_window_s", "1h30m", 5400.0),
+        ("workers.warm", "No", False),
+        ("workers.preload", "on", True),
+        ("observe.log_level", "DEBUG", "debug"),
+        ("checkpoint.interval_steps", "1e3", 1000),
+        ("recovery.rehearse_at_step", "1_000", 1000),
+        ("checkpoint.replicas", "3", 3),
+        ("checkpoint.overhead_budget", "7%", 0.07),
+        ("detection.health.checks", ["GPU", "disk"], ["gpu", "disk"]),
+        ("detection.health.command", "test -d $UNSET", "test -d $UNSET"),
+    ],
+)
+def test_a_value_is_read_and_the_schema_accepts_it(name: str, text: object, value: object) -> None:
+    tree = text
+    for part in reversed(name.split(".")):
+        tree = {part: tree}
+    tree.setdefault("schema_version", 1)
+    jsonschema.validate(tree, policy_schema())
+    for written in (json.dumps(tree), json.dumps(tree).replace('"', "")):
+        Path("p.yaml").write_text(written)
+        found = policy_to_dict(load_policy("p.yaml"))
+        for part in name.split("."):
+            found = found[part]
+        assert (found, type(found)) == (value, type(value))
+
+
+@pytest.mark.parametrize(
+    "tree",
+    [
+        {"checkpoint": {"interval_steps": "2m"}},
+        {"checkpoint": {"interval_steps": "1,000"}},
+        {"checkpoint": {"interval_steps": 1.5}},
+        {"checkpoint": {"overhead_budget": "5s"}},
+        {"heartbeat": {"timeout_s": "5%"}},
+        {"heartbeat": {"timeout_s": "2M"}},
+        {"detection": {"straggler": {"slowdown": "150%"}}},
+    ],
+)
+def test_a_value_without_one_meaning_is_refused(tree: dict[str, object]) -> None:
+    tree = {"schema_version": 1, **tree}
+    with pytest.raises(ConfigError):
+        parse_policy(json.dumps(tree), source="p")
+    with pytest.raises(jsonschema.ValidationError):
+        jsonschema.validate(tree, policy_schema())
+
+
+def test_options_arguments_and_campaigns() -> None:
+    found = options({"timeout": "5m", "read_timeout": "1e2", "is_host": "off"})
+    assert (found.timeout_s, found.read_timeout_s, found.is_host) == (300.0, 100.0, False)
+    given = build_parser().parse_args(["simulate", "--nodes=1e3", "--days=36h", "--step-s=500ms", "--repair-hours=2d"])
+    assert (given.nodes, given.days, given.step_s, given.repair_hours) == (1000, 1.5, 0.5, 48.0)
+    assert build_parser().parse_args(["drill", "soak", "--minutes=2h"]).minutes == 120
+    Path("c.yaml").write_text("schema_version: 1\nminutes: 90s\nfaults: [{what: kill_worker, at_s: 1m}]")
+    campaign = load_campaign("$HERE/c.yaml")
+    assert (campaign.minutes, campaign.faults[0].at_s) == (1.5, 60.0)
+
+
+def test_a_file_as_the_endpoint_stands_for_a_port_of_this_host(tmp_path: Path) -> None:
+    file = {"store_type": "file"}
+    one = options(file, endpoint="store")
+    assert (one.store.type, one.host, one.endpoint) == ("tcp", "127.0.0.1", f"127.0.0.1:{one.port}")
+    assert one == options(file, endpoint=str(tmp_path / "store")) == options(file, endpoint="$HERE/store")
+    assert options(file, endpoint="/a").port != options(file, endpoint="/b").port
+    assert options(file, endpoint="localhost:5").port == 5
+    assert "--rdzv-endpoint" in refusal(file, endpoint="")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("space", [" ", "\u00a0"])
+def test_a_policy_as_windows_saves_it(encoding: str, space: str) -> None:
+    text = "schema_version: 1 # größer\r\nheartbeat:\r\n  timeout_s: 9 \r\n"
+    Path("p.yaml").write_bytes(text.replace(" ", space).encode(encoding))
+    assert load_policy("p.yaml").heartbeat.timeout_s == 9
+
+
+def test_curly_quotes_are_named_and_other_characters_of_a_path_stay() -> None:
+    with pytest.raises(ConfigError, match=r"line 2.*curly"):
+        parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: \u201c/d\u201d}}", source="p")
+    policy = parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: /a\u00a0b}}", source="p")
+    assert policy.checkpoint.durable.directory == "/a\u00a0b"
