@@ -52,7 +52,7 @@ class EpochMember:
 class Epoch:
     """``finished``: the slots whose replicas have completed the training. ``drained``: the nodes that the operator has
     taken out of use, with the reason. ``config``: the settings that all agents share. ``stopped``: why the operator has
-    stopped the run."""
+    stopped the run. ``store_ends``: not the operator has stopped it, but the host of its store."""
 
     number: int
     members: tuple[EpochMember, ...]
@@ -60,6 +60,7 @@ class Epoch:
     drained: dict[str, str] = field(default_factory=dict)
     config: RunConfig | None = None
     stopped: str = ""
+    store_ends: bool = False
 
     def __post_init__(self) -> None:
         slots = self.slots

@@ -30,6 +30,7 @@ from lmres.rendezvous.agent.node import AgentNode
 from lmres.rendezvous.agent.reporting.log_output import report_dropped, when_dropped
 from lmres.rendezvous.options import BACKEND, AgentOptions
 from lmres.rendezvous.protocol.rounds import End
+from lmres.system.container import leave_code
 
 log = logging.getLogger("lmres")
 
@@ -39,6 +40,8 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     _generation = 0
     """That of the newest group."""
+    _leave_code = int(ExitCode.TRAINING_FAILED)
+    """In place of exit code 1, if another agent can continue the run."""
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self._options = options
@@ -69,6 +72,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     def next_rendezvous(self) -> RendezvousInfo:
         try:
+            self._leave_code = leave_code()
             node = self._started_unless_told_to_end()
             torch_agent.keep_logs(self._agent, self._generation)
             group = node.next_group(torch_agent.restarts_left(self._agent))
@@ -114,7 +118,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         try:
             return self._started()
         except SignalException as error:  # it still waits for the store, so torch has nothing to stop
-            self._leave_with(ExitCode.TRAINING_FAILED, f"{error.sigval.name} received")
+            self._leave_with(self._leave_code, f"{error.sigval.name} received")
 
     def _started(self) -> AgentNode:
         if self._node is None:
@@ -148,6 +152,8 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def _end(self, end: End) -> NoReturn:
         node = self._node
         assert node is not None
+        if end.exit_code == ExitCode.TRAINING_FAILED != self._leave_code and self._can_continue(end):
+            self._leave_with(self._leave_code, end.reason)
         if end.cause is not None and end.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
             error = torch_agent.child_failed(self._name(), end.cause, node.state_dir)
             log.error("%s", end.reason)
@@ -156,6 +162,10 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             print(error.format_msg(), file=sys.stderr, flush=True)
             raise SystemExit(end.exit_code)
         self._leave_with(end.exit_code, end.reason)
+
+    def _can_continue(self, end: End) -> bool:
+        """Return whether another agent can continue the training, in this job or in the next."""
+        return not end.run_over or end.by_signal
 
     def _leave_with(self, code: int, reason: str) -> NoReturn:
         level = logging.INFO if code == 0 else logging.ERROR

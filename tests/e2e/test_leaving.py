@@ -5,15 +5,19 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shutil
 import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import psutil
+import pytest
 
 from lmres.cli.main import main
-from tests.e2e.cluster import Node
+from lmres.system.container import LEAVE_VARIABLE, STORE_VARIABLE
+from tests.e2e.cluster import Cluster, Node
+from tests.e2e.replicas import training
 from tests.e2e.running import Run, running
 from tests.messages import mentions
 
@@ -107,3 +111,76 @@ def test_one_of_three_is_told_to_end_and_comes_back(tmp_path: Path) -> None:
         assert codes == [0, 1, 0, 0], run.logs()
         steps = printed(run)
         assert steps == sorted(set(steps)), "none was made twice"
+
+
+IN_CONTAINERS = {STORE_VARIABLE: "1", LEAVE_VARIABLE: "143"}
+
+
+def codes_in_containers(agents: Cluster) -> list[int]:
+    """Wait for the end of all agents. The store is killed when its host has ended, as in a container."""
+    store, (host, *others) = agents.store_pid(), agents.nodes.values()
+    code = host.wait_exit()
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(store, signal.SIGKILL)
+    codes = [code, *(node.wait_exit() for node in others)]
+    assert not agents.all_events("fault_detected", failure_class="store_lost")
+    return codes
+
+
+def drain_first(agents: Cluster) -> None:
+    assert main(["drain", "a", "--rdzv-endpoint", agents.endpoint, "--rdzv-id", agents.run_id]) == 0
+    agents.nodes["a"].wait_event("agent_parked")
+
+
+def test_the_stores_host_is_drained_and_then_evicted(tmp_path: Path) -> None:
+    files = f"{{directory: {tmp_path / 'files'}, interval_steps: 50}}"
+    settings = {"policy": f"checkpoint: {{interval_steps: 50, durable: {files}}}\n", "run_id": "again"}
+    with running(tmp_path / "one", *LONG, env={**IN_CONTAINERS, "STEP_S": "0.5"}, **settings) as run:
+        a, _, _ = run.cluster.form("a", "b", "s")
+        run.wait_step(2)
+        drain_first(run.cluster)
+        run.wait_steps(2)
+        signal_all([a], signal.SIGTERM)
+        assert codes_in_containers(run.cluster) == [75, 75, 75], run.logs()
+        last = max(printed(run))
+    with running(tmp_path / "two", *LONG, env={"STEP_S": "0"}, **settings) as run:
+        run.cluster.form("a", "b")
+        run.assert_bitwise()
+        assert min(printed(run)) == last + 1
+
+
+@pytest.mark.parametrize("host", ["trains", "is drained"])
+def test_all_replicas_are_saved_when_the_stores_host_is_evicted(tmp_path: Path, host: str) -> None:
+    policy = f"checkpoint: {{interval_steps: 50, durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    with training(tmp_path / "one", policy=policy, run_id="again", env=IN_CONTAINERS) as run:
+        for name in "abs":
+            run.agents.start(name).wait_event("agent_joined")
+        pids = run.pid(0), run.pid(1)
+        if host == "is drained":
+            drain_first(run.agents)
+            run.wait_back(0, *pids)
+        run.agents.nodes["a"].signal(signal.SIGTERM)
+        assert codes_in_containers(run.agents) == [75, 75, 75]
+        notes = [note for slot in (0, 1) for note in run.notes(slot)]
+    shutil.copytree(tmp_path / "one" / "notes", tmp_path / "two" / "notes")
+    with training(tmp_path / "two", "a", "b", policy=policy, run_id="again") as run:
+        run.lost = tuple({note["pid"] for note in notes})
+        for slot in (0, 1):
+            run.wait_back(slot, *run.lost)
+        run.end()
+        assert run.first_step_again(2) == max(note["step"] for note in notes) + 1
+
+
+@pytest.mark.parametrize("mode", ["restart", "quorum"])
+def test_only_a_run_that_is_over_for_good_ends_with_code_1(tmp_path: Path, mode: str) -> None:
+    """An active agent and a standby leave alone. Then the operator stops the run."""
+    settings = {"nnodes": "2:4", "policy": f"mode: {mode}\n", "env": IN_CONTAINERS}
+    with running(tmp_path, "epochs.py", "--epochs", "1000", **settings) as run:
+        _, b, s, t = (node for name in "abst" if (node := run.cluster.start(name)).wait_event("agent_joined"))
+        run.wait_step(3)
+        for node in (t, b):
+            node.signal(signal.SIGTERM)
+            node.wait_exit()
+        s.wait_event("generation_started")
+        by_the_operator(run)
+        assert codes_in_containers(run.cluster) == [1, 143, 1, 143], run.logs()

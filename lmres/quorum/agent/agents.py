@@ -71,6 +71,16 @@ class AgentList(Membership):
         """Drain this node, if a standby can take its place below ``size``. Raises StoreError."""
         self._commit(lambda newest: newest and relieved(newest, self._me.node_id, reason, size))
 
+    def newest_in(self, store: Store) -> Epoch | None:
+        """Return the newest epoch, also after this agent has left the list. Raises StoreError."""
+        return self._read(store)[0]
+
+    def dismiss(self, reason: str) -> None:
+        """End the standbys, because the store ends. Raises StoreError."""
+        self._commit(
+            lambda now: now and replace(now, number=now.number + 1, finished=now.slots, stopped=reason, store_ends=True)
+        )
+
     def remove(self, replica: EpochMember, reason: str) -> None:
         super().remove(replica, reason)
         if self.on_removed is not None:

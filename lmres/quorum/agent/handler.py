@@ -29,6 +29,7 @@ from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.agent.agents import AgentList
 from lmres.quorum.agent.earlier_job import EarlierJob, replica_run_id
+from lmres.quorum.agent.store_host import StoreHost
 from lmres.quorum.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.epoch import Epoch, EpochMember, loss_key, may_leave, standbys
 from lmres.quorum.healing.receiver import BEGUN
@@ -40,10 +41,13 @@ from lmres.rendezvous.agent.connect import connect
 from lmres.rendezvous.agent.context import Extensions, ReplicaPart
 from lmres.rendezvous.agent.node import AgentNode
 from lmres.rendezvous.agent.registration import make_config
+from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions, encode_run_id
 from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notice, heard
 from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.rendezvous.protocol.rounds import End
 from lmres.store.api import Compare, DeletePrefix, Get, Txn
 from lmres.system.listen import ANY
 
@@ -65,6 +69,8 @@ class QuorumHandler(LmresHandler):
     _has_left = False
     """Whether they have done so, and may be stopped."""
     _why_ended = "the agent ended"
+    _store_host: StoreHost | None = None
+    """Set if the store ends with this agent."""
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         super().__init__(options, policy, extensions)
@@ -107,13 +113,40 @@ class QuorumHandler(LmresHandler):
             self._newest_node.events.emit("agent_left", 0, address=self._store.address, reason=self._why_ended)
             self._newest_node.events.close()
         if hasattr(self, "_agents"):
-            self._agents.leave(has_finished=torch_agent.group_state(self._agent) == "succeeded")
+            has_finished = torch_agent.group_state(self._agent) == "succeeded"
+            self._agents.leave(has_finished=has_finished)
+            if has_finished:
+                self._outlast_others("the training is complete")
         self._store.store.bye(timeout_ms=_REQUEST_MS)  # else the store would wait for this agent to come back
         return ended
 
     def _leave_with(self, code: int, reason: str) -> NoReturn:
+        if self._outlast_others(reason) and code != ExitCode.NO_PROGRESS:
+            code, reason = ExitCode.INFRASTRUCTURE_LOST, f"{reason}; the store ends too, so start the job again"
         self._why_ended = reason
         super()._leave_with(code, reason)
+
+    def _end(self, end: End) -> NoReturn:
+        if self._store_host is not None and self._node is not None:
+            self._node.close(torch_agent.group_state(self._agent))  # the other agents of its replica must not wait
+            if self._outlast_others(end.reason) and end.exit_code != ExitCode.NO_PROGRESS:
+                self._leave_with(end.exit_code, end.reason)
+        super()._end(end)
+
+    def _outlast_others(self, reason: str) -> bool:
+        """If the store ends with this agent, let the others end first. Return whether that has ended the job."""
+        notice = Notice(reason=reason, at_ms=now_ms(), within_ms=UNHURRIED_MS)
+        return self._store_host is not None and self._store_host.wait(notice)
+
+    def _on_signal(self, name: str) -> bool:
+        if self._store_host is not None and self._policy is not None:
+            notice = heard(None, name, now_ms(), round(self._policy.recovery.leave_within_s * 1000))
+            assert notice is not None
+            self._store_host.hear(notice)
+        return super()._on_signal(name)
+
+    def _can_continue(self, end: End) -> bool:
+        return not self._others.stopped or self._others.store_ends  # the end of one replica is not that of the run
 
     @property
     def _newest_node(self) -> AgentNode:
@@ -177,6 +210,9 @@ class QuorumHandler(LmresHandler):
             config, may_change=lambda: time.monotonic() < end_s and self._is_any_leaving()
         )
         node.events.emit("agent_joined", 0, address=found.address, reason="registered")
+        if found.ends_store:
+            runs = [self._keys_of(slot) for slot in range(self._replicas)]
+            self._store_host = StoreHost(found.store.clone(), self._agents, runs, node.node_id)
         for work, name in ((self._follow, "lmres-places"), (self._report, "lmres-members")):
             threading.Thread(target=work, name=name, daemon=True).start()
 
@@ -252,6 +288,11 @@ class QuorumHandler(LmresHandler):
         size, reason = self._places, ""
         while True:
             index, drained = epoch.index(self._incarnation), epoch.drained.get(node.node_id)
+            if epoch.store_ends:
+                node.events.emit("run_finished", 0, outcome="failed", reason=epoch.stopped)
+                self._leave_with(
+                    int(ExitCode.INFRASTRUCTURE_LOST), f"{epoch.stopped}, so the job must be started again"
+                )
             if epoch.is_last:
                 why = f"stopped by the operator: {epoch.stopped}" if epoch.stopped else "the training is complete"
                 node.events.emit("run_finished", 0, outcome="failed" if epoch.stopped else "succeeded", reason=why)

@@ -36,6 +36,7 @@ from lmres.system.addresses import (
     resolve,
 )
 from lmres.system.auth import Secret, read_secret
+from lmres.system.container import store_ends_with_agent
 
 log = logging.getLogger("lmres")
 
@@ -56,13 +57,15 @@ NO_MEMBER = (
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreConnection:
     """``server``: the store process, if this agent started it. ``supervisor``: replaces lost members of etcd.
-    ``address``: this host's address for its peers. ``secret``: that of the run."""
+    ``address``: this host's address for its peers. ``secret``: that of the run. ``ends_store``: that store process is
+    killed when this agent ends."""
 
     store: StoreClient
     address: str
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
     supervisor: MemberSupervisor | None = None
+    ends_store: bool = False
 
 
 def connect(
@@ -127,7 +130,7 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
         addresses = resolve(options.host, timeout_s=min(options.timeout_s, options.join_timeout_s))
     except StoreUnavailable as error:
         raise StoreLost(str(error)) from error
-    server = None
+    server, is_contained = None, store_ends_with_agent()
     own = is_local_endpoint(addresses, override=options.is_host)
     if own:
         listener = bind_endpoint(addresses, options.port)
@@ -137,11 +140,14 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
             log.info("this agent hosts the store at %s (pid %d)", options.endpoint, server.pid)
             if options.max_nodes > 1 and not all(is_loopback(address) for address in addresses):
                 log.info(SINGLE_HOST)
+            if is_contained:
+                log.info("the store ends with this agent: if it is told to end, the whole run saves its state and ends")
     store = TcpStore(options.store.endpoints[0], client_id=client_id, addresses=addresses, secret=secret)
     left_s = max(1.0, options.timeout_s - (time.monotonic() - start))
     _first_answer(store, options, left_s, hint="" if own else _not_host(addresses))
     address = _own_address(options, store, addresses[0])
-    return StoreConnection(store=store, address=address, secret=secret, server=server)
+    ends_store = server is not None and is_contained
+    return StoreConnection(store=store, address=address, secret=secret, server=server, ends_store=ends_store)
 
 
 def _first_answer(

@@ -46,7 +46,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
-from lmres.rendezvous.protocol.planner.preemption import WRITE_SHARE, Notice, heard
+from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE, Notice, heard
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import sickness
 from lmres.rendezvous.protocol.records import Declined, Lease, Member, ProgramImports
@@ -185,6 +185,7 @@ class ControlLoop:
                 me=me,
                 local_world_size=local_world_size,
                 role=role,
+                ends_store=connection.ends_store,
             ),
             new_incarnation=_new_incarnation,
             process_is_dead=process_is_dead,
@@ -381,10 +382,16 @@ class ControlLoop:
         self._store.close()
 
     def _reap_server(self) -> None:
-        """Wait at most a second for the store process, which ends by itself when the last agent has left."""
+        """Wait a moment for the store process, which ends by itself when the last agent has left.
+
+        If it ends with this agent, wait longer: an agent that has not read how the run ended would ask for a new job.
+        """
+        wait_ms, end = 1_000, self.outcome.end if self.outcome is not None else None
+        if self._connection.ends_store and end is not None and end.run_over:
+            wait_ms = LAST_TO_END_MS if self._notice is None else min(LAST_TO_END_MS, self._notice.end_ms - now_ms())
         if self._connection.server is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._connection.server.wait(1.0)
+                self._connection.server.wait(max(0, wait_ms) / 1000)
 
     # -- control thread -----------------------------------------------------------------------------------------------
 

@@ -41,7 +41,13 @@ def make_config(
 
 
 def make_settings(
-    options: AgentOptions, policy: Policy | None, *, me: Member, local_world_size: int, role: str
+    options: AgentOptions,
+    policy: Policy | None,
+    *,
+    me: Member,
+    local_world_size: int,
+    role: str,
+    ends_store: bool = False,
 ) -> AgentSettings:
     """Return the agent's settings. If the user gave a policy, all agents must have the same."""
     used = policy or Policy()
@@ -52,6 +58,7 @@ def make_settings(
         recovery=used.recovery,
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,
+        ends_store=ends_store,
         join_timeout_ms=round(options.join_timeout_s * 1000),
         files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
         form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + used.workers.stop_grace_s) * 1000),

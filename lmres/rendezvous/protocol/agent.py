@@ -100,7 +100,7 @@ class Agent:
         leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
         self.cache = StoreCache(keys=self.settings.keys, me=self.settings.me, leases=leases)
         self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
-        self.preemption = PreemptionState(cache=self.cache)
+        self.preemption = PreemptionState(cache=self.cache, ends_store=self.settings.ends_store)
         self.timing = Timing(settings=self.settings, cache=self.cache)
         self.event_deriver = EventDeriver(watched=self.settings.watched)
         self.joining = Joining(
@@ -393,9 +393,16 @@ class Agent:
         if self.end is not None or run_is_over(self.view):
             return
         if dismissed is not None:
-            self._finish(ExitCode.TRAINING_FAILED, dismissed.dismissed[me], cause=dismissed.cause)
+            self._end_alone(ExitCode.TRAINING_FAILED, dismissed.dismissed[me], cause=dismissed.cause)
         elif quarantine and self.settings.recovery.quarantined == "exit":
-            self._finish(ExitCode.QUARANTINED, f"this node was quarantined: {quarantine}")
+            self._end_alone(ExitCode.QUARANTINED, f"this node was quarantined: {quarantine}")
+
+    def _end_alone(self, code: int, reason: str, *, cause: Cause | None = None) -> None:
+        """End this agent while the run continues. If the store would end too, the run must save its state first."""
+        if self.settings.ends_store:
+            self.preemption.dismissal = self.preemption.dismissal or reason
+        else:
+            self._finish(code, reason, cause=cause)
 
     def _unseen_plans(self, inputs: Inputs) -> tuple[Plan, ...]:
         """Return the plans since the local workers started, because a round may have missed one. A new process has

@@ -219,6 +219,11 @@ def end_of_run(view: View) -> End:
     if finished is not None:
         return End(exit_code=finished.exit_code, reason=finished.reason, run_over=True)
     assert head is not None and head.action == "stop"
+    stop = view.stop_request()
     return End(
-        exit_code=head.exit_code or 1, reason=head.reason + files_result(view, head), cause=head.cause, run_over=True
+        exit_code=head.exit_code or 1,
+        reason=head.reason + files_result(view, head),
+        cause=head.cause,
+        run_over=True,
+        by_signal=was_told_to_end(view) and (stop is None or bool(stop.store_host)),
     )

@@ -1,7 +1,8 @@
 """One agent's part in leaving the run after a signal: report the signal, save the state, and end at the right time.
 
-``leaving`` describes the whole sequence. An agent without a slot has nothing to save and ends at once. Any other agent
-stays until the run's last plan is carried out, a standby has its slot, or its time is over.
+``planner.preemption`` describes the whole sequence. An agent without a slot has nothing to save and ends at once. Any
+other agent stays until the run's last plan is carried out, a standby has its slot, or its time is over. An agent whose
+store ends with it never leaves alone: it asks the run to stop, and stays until the last plan is carried out.
 """
 
 from __future__ import annotations
@@ -9,20 +10,26 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
+from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
 from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, unsaved
-from lmres.rendezvous.protocol.records import Paused, PreemptionNotice
+from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, store_request, unsaved
+from lmres.rendezvous.protocol.records import Paused, PreemptionNotice, StopRequest
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
 from lmres.rendezvous.protocol.store_cache import StoreCache
 
 
 @dataclass(slots=True)
 class PreemptionState:
-    """``save``: the state that this agent's vault must save first. ``reason``: what the agent waits for, or ""."""
+    """``save``: the state that this agent's vault must save first. ``reason``: what the agent waits for, or "".
+
+    ``ends_store``: the store ends with this agent. ``dismissal``: why it would have ended otherwise, without a signal.
+    """
 
     cache: StoreCache
+    ends_store: bool = False
+    dismissal: str = ""
     notices: Notices = field(default_factory=Notices)
     save: Save | None = None
     reason: str = ""
@@ -34,17 +41,27 @@ class PreemptionState:
         The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
         """
         cache, me, notice, saved = self.cache, self.cache.me, inputs.notice, inputs.saved
-        if notice is not None and slot is not None:
+        if notice is not None and (slot is not None or self.ends_store):
             yield from cache.publish(
                 PreemptionNotice(
                     node_id=me.node_id, incarnation=me.incarnation, reason=notice.reason, within_ms=notice.within_ms
                 )
             )
+        if self.ends_store and (notice is not None or self.dismissal):
+            yield from self._ask_to_stop(inputs)
         head = cache.view.head()
         if head is None or saved is None or me.node_id not in head.writers.values():
             return
         if (saved.step, saved.origin) == (head.recovery_step, head.recovery_origin):
             yield from cache.publish(cache.signed(replace(saved, generation=head.generation)))
+
+    def _ask_to_stop(self, inputs: Inputs) -> Requests:
+        """Ask the run to stop before the store ends. The operator's request is never replaced."""
+        cache, me, notice = self.cache, self.cache.me.node_id, inputs.notice
+        why, within_ms = (notice.reason, notice.within_ms) if notice is not None else (self.dismissal, UNHURRIED_MS)
+        wanted, known = store_request(me, why, within_ms), cache.view.stop_request()
+        if not run_is_over(cache.view) and (known is None or (known.store_host == me and known != wanted)):
+            yield from cache.create(cache.keys.of(StopRequest), encode(wanted))
 
     def follow(self, inputs: Inputs, slot: int | None, going: tuple[str, ...]) -> End | None:
         """Return how this agent ends, or None if it must stay.
@@ -56,6 +73,8 @@ class PreemptionState:
         is_late = notice is not None and notice.is_over(inputs.now_ms)
         if run_is_over(view):
             return self._after_the_run(head, inputs, is_late=is_late)
+        if self.ends_store and not is_late:
+            return None
         if notice is None or head is None or slot is None:
             return None if notice is None else _end(notice.reason)
         if is_late:

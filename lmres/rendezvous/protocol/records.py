@@ -175,9 +175,11 @@ class Finished:
 @stored("reg/stop")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequest:
-    """The operator's request to stop the run."""
+    """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``."""
 
     reason: str
+    store_host: str = ""
+    within_ms: int = 0
 
 
 @stored("reg/rehearsal")
@@ -350,7 +352,7 @@ class Hold:
 class PreemptionNotice:
     """A signal told this agent to end. ``within_ms``: its time limit, counted from this record.
 
-    Only an agent that holds a slot writes it.
+    Only an agent that holds a slot writes it, or one whose store ends with it.
     """
 
     TAG = "Leaving"

@@ -30,7 +30,7 @@ class AgentSettings:
     """Settings that do not change while an agent runs, except that ``me.incarnation`` is only the first one.
 
     ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a new job waits to learn
-    what is in the durable directory.
+    what is in the durable directory. ``ends_store``: the store ends with this agent.
     """
 
     keys: Keys
@@ -42,6 +42,7 @@ class AgentSettings:
     files_timeout_ms: int = FILES_MS
     checkpointing: Checkpointing = field(default_factory=Checkpointing)
     watched: bool = False
+    ends_store: bool = False
 
 
 # -- in ---------------------------------------------------------------------------------------------------------------
@@ -152,12 +153,16 @@ Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | InspectWorkers | 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class End:
-    """The exit code and the reason with which this agent ends. ``cause``: the first cause of a failed run."""
+    """The exit code and the reason with which this agent ends. ``cause``: the first cause of a failed run.
+
+    ``by_signal``: the run is over only because agents were told to end.
+    """
 
     exit_code: int
     reason: str
     cause: Cause | None = None
     run_over: bool = False
+    by_signal: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

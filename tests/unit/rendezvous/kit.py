@@ -43,6 +43,7 @@ class Node:
         recovery = config.pop("recovery", Recovery())
         checkpointing = config.pop("checkpointing", Checkpointing())
         watched = config.pop("watched", False)
+        ends_store = config.pop("store_host", "") == name
         values = {"min_nodes": 2, "max_nodes": 3, "policy": None, **config}
         self.agent = Agent(
             settings=AgentSettings(
@@ -71,6 +72,7 @@ class Node:
                 form_timeout_ms=8_000,
                 checkpointing=checkpointing,
                 watched=watched,
+                ends_store=ends_store,
             ),
             new_incarnation=self._incarnation,
             process_is_dead=dead or (lambda member: False),

@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 
 from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, UNHURRIED_MS, Notice
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Paused, Saved, StopRequest
+from lmres.rendezvous.protocol.records import Hold, Paused, Saved, StopRequest
 from lmres.rendezvous.protocol.rounds import Leave, Outcome, Save
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
@@ -27,9 +29,9 @@ def engine() -> StoreEngine:
     return StoreEngine()
 
 
-def running(engine: StoreEngine, names: str = "ab", checkpointing: Checkpointing = FILES) -> list[Node]:
+def running(engine: StoreEngine, names: str = "ab", checkpointing: Checkpointing = FILES, **more: Any) -> list[Node]:
     """Return a group that trains. The nodes after the first two are standbys."""
-    nodes = nodes_of(engine, names, checkpointing=checkpointing)
+    nodes = nodes_of(engine, names, checkpointing=checkpointing, **more)
     let_tell(nodes, ms=2_500)
     for node in nodes[:2]:
         node.starts()
@@ -253,3 +255,104 @@ def test_a_second_signal_ends_the_agent_at_once(engine: StoreEngine) -> None:
     assert a.agent.view.gone("a") is not None
     let(b, ms=250)
     assert ends(b) == [None]
+
+
+# -- the store ends with its host -------------------------------------------------------------------------------------
+
+
+def write_step_9(nodes: list[Node]) -> None:
+    """Let the first two nodes pause and write. No agent may end before both have."""
+    a, b, *standbys = nodes
+    assert orders.pause(outcome(a)) == orders.pause(outcome(b)) == 1
+    stands(a, b)
+    let(*nodes, ms=500)
+    holds(a, b)
+    let_tell(standbys, ms=250)
+    let(*nodes, ms=500)
+    assert (head(a).action, head(a).recovery_step, head(a).writers) == ("stop", 9, {"0": "a", "1": "b"})
+    saves(a)
+    let(*nodes, ms=500)
+    assert ends(*nodes) == [None] * len(nodes)
+    saves(b)
+    let(*nodes, ms=500)
+
+
+@pytest.mark.parametrize("host", ["a", "c"])
+def test_the_run_is_saved_when_the_stores_host_is_told_to_end(engine: StoreEngine, host: str) -> None:
+    """Although there is a standby, or the host is one."""
+    nodes = running(engine, "abc", store_host=host)
+    told(nodes["abc".index(host)])
+    let(*nodes, ms=GATHER_MS + 1_000)
+    write_step_9(nodes)
+    assert ends(*nodes) == [75, 75, 75]
+
+
+def test_the_exit_code_is_that_of_a_signal_if_the_others_are_told_too(engine: StoreEngine) -> None:
+    a, b = nodes = running(engine, store_host="a")
+    told(a)
+    let(a, b, ms=1_000)
+    told(b)
+    let(b, a, b, ms=500)
+    write_step_9(nodes)
+    assert ends(a, b) == [1, 1]
+    assert all(n.outcome and n.outcome.end and n.outcome.end.by_signal for n in nodes)
+
+
+def test_a_standby_that_hosts_the_store_sets_the_time_limit(engine: StoreEngine) -> None:
+    a, b, c = running(engine, "abc", store_host="c")
+    told(c, within_ms=10_000)
+    let(c, a, b, ms=7_500)
+    assert head(a).action == "stop", "neither workers nor vaults have answered"
+    assert ends(a, b, c) == [75, 75, 75]
+
+
+def test_the_final_signal_shortens_the_time_of_a_warned_host(engine: StoreEngine) -> None:
+    *_, c = running(engine, "abc", store_host="c")
+    for within_ms in (UNHURRIED_MS, GRACE_MS):
+        told(c, within_ms=within_ms)
+        let(c, ms=500)
+        request = c.agent.view.stop_request()
+        assert request is not None and (request.store_host, request.within_ms) == ("c", within_ms)
+
+
+@pytest.mark.parametrize("quarantined", ["park", "exit"])
+def test_a_drained_host_of_the_store_ends_only_with_the_run(engine: StoreEngine, quarantined: Any) -> None:
+    a, b, c = nodes = running(engine, "abc", store_host="c", recovery=Recovery(quarantined=quarantined))
+    put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="repair"))
+    let(*nodes, ms=1_000)
+    if quarantined == "park":
+        assert orders.pause(outcome(a)) is None and orders.pause(outcome(b)) is None
+        told(c)
+        let(*nodes, ms=GATHER_MS + 1_000)
+    write_step_9(nodes)
+    assert ends(*nodes) == [75, 75, 75]
+
+
+def test_the_operators_stop_is_not_turned_into_a_new_start(engine: StoreEngine) -> None:
+    a, b = nodes = running(engine, store_host="a")
+    put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
+    told(a)
+    let(a, b, ms=500)
+    write_step_9(nodes)
+    assert ends(a, b) == [1, 1]
+    assert not any(n.outcome and n.outcome.end and n.outcome.end.by_signal for n in nodes)
+
+
+def test_without_a_directory_the_stores_end_names_the_lost_steps(engine: StoreEngine) -> None:
+    a, b, c = running(engine, "abc", checkpointing=Checkpointing(enabled=True), store_host="a")
+    told(a)
+    let(a, b, c, ms=GATHER_MS + 1_000)
+    assert ends(a, b, c) == [75, 75, 75]
+    assert mentions(head(a).reason, "8 steps", "lost", "checkpoint.durable.directory")
+
+
+def test_the_stores_host_is_told_to_end_before_the_first_plan(engine: StoreEngine) -> None:
+    a, b = nodes_of(engine, "ab", min_nodes=3, store_host="a")
+    let(a, b, ms=500)
+    told(a)
+    let(a, b, ms=1_000)
+    assert ends(a, b) == [75, 75]
+
+
+def test_a_request_without_the_stores_fields_is_the_operators() -> None:
+    assert decode(StopRequest, '{"reason":"enough","record":"StopRequest"}').store_host == ""

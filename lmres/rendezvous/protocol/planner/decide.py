@@ -173,8 +173,7 @@ def decide(
         return Wait(reason="the run is over")
     stop = view.stop_request()
     if head is None and stop is not None:
-        reason = f"stopped by the operator before it started: {stop.reason}"
-        return _never_started(reason, ExitCode.TRAINING_FAILED)
+        return _never_started(*preemption.before_start(stop))
     rules = _Rules(
         view=view,
         config=config,
@@ -360,7 +359,7 @@ def _shut_down(rules: _Rules, head: Plan, shutdown: preemption.Shutdown) -> Deci
         return Wait(
             reason=f"{shutdown.reason}; not enough standbys are there to take over", pause=pause, going=shutdown.nodes
         )
-    plan = stop_plan(head, shutdown.reason, ExitCode.TRAINING_FAILED, None, head.streak)
+    plan = stop_plan(head, shutdown.reason, shutdown.exit_code, None, head.streak)
     if kept.directory is None:
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
     waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None

@@ -12,6 +12,9 @@ after a grace period (often 30 s). By then the newest state must be in files, be
 
 Each part ends as soon as it is done, or when its share of the grace period is over. The next part then uses what there
 is: if the workers did not pause, the newest captured step is written.
+
+In a container the store ends with the agent that started it. No standby can help then: if that agent must end, it asks
+the whole run to stop (``store_request``). The same parts follow, and the exit code asks for a new start of the job.
 """
 
 from __future__ import annotations
@@ -20,10 +23,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Resume
-from lmres.rendezvous.protocol.records import Saved
+from lmres.rendezvous.protocol.records import Saved, StopRequest
 from lmres.rendezvous.protocol.view import View
 
 Phase = Literal["gather", "pause", "tell", "over"]
@@ -37,6 +41,8 @@ ASK_SHARE = 0.05
 """The least time for the vaults' reports, if an outage of the store has used up all the time before writing."""
 UNHURRIED_MS = 600_000
 """The time limit if no kill follows soon: after the operator's stop, and after a warning signal."""
+LAST_TO_END_MS = 30_000
+"""How long an agent whose store ends with it waits for the others to leave a run that is over."""
 WARNINGS = frozenset({"SIGUSR1"})
 """Signals that a scheduler sends some time before the final one (``sbatch --signal``)."""
 SAME_SIGNAL_MS = 1_000
@@ -56,6 +62,10 @@ class Notice:
     at_ms: int
     within_ms: int
     is_warning: bool = False
+
+    @property
+    def end_ms(self) -> int:
+        return self.at_ms + self.within_ms
 
     def is_over(self, now_ms: int) -> bool:
         """Return whether the agent must end now, even if its work is not done."""
@@ -99,6 +109,8 @@ class Notices:
         """Return the latest phase that any notice has reached."""
         notices = [view.leaving(n) for n in told_to_leave(view, head)] if head is not None else []
         keys = [(notice.incarnation, notice.within_ms) for notice in notices if notice is not None]
+        if head is not None and (stop := view.stop_request()) is not None and stop.store_host:
+            keys.append((stop.store_host, stop.within_ms))
         self._read_ms = {key: self._read_ms.get(key, now_ms) for key in keys}
         order: tuple[Phase, ...] = ("gather", "pause", "tell", "over")
         return max((self._phase(key, now_ms) for key in keys), key=order.index, default="gather")
@@ -124,8 +136,24 @@ def told_to_leave(view: View, head: Plan) -> tuple[str, ...]:
 def was_told_to_end(view: View) -> bool:
     """Return whether a scheduler stopped the job. Agents of the next job may then start before the last ones have
     ended."""
-    head = view.head()
-    return head is not None and head.action == "stop" and any(view.leaving(n.node_id) for n in head.active)
+    head, stop = view.head(), view.stop_request()
+    if head is None or head.action != "stop":
+        return False
+    return any(view.leaving(n.node_id) for n in head.active) or (stop is not None and bool(stop.store_host))
+
+
+def store_request(node_id: str, why: str, within_ms: int) -> StopRequest:
+    """Return the request of a node that must end, and takes the store with it."""
+    return StopRequest(
+        reason=f"the store ends with its host ({node_id}: {why})", store_host=node_id, within_ms=within_ms
+    )
+
+
+def before_start(stop: StopRequest) -> tuple[str, ExitCode]:
+    """Return the reason and the exit code of a run that is stopped before its first plan."""
+    if stop.store_host:
+        return f"the run has not started: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST
+    return f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,6 +165,7 @@ class Shutdown:
     nodes: tuple[str, ...] = ()
     whole: bool = False
     gathering: bool = False
+    exit_code: ExitCode = ExitCode.TRAINING_FAILED
 
 
 def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Shutdown | None:
@@ -146,6 +175,8 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
     standby.
     """
     stop = view.stop_request()
+    if stop is not None and stop.store_host:
+        return _without_store(view, stop, phase)
     if stop is not None:
         return Shutdown(reason=f"stopped by the operator: {stop.reason}", whole=True)
     nodes = told_to_leave(view, head)
@@ -163,6 +194,17 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
         reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
         return Shutdown(reason=reason, nodes=nodes, whole=True)
     return Shutdown(reason=what, nodes=nodes)
+
+
+def _without_store(view: View, stop: StopRequest, phase: Phase) -> Shutdown:
+    """End the run before its store ends. Unless all nodes were told to end, the job must be started again."""
+    untold = [m.node_id for m in view.live_members() if view.leaving(m.node_id) is None]
+    if not untold:
+        return Shutdown(reason=f"the job was told to end, and {stop.reason}", whole=True)
+    if phase == "gather" and view.leaving(stop.store_host) is not None:
+        return Shutdown(reason=f"{stop.reason}; waiting to see whether the whole job was told to end", gathering=True)
+    reason = f"{stop.reason}, so the job must be started again"
+    return Shutdown(reason=reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
 
 
 # -- the last plan ----------------------------------------------------------------------------------------------------

@@ -1,0 +1,71 @@
+"""Whether a container ends with its agent, and the variables that say so."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from lmres.errors import ConfigError
+from lmres.system.container import (
+    LEAVE_VARIABLE,
+    STORE_VARIABLE,
+    Ancestor,
+    is_main_process,
+    leave_code,
+    store_ends_with_agent,
+)
+
+ASK = f'{sys.executable} -c "import lmres.system.container as c; print(c.store_ends_with_agent({{}}))"'
+
+
+@pytest.mark.parametrize(
+    ("pid", "ancestors", "expected"),
+    [
+        (1, [], True),
+        (7, [Ancestor(pid=1, name="tini")], True),
+        (7, [Ancestor(pid=6, name="bash", has_older=True), Ancestor(pid=1, name="dumb-init")], True),
+        (7, [], False),  # kubectl exec
+        (7, [Ancestor(pid=6, name="bash")], False),  # a shell of kubectl exec
+        (7, [Ancestor(pid=1, name="systemd")], False),
+        (7, [Ancestor(pid=6, name="bash"), Ancestor(pid=5, name="sshd")], False),
+        (7, [Ancestor(pid=1, name="tini", has_older=True)], False),  # an orphan
+        (7, [Ancestor(pid=1, name="bash", has_twin=True)], False),  # several agents
+        (7, [Ancestor(pid=1, name="bash", has_jobs=True)], False),
+    ],
+)
+def test_the_main_process_of_a_container(pid: int, ancestors: list[Ancestor], expected: bool) -> None:
+    assert is_main_process(pid, ancestors) == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "script", "expected"),
+    [
+        (["--as-pid-1"], f"exec {ASK}", "True"),
+        (["--as-pid-1"], f"{ASK} | cat", "True"),
+        ([], f"{ASK}; true", "True"),  # bwrap is the init
+        (["--as-pid-1"], f"{sys.executable} -c 'import time; time.sleep(60)' & sleep 0.5; {ASK}; true", "False"),
+    ],
+    ids=["first", "below a shell", "below an init", "beside another"],
+)
+def test_in_a_process_namespace(first: list[str], script: str, expected: str) -> None:
+    walls = ["bwrap", "--unshare-pid", "--die-with-parent", "--dev-bind", "/", "/", "--proc", "/proc", *first]
+    if shutil.which("bwrap") is None or subprocess.run([*walls, "true"], timeout=60, check=False).returncode:
+        pytest.skip("bwrap is missing, or may not create namespaces here")
+    done = subprocess.run([*walls, "sh", "-c", script], capture_output=True, text=True, timeout=60, check=False)
+    assert done.stdout.strip() == expected, done.stderr
+
+
+def test_the_variables() -> None:
+    assert [store_ends_with_agent({STORE_VARIABLE: value}) for value in "01"] == [False, True]
+    assert (leave_code({}), leave_code({LEAVE_VARIABLE: "143"})) == (1, 143)
+    with pytest.raises(ConfigError, match=STORE_VARIABLE):
+        store_ends_with_agent({STORE_VARIABLE: "perhaps"})
+
+
+@pytest.mark.parametrize("value", ["0", "256", "-1", "TERM", "²", "1000"])
+def test_a_leave_code_that_is_no_failure_is_refused(value: str) -> None:
+    with pytest.raises(ConfigError, match=LEAVE_VARIABLE):
+        leave_code({LEAVE_VARIABLE: value})
