@@ -6,9 +6,9 @@ metadata:
   name: train                          # the endpoint below contains it
 spec:
   failurePolicy:                       # if the Job below fails, all pods start again together ...
-    maxRestarts: 10
+    maxRestarts: 100                   # each eviction of the first pod uses one
     rules:
-      - name: a_person_must_look       # ... but not after exit code 64 or 76
+      - name: a_person_must_look       # ... but not after exit code 1, 64 or 76
         action: FailJobSet
         onJobFailureReasons: [PodFailurePolicy]
   replicatedJobs:
@@ -24,12 +24,12 @@ spec:
           maxFailedIndexes: 0
           podFailurePolicy:
             rules:
+              - action: FailIndex      # 75: the store has ended, so all pods must start again
+                onExitCodes: {containerName: node, operator: In, values: [75]}
               - action: Ignore         # a drained or lost host is no fault of the pod
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: FailJob        # 64: the configuration is wrong. 76: the program fails again and again
-                onExitCodes: {containerName: node, operator: In, values: [64, 76]}
-              - action: FailIndex      # 75: the store is lost, so all pods must start again
-                onExitCodes: {containerName: node, operator: In, values: [75]}
+              - action: FailJob        # 1: stopped, or failed for good. 64: wrong configuration. 76: no progress
+                onExitCodes: {containerName: node, operator: In, values: [1, 64, 76]}
           template:
             metadata:
               labels: {app: train}
@@ -38,6 +38,9 @@ spec:
               terminationGracePeriodSeconds: 60
               automountServiceAccountToken: false   # no agent talks to Kubernetes
               enableServiceLinks: false
+              tolerations:             # evict the pod of a lost host after 30 s, not after 300 s
+                - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+                - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
               affinity:
                 podAntiAffinity:       # copies of the state must be on different hosts
                   requiredDuringSchedulingIgnoredDuringExecution:
@@ -51,11 +54,11 @@ spec:
                 seccompProfile: {type: RuntimeDefault}
               containers:
                 - name: node
-                  image: registry.example.com/train:1   # with torch, lmres and your program
+                  image: registry.example.com/train:1   # built from the Dockerfile
                   # torchrun must be the first process. A shell would not pass SIGTERM on, and no state would be saved.
                   command: [torchrun]
                   args:
-                    - --nnodes=4:5
+                    - --nnodes=4:8             # more than the pods: an agent may outlive the removal of its pod
                     - --nproc-per-node=8
                     - --max-restarts=10
                     - --rdzv-backend=lm_resiliency
@@ -68,6 +71,7 @@ spec:
                       valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
                     - {name: USER, value: train}   # torch asks for it, and the image may not know user 1000
                     - {name: HOME, value: /tmp}
+                    - {name: LMRES_LEAVE_CODE, value: "143"}   # not 1 if another pod can continue the run
                   resources:
                     limits: {nvidia.com/gpu: 8, memory: 800Gi}   # the kept states and /dev/shm count, too
                   # No probes: the agents find hangs themselves. A restart by a probe would lose the states in memory.

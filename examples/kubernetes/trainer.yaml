@@ -1,6 +1,6 @@
 # Kubeflow Trainer (version 2): a runtime that any TrainJob can use, and one TrainJob. The pods are those of
 # jobset.yaml, where comments explain them. Trainer sets PET_MASTER_ADDR to the stable name of the first pod,
-# PET_NNODES to numNodes, and PET_NPROC_PER_NODE, so that torchrun starts a worker for each GPU.
+# and PET_NPROC_PER_NODE, so that torchrun starts a worker for each GPU.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
@@ -20,7 +20,7 @@ spec:
   template:
     spec:
       failurePolicy:
-        maxRestarts: 10
+        maxRestarts: 100
         rules:
           - name: a_person_must_look
             action: FailJobSet
@@ -38,12 +38,12 @@ spec:
               maxFailedIndexes: 0
               podFailurePolicy:
                 rules:
+                  - action: FailIndex
+                    onExitCodes: {containerName: node, operator: In, values: [75]}
                   - action: Ignore
                     onPodConditions: [{type: DisruptionTarget, status: "True"}]
                   - action: FailJob
-                    onExitCodes: {containerName: node, operator: In, values: [64, 76]}
-                  - action: FailIndex
-                    onExitCodes: {containerName: node, operator: In, values: [75]}
+                    onExitCodes: {containerName: node, operator: In, values: [1, 64, 76]}
               template:
                 metadata:
                   labels: {app: train}
@@ -52,6 +52,9 @@ spec:
                   terminationGracePeriodSeconds: 60
                   automountServiceAccountToken: false
                   enableServiceLinks: false
+                  tolerations:
+                    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+                    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
                   affinity:
                     podAntiAffinity:
                       requiredDuringSchedulingIgnoredDuringExecution:
@@ -65,10 +68,10 @@ spec:
                     seccompProfile: {type: RuntimeDefault}
                   containers:
                     - name: node
-                      image: registry.example.com/train:1
+                      image: registry.example.com/train:1   # built from the Dockerfile
                       command: [torchrun]
                       args:
-                        - --nnodes=4:$(PET_NNODES)
+                        - --nnodes=4:8
                         - --max-restarts=10
                         - --rdzv-backend=lm_resiliency
                         - --rdzv-endpoint=$(PET_MASTER_ADDR):29400
@@ -80,6 +83,7 @@ spec:
                           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
                         - {name: USER, value: train}
                         - {name: HOME, value: /tmp}
+                        - {name: LMRES_LEAVE_CODE, value: "143"}
                       resources:
                         limits: {nvidia.com/gpu: 8, memory: 800Gi}
                       securityContext:

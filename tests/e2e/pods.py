@@ -110,11 +110,11 @@ class Pods:
         """Return what the pods have printed since the last start."""
         return "\n".join(p.read_text(errors="replace") for p in sorted(self.folder.glob("*.log")))
 
-    def delete(self) -> list[int]:
-        """Delete all pods as the kubelet does: SIGTERM to the first process, after the grace period SIGKILL. Return the
-        exit codes."""
-        for pod in self._running.values():
-            first = pod_process(pod.pid)
+    def delete(self, *indexes: int) -> list[int]:
+        """Delete these pods as the kubelet does: SIGTERM to the first process. Wait for the end of all pods, at most
+        for the grace period, and return their exit codes."""
+        for index in indexes:
+            first = pod_process(self._running[index].pid)
             if first is not None:
                 first.terminate()
         codes = []

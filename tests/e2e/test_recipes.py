@@ -65,7 +65,7 @@ def submit(cluster: Slurm, folder: Path, *options: str, standbys: int = 0) -> st
 
 
 def test_pods_save_the_state_within_their_grace_period(tmp_path: Path) -> None:
-    """As when a JobSet is suspended and resumed."""
+    """The pod with the store is evicted. Then the JobSet is suspended and resumed."""
     (jobset,) = yaml.safe_load_all((EXAMPLES / "kubernetes" / "jobset.yaml").read_text())
     (job,) = jobset["spec"]["replicatedJobs"]
     (container,) = job["template"]["spec"]["template"]["spec"]["containers"]
@@ -79,10 +79,10 @@ def test_pods_save_the_state_within_their_grace_period(tmp_path: Path) -> None:
     files["checkpoints"].mkdir()
     with hosts("h1", "h2") as net, Pods("train", job, net, image, files, tmp_path / "pods") as pods:
         last = 0
-        for _ in range(2):
+        for deleted, code in (((0,), 75), ((0, 1), 143), ((0, 1), 143)):
             pods.start()
             wait_until("three steps", lambda: steps(pods.log())[2:], START_S)
-            assert pods.delete() == [1, 1], pods.log()
+            assert pods.delete(*deleted) == [code, code], pods.log()
             made = steps(pods.log())
             assert made[0] == last + 1, "no step is lost, and none is made again"
             last = made[-1]

@@ -6,13 +6,14 @@ import json
 import shutil
 import subprocess
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jsonschema
 import pytest
 import yaml
 
 from lmres.policy.load import load_policy
+from lmres.system.container import leave_code
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCHEMAS = json.loads(Path(__file__).with_name("kubernetes_schemas.json").read_text())
@@ -51,6 +52,95 @@ def test_the_state_is_saved_before_the_pod_is_killed() -> None:
     assert policy.recovery.leave_within_s < pod["terminationGracePeriodSeconds"]
     mounts = [mount["mountPath"] for mount in pod["containers"][0]["volumeMounts"]]
     assert policy.checkpoint.durable.directory in mounts
+
+
+class PodEnd(NamedTuple):
+    """``is_disrupted``: the pod was evicted, or its host was lost. ``job``: the reason for which the Job then ends, or
+    ``replaced``. ``jobset``: what JobSet does then."""
+
+    code: int
+    is_disrupted: bool
+    job: str
+    jobset: str = ""
+
+
+ENDS = (
+    PodEnd(0, False, "SuccessPolicy"),
+    PodEnd(1, False, "PodFailurePolicy", "FailJobSet"),  # lmres stop
+    PodEnd(64, False, "PodFailurePolicy", "FailJobSet"),
+    PodEnd(76, False, "PodFailurePolicy", "FailJobSet"),
+    PodEnd(75, False, "MaxFailedIndexesExceeded", "RestartJobSet"),
+    PodEnd(75, True, "MaxFailedIndexesExceeded", "RestartJobSet"),  # the store's pod is evicted
+    PodEnd(69, False, "replaced"),
+    PodEnd(137, False, "replaced"),  # out of memory
+    PodEnd(137, True, "replaced"),
+    PodEnd(143, False, "replaced"),  # kubectl delete pod
+    PodEnd(143, True, "replaced"),
+    PodEnd(1, True, "replaced"),
+)
+"""``tests/e2e/test_job_controller.py`` checks the same table with the real Job controller."""
+
+
+def jobset_of(name: str) -> dict[str, Any]:
+    found = manifests(name)
+    return dict((found["JobSet"] if "JobSet" in found else found["TrainingRuntime"]["spec"]["template"])["spec"])
+
+
+def job_reaction(job: dict[str, Any], end: PodEnd) -> str:
+    """The first rule that matches counts."""
+    if end.code == 0:
+        return "SuccessPolicy" if job["successPolicy"]["rules"] == [{"succeededCount": 1}] else "waits"
+    for rule in job["podFailurePolicy"]["rules"]:
+        if codes := rule.get("onExitCodes"):
+            matches = (end.code in codes["values"]) == (codes["operator"] == "In")
+        else:
+            matches = end.is_disrupted and {"type": "DisruptionTarget", "status": "True"} in rule["onPodConditions"]
+        if matches and rule["action"] == "FailIndex":
+            return "MaxFailedIndexesExceeded" if job["maxFailedIndexes"] == 0 else "one pod less"
+        if matches:
+            return "PodFailurePolicy" if rule["action"] == "FailJob" else "replaced"
+    return "replaced"
+
+
+@pytest.mark.parametrize("end", ENDS, ids=lambda end: f"{end.code}{'-disrupted' * end.is_disrupted}")
+@pytest.mark.parametrize("name", ["jobset.yaml", "trainer.yaml"])
+def test_what_follows_the_end_of_a_pod(name: str, end: PodEnd) -> None:
+    jobset = jobset_of(name)
+    assert job_reaction(pod_and_job(jobset)[1], end) == end.job
+    if end.jobset:
+        rules = jobset["failurePolicy"]["rules"]
+        actions = (rule["action"] for rule in rules if end.job in rule.get("onJobFailureReasons", [end.job]))
+        assert next(actions, "RestartJobSet") == end.jobset
+
+
+def test_a_deleted_pod_does_not_end_the_run() -> None:
+    pod, job = pod_and_job(jobset_of("jobset.yaml"))
+    code = leave_code({each["name"]: each.get("value", "") for each in pod["containers"][0]["env"]})
+    assert job_reaction(job, PodEnd(code, False, "")) == "replaced"
+
+
+def test_the_pods_of_lost_hosts_are_found() -> None:
+    template = jobset_of("jobset.yaml")["replicatedJobs"][0]["template"]["spec"]["template"]
+    remover = manifests("lost-pods.yaml")["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]
+    (container,) = remover["spec"]["containers"]
+    key, value = next(each["value"] for each in container["env"] if each["name"] == "SELECTOR").split("=")
+    assert template["metadata"]["labels"][key] == value
+    compile(container["command"][-1], "lost-pods.yaml", "exec")
+
+
+@pytest.mark.parametrize("name", ["jobset.yaml", "trainer.yaml"])
+def test_there_is_room_for_an_agent_whose_pod_was_removed(name: str) -> None:
+    pod, _ = pod_and_job(jobset_of(name))
+    least, most = map(int, pod["containers"][0]["args"][0].removeprefix("--nnodes=").split(":"))
+    assert least < pod_and_job(jobset_of("jobset.yaml"))[1]["parallelism"] < most
+
+
+def test_the_image_fits_the_pods() -> None:
+    lines = (EXAMPLES / "kubernetes" / "Dockerfile").read_text().splitlines()
+    said = dict(line.split(" ", 1) for line in lines if line.startswith(("USER ", "ENTRYPOINT ")))
+    pod, _ = pod_and_job(jobset_of("jobset.yaml"))
+    assert said["USER"] == "{runAsUser}:{runAsGroup}".format(**pod["securityContext"])
+    assert json.loads(said["ENTRYPOINT"]) == pod["containers"][0]["command"]
 
 
 @pytest.mark.parametrize("script", ["slurm/train.sbatch", "ssh/train.sh"])
