@@ -67,32 +67,6 @@ def test_a_bootstrap_that_fails_leaves_the_program_alone(tmp_path: Path) -> None
         assert "runs without protection" in run.logs()
 
 
-def test_an_unknown_version_of_a_framework_takes_the_next_rung(tmp_path: Path) -> None:
-    program = ("unknown_version.py", "--adam", "--own", "FOLDER/own.pt")
-    with running(tmp_path, *program, policy=POLICY, env={"HOLD_AT": "15"}) as run:
-        run.cluster.form("a", "b")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
-        run.assert_bitwise()
-        told = run.cluster.all_events("resume_degraded")
-        assert {(e["to"], e["step"], e["generation"]) for e in told} == {("own_checkpoint", 10, 2)}
-        assert all("not with 99.0; set workers.resume: fast_forward" in e["reason"] for e in told), told
-        assert run.cluster.all_events("protection_off", generation=1, reason=told[0]["reason"])
-
-
-def test_an_unknown_version_can_be_tried_anyway(tmp_path: Path) -> None:
-    policy = "workers: {resume: fast_forward}\n"
-    with running(tmp_path, "unknown_version.py", policy=policy, env={"HOLD_AT": "12"}) as run:
-        run.reference = ("faulty.py",)
-        run.cluster.form("a", "b")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
-        run.assert_bitwise()
-        assert len(run.cluster.all_events("checkpoint_restored", generation=2)) == 2
-        assert run.cluster.all_events("resume_degraded") == run.cluster.all_events("protection_off") == []
-        assert any("not with 99.0" in event["reason"] for event in run.cluster.all_events("protection_armed"))
-
-
 def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
     env = {"PLANT": "restore:raises", "HOLD_AT": "15"}
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"

@@ -43,7 +43,8 @@ def test_the_command_reports_the_level_and_the_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("program", "policy"), [("stumbles.py", "checkpoint: {enabled: false}\n"), ("unknown_version.py", "")]
+    ("program", "policy"),
+    [("stumbles.py", "checkpoint: {enabled: false}\n"), ("stumbles.py", "adapter: nowhere:Adapter\n")],
 )
 def test_nothing_restarts_if_the_state_is_not_protected(tmp_path: Path, program: str, policy: str) -> None:
     with running(tmp_path, program, "--steps", "9000", nnodes="2:2", policy=policy) as run:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework
 
 
@@ -22,33 +23,38 @@ class Accelerate(Framework):
     name = "accelerate"
     packages: ClassVar = {"accelerate": "accelerate"}
     versions = ("1.0", "1.16")
+    cost = "exactness"
 
     def is_used(self, roots: Iterable[Any]) -> bool:
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
         return bool(getattr(state, "_shared_state", None))
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        self.after_import(engine, "accelerate.accelerator", lambda module: _count_saves(engine, module.Accelerator))
+        self.after_import(
+            engine, "accelerate.accelerator", lambda module: _count_saves(engine, self.fit, module.Accelerator)
+        )
 
 
-def _count_saves(engine: Engine, kind: Any) -> None:
-    original = kind.save_state
+def _count_saves(engine: Engine, fit: Fit, kind: Any) -> None:
+    original = taking(kind.save_state, "output_dir")
 
     @functools.wraps(original)
     def save_state(self: Any, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         if not engine.outside():
             return original(self, output_dir, *args, **kwargs)
-        project = self.project_configuration
-        if project.automatic_checkpoint_naming:
-            output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration}")
-        if engine.is_returning:
-            project.iteration += 1
-            return Path(output_dir)
-        with engine.ours:
+        with fit.tried():
+            project, folder = self.project_configuration, output_dir
+            if project.automatic_checkpoint_naming:
+                folder = Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration}")
+            if engine.is_returning:
+                project.iteration += 1
+                return Path(folder)
             if project.automatic_checkpoint_naming and engine.resume_step:
-                if engine.is_lost(output_dir):
-                    shutil.rmtree(output_dir, ignore_errors=True)  # other ranks may do the same
-                self.wait_for_everyone()
+                with engine.ours:
+                    if engine.is_lost(folder):
+                        shutil.rmtree(folder, ignore_errors=True)  # other ranks may do the same
+                    self.wait_for_everyone()
+        with engine.ours:
             return original(self, output_dir, *args, **kwargs)
 
     kind.save_state = save_state

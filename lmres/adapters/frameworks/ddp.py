@@ -20,7 +20,7 @@ from lmres.adapters.spi.framework import Framework
 class Ddp(Framework):
     name = "ddp"
     packages: ClassVar = {"torch": "torch"}
-    versions = ("2.10", "2.13")
+    versions = ("2.10", "2.16")
 
     def manages(self, module: Any) -> bool:
         return isinstance(module, DistributedDataParallel)
@@ -35,11 +35,11 @@ class Ddp(Framework):
         original = DistributedDataParallel.register_comm_hook
 
         @functools.wraps(original)
-        def register_comm_hook(self: Any, state: Any, hook: Any) -> Any:
+        def register_comm_hook(self: Any, state: Any, hook: Any, *args: Any, **kwargs: Any) -> Any:
             if state is not None and not isinstance(state, ProcessGroup):
                 kind = type(state).__name__
                 engine.refuse(f"a communication hook of DDP keeps a state ({kind}), which is not captured")
-            return original(self, state, hook)
+            return original(self, state, hook, *args, **kwargs)
 
         DistributedDataParallel.register_comm_hook = register_comm_hook
 

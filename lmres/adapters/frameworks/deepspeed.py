@@ -17,13 +17,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from types import ModuleType
 from typing import Any, ClassVar
 
 import torch
 
 from lmres.adapters.resume.patches.wrap import shield, stand_in
 from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework
 
 _MODULE = "deepspeed.runtime.engine"
@@ -36,21 +36,18 @@ class DeepSpeed(Framework):
     name = "deepspeed"
     packages: ClassVar = {"deepspeed": "deepspeed"}
     versions = ("0.18", "0.20")
+    cost = "exactness"
 
     def manages(self, module: Any) -> bool:
         return hasattr(type(module), "zero_optimization_stage")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        def watch(module: ModuleType) -> None:
-            kind = module.DeepSpeedEngine
-            _show_parameters(engine, kind)
-            shield(engine, kind, "_configure_optimizer", must_exist=True)  # some of its optimizers begin with a step
-            stand_in(engine, kind, "backward", lambda self, loss, *args, **settings: loss, must_exist=True)
-            _count_steps(engine, kind)
-            _keep_norm(engine, kind)
+        def patch(change: Callable[[Engine, Fit, Any], None]) -> None:
+            self.after_import(engine, _MODULE, lambda module: change(engine, self.fit, module.DeepSpeedEngine))
 
-        powers = _Powers(engine.optimizers)
-        self.after_import(engine, _MODULE, watch)
+        for change in (_show_parameters, _hide_first_step, _skip_backward, _count_steps, _keep_norm):
+            patch(change)
+        powers = _Powers(engine.optimizers, self.fit)
         self.after_import(
             engine,
             _ADAM,
@@ -65,33 +62,53 @@ class DeepSpeed(Framework):
     def release(self, module: Any) -> None:
         """Empty the complete parameters; the next forward gathers them again. Forget the order of the last forwards,
         by which it would gather ahead: other ranks have not made them."""
-        if hasattr(module.optimizer, "_partition_all_parameters"):
-            coordinator = module.optimizer.parameter_offload.get_param_coordinator()
-            if not coordinator.is_invalid_trace():
-                coordinator._invalidate_trace()
-            module.optimizer._partition_all_parameters()
+        with self.fit.tried():
+            if hasattr(module.optimizer, "_partition_all_parameters"):
+                coordinator = module.optimizer.parameter_offload.get_param_coordinator()
+                if not coordinator.is_invalid_trace():
+                    coordinator._invalidate_trace()
+                module.optimizer._partition_all_parameters()
 
     def steps_made(self, module: Any) -> int | None:
-        return int(module.global_steps)
+        with self.fit.tried():
+            return int(module.global_steps)
+        return None
 
     def inner(self, root: Any) -> Any:
         return root.module
 
 
-def _show_parameters(engine: Engine, kind: Any) -> None:
+def _show_parameters(engine: Engine, fit: Fit, kind: Any) -> None:
+    call = kind.__call__ if "__call__" in vars(kind) else None
+
     def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:
-        optimizer = self.optimizer
-        if engine.outside() and engine.checkpointer is not None and (problem := _problem_of(self)):
-            engine.refuse(problem)
-        if not engine.outside() or not hasattr(optimizer, "_set_fp32_optimizer_param_groups"):
-            return torch.nn.Module.__call__(self, *args, **kwargs)
-        optimizer._set_fp32_optimizer_param_groups()
+        hide = None
+        if engine.outside():
+            with fit.tried():
+                if engine.checkpointer is not None and (problem := _problem_of(self)):
+                    engine.refuse(problem)
+            with fit.tried():
+                if hasattr(self.optimizer, "_set_fp32_optimizer_param_groups"):
+                    hide = self.optimizer._clear_fp32_optimizer_param_groups
+                    self.optimizer._set_fp32_optimizer_param_groups()
         try:
-            return torch.nn.Module.__call__(self, *args, **kwargs)
+            return (call or torch.nn.Module.__call__)(self, *args, **kwargs)
         finally:
-            optimizer._clear_fp32_optimizer_param_groups()
+            if hide is not None:
+                with fit.tried():
+                    hide()
 
     kind.__call__ = __call__
+
+
+def _hide_first_step(engine: Engine, fit: Fit, kind: Any) -> None:
+    """Some of DeepSpeed's optimizers begin with a step."""
+    shield(engine, kind, "_configure_optimizer", must_exist=True)
+
+
+def _skip_backward(engine: Engine, fit: Fit, kind: Any) -> None:
+    taking(kind.backward, "loss")
+    stand_in(engine, kind, "backward", lambda self, loss, *args, **settings: loss, must_exist=True)
 
 
 def _problem_of(engine: Any) -> str:
@@ -108,33 +125,44 @@ def _problem_of(engine: Any) -> str:
     return f"DeepSpeed's {name} changes the state while the program computes, so it cannot be captured" if name else ""
 
 
-def _count_steps(engine: Engine, kind: Any) -> None:
-    step = kind.step
+def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
+    step = taking(kind.step, "lr_kwargs")
+
+    def outcome(self: Any) -> Any:
+        with fit.tried():
+            return _outcome(self)
+        return None
 
     @functools.wraps(step)
-    def counted(self: Any, lr_kwargs: Any = None) -> Any:
-        if not engine.outside():
-            return step(self, lr_kwargs)
-        is_last = self.is_gradient_accumulation_boundary() or not _counts_micro_steps(self)
+    def counted(self: Any, lr_kwargs: Any = None, *args: Any, **kwargs: Any) -> Any:
+        is_last = optimizer = result = None
+        if engine.outside():
+            with fit.tried():
+                optimizer = _innermost(self.optimizer)
+                is_last = self.is_gradient_accumulation_boundary() or not _counts_micro_steps(self)
+        if is_last is None:
+            return step(self, lr_kwargs, *args, **kwargs)
         if engine.skipping:
-            self.micro_steps += 1
-            if is_last:
-                _pass_over(self, lr_kwargs, *engine.read(_outcome, (self,), _NO_LINE))
+            logged = engine.read(outcome, (self,), _NO_LINE) if is_last else None
+            with fit.tried():
+                self.micro_steps += 1
+                if logged is not None:
+                    _pass_over(self, lr_kwargs, *logged)
         else:
             if is_last:
                 engine.before_step()
             with engine.ours:
-                step(self, lr_kwargs)
-            if is_last and engine.logging:
-                _, engine.learned[_NORM], _ = engine.read(_outcome, (self,), _NO_LINE)
+                result = step(self, lr_kwargs, *args, **kwargs)
+            if is_last and engine.logging and (logged := engine.read(outcome, (self,), _NO_LINE)) is not None:
+                _, engine.learned[_NORM], _ = logged
         if is_last:
-            engine.attempted(_innermost(self.optimizer))
-        return None
+            engine.attempted(optimizer)
+        return result
 
     kind.step = counted
 
 
-def _keep_norm(engine: Engine, kind: Any) -> None:
+def _keep_norm(engine: Engine, fit: Fit, kind: Any) -> None:
     """Provide a norm of the gradients after a checkpoint was loaded, where DeepSpeed has none. If the program returns
     to the step of this checkpoint, the captured norm needs a place."""
     load = kind.load_checkpoint
@@ -142,8 +170,9 @@ def _keep_norm(engine: Engine, kind: Any) -> None:
     @functools.wraps(load)
     def load_checkpoint(self: Any, *args: Any, **kwargs: Any) -> Any:
         result = load(self, *args, **kwargs)
-        if engine.resume_step and engine.phase != "live" and self.global_steps:
-            _set_norm(self, engine.learned.get(_NORM))
+        with fit.tried():
+            if engine.resume_step and engine.phase != "live" and self.global_steps:
+                _set_norm(self, engine.learned.get(_NORM))
         return result
 
     kind.load_checkpoint = load_checkpoint
@@ -198,8 +227,8 @@ class _Powers:
     """The powers of Adam's betas, which DeepSpeed's optimizer for the CPU keeps in C++. It multiplies them up, step by
     step, so their last bits depend on the step where it began. The same steps are repeated to restore them."""
 
-    def __init__(self, optimizers: Iterable[Any]) -> None:
-        self._optimizers = optimizers
+    def __init__(self, optimizers: Iterable[Any], fit: Fit) -> None:
+        self._optimizers, self._fit = optimizers, fit
         self._steps: dict[int, tuple[int, int]] = {}
         """For each optimizer the first and the last of the steps that it has made in a row."""
 
@@ -214,7 +243,8 @@ class _Powers:
         @functools.wraps(step)
         def counted(adam: Any, *args: Any, **kwargs: Any) -> Any:
             result = step(adam, *args, **kwargs)
-            self._stepped(adam)
+            with self._fit.tried():
+                self._stepped(adam)
             return result
 
         kind.__init__, kind.step = __init__, counted
@@ -231,9 +261,10 @@ class _Powers:
         self._steps = {number: (first, last) for number, first, last in state["steps"]}
         for adam in self._optimizers:
             if hasattr(adam, "ds_opt_adam"):
-                first, last = self._steps.get(adam.opt_id, (1, 0))
-                for step in (last + 2, *range(first, last + 1)):  # after a jump it begins anew
-                    self._repeat(adam, step)
+                with self._fit.tried():
+                    first, last = self._steps.get(adam.opt_id, (1, 0))
+                    for step in (last + 2, *range(first, last + 1)):  # after a jump it begins anew
+                        self._repeat(adam, step)
 
     def _repeat(self, adam: Any, step: int) -> None:
         """Make a step that changes only the powers."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import itertools
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any, ClassVar
 
@@ -24,7 +24,8 @@ from lmres.adapters.frameworks.lightning_table import keep_table
 from lmres.adapters.resume.variables.frames import leave_out
 from lmres.adapters.runtime.any_source import any_source
 from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.fit import Fit, taking
+from lmres.adapters.spi.framework import Framework, release
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
 _NO_LINE = 0
@@ -34,6 +35,8 @@ class Lightning(Framework):
     name = "lightning"
     packages: ClassVar = {"lightning": "lightning", "pytorch_lightning": "pytorch-lightning"}
     versions = ("2.1", "2.6")
+    cost = "exactness"
+    jumps_since = (2, 6)  # older loops count in other ways
 
     def manages(self, module: Any) -> bool:
         """Return whether this is Fabric's wrapper around DDP."""
@@ -51,35 +54,35 @@ class Lightning(Framework):
                 if kind.__module__ == module.__name__ and "_get_next_version" in vars(kind):
                     _keep_version(engine, kind, numbers)
             if hasattr(module, "_ExperimentWriter"):
-                keep_table(engine, module._ExperimentWriter)
+                keep_table(engine, self.fit, module._ExperimentWriter)
 
         def jump(module: ModuleType) -> None:
             from lmres.adapters.frameworks.lightning_jump import let_jump  # only with this framework
 
-            if module.pl.__version__.startswith(f"{self.versions[1]}."):  # older loops count in other ways
-                let_jump(engine, module)
+            if all(release(version) >= self.jumps_since for _, version in self.installed()):
+                let_jump(engine, self.fit, module)
 
         for trainer, fabric in _PACKAGES:
             self.after_import(engine, trainer, leave_out)
             self.after_import(engine, fabric, leave_out)
             if engine.begins_late:
-                self.after_import(engine, f"{trainer}.loops.fit_loop", jump)
+                self.after_import(engine, f"{trainer}.loops.fit_loop", jump, cost="jump")
             strategy = f"{trainer}.strategies.strategy"
             self.after_import(engine, strategy, lambda module: _redirect(engine, forwards, module._ForwardRedirection))
             loop = f"{trainer}.loops.training_epoch_loop"
             self.after_import(engine, loop, lambda module: _any_rank_tells(module._TrainingEpochLoop))
             checkpoints = f"{trainer}.callbacks.model_checkpoint"
-            self.after_import(engine, checkpoints, lambda module: _log_names(engine, module.ModelCheckpoint))
+            self.after_import(engine, checkpoints, lambda module: _log_names(engine, self.fit, module.ModelCheckpoint))
             for name in (
                 f"{fabric}.loggers.csv_logs",
                 f"{fabric}.loggers.tensorboard",
                 f"{trainer}.loggers.tensorboard",
             ):
-                self.after_import(engine, name, loggers)
+                self.after_import(engine, name, loggers, cost="logs")
 
 
 def _redirect(engine: Engine, forwards: Forwards, kind: Any) -> None:
-    original = kind.__call__
+    original = taking(kind.__call__, "wrapper_module", "original_module", "method_name")
     main = threading.get_ident()
 
     @functools.wraps(original)
@@ -113,34 +116,37 @@ def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
     original = kind._get_next_version
 
     @functools.wraps(original)
-    def _get_next_version(self: Any) -> Any:
+    def _get_next_version(self: Any, *args: Any, **kwargs: Any) -> Any:
         name = f"version of Lightning's log {next(numbers)}"
         if name not in engine.learned:
-            engine.learned[name] = original(self)
+            engine.learned[name] = original(self, *args, **kwargs)
         return engine.learned[name]
 
     kind._get_next_version = _get_next_version
 
 
-def _log_names(engine: Engine, kind: Any) -> None:
+def _log_names(engine: Engine, fit: Fit, kind: Any) -> None:
     """Log whether the file of a checkpoint existed. During fast-forward, files of later steps exist too. A file from a
     step that is repeated does not count, so that it is written again."""
-    original = kind.file_exists
+    original = taking(kind.file_exists, "filepath")
 
-    def look(self: Any, filepath: Any, trainer: Any) -> Any:
-        files = self._fs
+    def look(self: Any, filepath: Any, ask: Callable[[], Any]) -> Any:
+        files = None
         if engine.is_lost(filepath):
-            self._fs = _NoFiles  # rank 0 decides for all
+            with fit.tried():
+                files, self._fs = self._fs, _NoFiles  # rank 0 decides for all
         try:
-            return original(self, filepath, trainer)
+            return ask()
         finally:
-            self._fs = files
+            if files is not None:
+                self._fs = files
 
     @functools.wraps(original)
-    def file_exists(self: Any, filepath: Any, trainer: Any) -> bool:
+    def file_exists(self: Any, filepath: Any, *args: Any, **kwargs: Any) -> bool:
+        ask = functools.partial(original, self, filepath, *args, **kwargs)
         if not engine.outside() or not engine.logging:
-            return bool(original(self, filepath, trainer))
-        return bool(engine.read(look, (self, filepath, trainer), _NO_LINE))
+            return bool(ask())
+        return bool(engine.read(look, (self, filepath, ask), _NO_LINE))
 
     kind.file_exists = file_exists
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from lmres.adapters.resume.jump import LoopJump, foreign_class, is_first_loop, loader_problem
 from lmres.adapters.spi.engine import Loop
+from lmres.adapters.spi.fit import Fit, taking
 
 _REMEMBERING = ("ModelCheckpoint", "EarlyStopping", "LearningRateMonitor")
 """Callbacks whose attributes are part of the position."""
@@ -41,6 +42,7 @@ class LightningJump(LoopJump):
             return "the schedule is not one of PyTorch"
         loaders, others = self._fit._combined_loader.flattened, self._loop.val_loop._combined_loader
         is_fetched = type(self._fit._data_fetcher).__name__ == "_PrefetchDataFetcher"
+        is_fetched = is_fetched and hasattr(self._fit._data_fetcher, "fetched")
         if len(loaders) > 1 or trainer.reload_dataloaders_every_n_epochs or not is_fetched:
             return "the program has several data loaders for training, or fetches its batches itself"
         return next(
@@ -113,31 +115,34 @@ def _remembers(callback: Any) -> bool:
     return kind is foreign_class(callback) and kind.__name__ in _REMEMBERING and "lightning" in kind.__module__
 
 
-def let_jump(engine: Loop, module: Any) -> None:
+def let_jump(engine: Loop, fit: Fit, module: Any) -> None:
     """Patch the loops. ``module`` is that of the loop over the epochs."""
     outer, inner, set_epoch = module._FitLoop, module._TrainingEpochLoop, module._set_sampler_epoch
-    fit, begin, step = outer.run, inner.on_run_start, inner.advance
+    train, begin, step = outer.run, inner.on_run_start, taking(inner.advance, "data_fetcher")
     jumps: dict[int, LightningJump] = {}
 
-    @functools.wraps(fit)
-    def run(self: Any) -> None:
-        if is_first_loop(engine) and self.trainer.ckpt_path is None:
-            jumps[id(self.epoch_loop)] = LightningJump(engine, self.trainer, set_epoch)
+    @functools.wraps(train)
+    def run(self: Any, *args: Any, **kwargs: Any) -> Any:
+        key = 0
+        with fit.tried("jump"):
+            if is_first_loop(engine) and self.trainer.ckpt_path is None:
+                key = id(self.epoch_loop)
+                jumps[key] = LightningJump(engine, self.trainer, set_epoch)
         try:
-            fit(self)
+            return train(self, *args, **kwargs)
         finally:
-            jumps.pop(id(self.epoch_loop), None)
+            jumps.pop(key, None)
 
     @functools.wraps(begin)
-    def on_run_start(self: Any, data_fetcher: Any) -> None:
+    def on_run_start(self: Any, *args: Any, **kwargs: Any) -> Any:
         if id(self) in jumps:
             jumps[id(self)].iterators = engine.iterators
-        begin(self, data_fetcher)
+        return begin(self, *args, **kwargs)
 
     @functools.wraps(step)
-    def advance(self: Any, data_fetcher: Any) -> None:
+    def advance(self: Any, data_fetcher: Any, *args: Any, **kwargs: Any) -> Any:
         if id(self) in jumps:
             jumps[id(self)].before_batch(data_fetcher)
-        step(self, data_fetcher)
+        return step(self, data_fetcher, *args, **kwargs)
 
     outer.run, inner.on_run_start, inner.advance = run, on_run_start, advance

@@ -16,9 +16,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from lmres.adapters.spi.engine import Memory
+from lmres.adapters.spi.fit import Fit
 
 
-def keep_table(engine: Memory, kind: Any) -> None:
+def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     """Patch ``kind``, the class that writes the table."""
     create, save, check = kind.__init__, kind.save, getattr(kind, "_check_log_dir_exists", None)
     continuing = weakref.WeakSet[Any]()  # writers of an earlier process's table, until their first write
@@ -31,25 +32,32 @@ def keep_table(engine: Memory, kind: Any) -> None:
         if is_there():
             continuing.add(self)
         else:
-            engine.learned[_count_name(self)] = 0
+            with fit.tried("logs"):
+                engine.learned[_count_name(self)] = 0
 
-    def patched_save(self: Any) -> None:
-        if is_there():
-            self._record_new_keys()
-            self.metrics = []
-            continuing.add(self)
-            return
-        name, count = _count_name(self), len(self.metrics)
-        if count and self in continuing:
-            continuing.remove(self)
-            with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
-                _continue_table(engine, self)
-        save(self)
-        engine.learned[name] = engine.learned.get(name, 0) + count
+    def patched_save(self: Any, *args: Any, **kwargs: Any) -> Any:
+        name, count = "", 0
+        with fit.tried("logs"):
+            if is_there():
+                self._record_new_keys()
+                self.metrics = []
+                continuing.add(self)
+                return None
+            name, count = _count_name(self), len(self.metrics)
+            if count and self in continuing:
+                continuing.remove(self)
+                with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
+                    _continue_table(engine, self)
+        result = save(self, *args, **kwargs)
+        if name:
+            engine.learned[name] = engine.learned.get(name, 0) + count
+        return result
 
     kind.__init__, kind.save = functools.wraps(create)(patched_create), functools.wraps(save)(patched_save)
     if check is not None:
-        kind._check_log_dir_exists = functools.wraps(check)(lambda self: None if is_there() else check(self))
+        kind._check_log_dir_exists = functools.wraps(check)(
+            lambda *args, **kwargs: None if is_there() else check(*args, **kwargs)
+        )
 
 
 def _count_name(writer: Any) -> str:

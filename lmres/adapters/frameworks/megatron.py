@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar
@@ -25,13 +26,17 @@ import torch
 from lmres.adapters.resume.patches.wrap import stand_in
 from lmres.adapters.resume.variables.frames import leave_out
 from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.fit import Fit
 from lmres.adapters.spi.framework import Framework
+
+_EXPERTS = "megatron.core.transformer.moe"
 
 
 class Megatron(Framework):
     name = "megatron"
     packages: ClassVar = {"megatron.core": "megatron-core"}
-    versions = ("0.16", "0.16")
+    versions = ("0.16", "0.21")
+    cost = "exactness"
     counters = frozenset({"_seen_checkpoints_cnt", "num_checkpoints_memory_reported"})  # of Megatron-LM
 
     def manages(self, module: Any) -> bool:
@@ -43,24 +48,27 @@ class Megatron(Framework):
             "distributed.param_and_grad_buffer": _skip_exchange,
             "pipeline_parallel.schedules": _skip_backwards,
             "tensor_parallel.random": self._keep_state,
-            "optimizer.optimizer": _count_overflows,
-            "dist_checkpointing.serialization": _hold_back_saves,
-            "dist_checkpointing": _hold_back_saves,  # has a reference of its own, if it was imported before
+            "optimizer.optimizer": lambda engine, module: _count_overflows(engine, self.fit, module),
             "distributed.fsdp.mcore_fsdp_adapter": _refuse_fsdp,
         }
         for name, patch in patches.items():
             self.after_import(engine, f"megatron.core.{name}", functools.partial(patch, engine))
+        # The package has a reference of its own, if it was imported before.
+        for name in ("megatron.core.dist_checkpointing.serialization", "megatron.core.dist_checkpointing"):
+            self.after_import(engine, name, functools.partial(_hold_back_saves, engine), cost="position")
 
     def release(self, module: Any) -> None:
         """Let the next forward gather the parameters on all ranks, also on those that have made one for its shapes."""
-        for group in [*module.bucket_groups, *module.expert_parallel_bucket_groups]:
-            if group.param_gather_handle is not None:
-                group.param_gather_handle.wait()
-            group.param_gather_handle, group.param_gather_dispatched = None, False
+        with self.fit.tried():
+            for group in [*module.bucket_groups, *module.expert_parallel_bucket_groups]:
+                if group.param_gather_handle is not None:
+                    group.param_gather_handle.wait()
+                group.param_gather_handle, group.param_gather_dispatched = None, False
 
     def scratch(self, module: Any) -> Iterator[Any]:
-        for buffer in [*module.buffers, *module.expert_parallel_buffers]:
-            yield from (data for data in (buffer.grad_data, buffer.param_data) if data is not None)
+        with self.fit.tried():
+            for buffer in [*module.buffers, *module.expert_parallel_buffers]:
+                yield from (data for data in (buffer.grad_data, buffer.param_data) if data is not None)
 
     def order_problem(self, loader: Any) -> str:
         """Recognize Megatron-LM's sampler. It skips the samples from before the checkpoint, but keeps its length."""
@@ -93,10 +101,11 @@ class Megatron(Framework):
     def _keep_state(self, engine: Engine, module: Any) -> None:
         original = module.initialize_rng_tracker
 
-        def initialize_rng_tracker(*args: Any, **kwargs: Any) -> None:
-            self.keep(engine, "Megatron's random generators", _Generators(module))
-            self.keep(engine, "Megatron's losses of the experts", _ExpertLosses())
-            original(*args, **kwargs)
+        @functools.wraps(original)
+        def initialize_rng_tracker(*args: Any, **kwargs: Any) -> Any:
+            self.keep(engine, "Megatron's random generators", _Generators(module, self.fit))
+            self.keep(engine, "Megatron's losses of the experts", _ExpertLosses(self.fit))
+            return original(*args, **kwargs)
 
         module.initialize_rng_tracker = initialize_rng_tracker
 
@@ -130,17 +139,20 @@ def _nothing(*args: Any, **kwargs: Any) -> None:
     return None
 
 
-def _count_overflows(engine: Engine, module: Any) -> None:
+def _count_overflows(engine: Engine, fit: Fit, module: Any) -> None:
     for kind in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
-        kind.step = _counted(engine, kind.step)
+        kind.step = _counted(engine, fit, kind.step)
 
 
-def _counted(engine: Engine, original: Any) -> Any:
+def _counted(engine: Engine, fit: Fit, original: Any) -> Any:
     @functools.wraps(original)
     def step(self: Any, *args: Any, **kwargs: Any) -> Any:
         attempts = engine.attempts
         result = original(self, *args, **kwargs)
-        inner = [each.optimizer for each in getattr(self, "chained_optimizers", [self]) if each.optimizer is not None]
+        inner = []
+        with fit.tried():
+            parts = getattr(self, "chained_optimizers", [self])
+            inner = [each.optimizer for each in parts if each.optimizer is not None]
         if inner and engine.attempts == attempts and engine.outside():
             engine.attempted(inner[0])
         return result
@@ -152,16 +164,24 @@ def _hold_back_saves(engine: Engine, module: Any) -> None:
     """Save nothing during fast-forward. Megatron writes its files in processes of its own, where nothing is patched."""
     original = module.save
 
+    @functools.wraps(original)
     def save(*args: Any, **kwargs: Any) -> Any:
         if not engine.is_returning:
             with engine.ours:
                 return original(*args, **kwargs)
-        if not kwargs.get("async_sharded_save"):
+        if not inspect.signature(original).bind(*args, **kwargs).arguments.get("async_sharded_save"):
             return None  # else the program waits for a save that has nothing to do
-        asynchronous: Any = importlib.import_module("megatron.core.dist_checkpointing.strategies.async_utils")
-        return asynchronous.AsyncRequest(None, (), _Ignored())
+        return _request_class()(None, (), _Ignored())
 
     module.save = save
+
+
+def _request_class() -> Any:
+    """Return the class of an asynchronous save. Newer versions take it from NVIDIA's resiliency extension."""
+    try:
+        return importlib.import_module("megatron.core.dist_checkpointing.strategies.async_utils").AsyncRequest
+    except ModuleNotFoundError:
+        return importlib.import_module("nvidia_resiliency_ext.checkpointing.async_ckpt.core").AsyncRequest
 
 
 class _Ignored(list[Any]):
@@ -172,50 +192,69 @@ class _Ignored(list[Any]):
 
 
 def _refuse_fsdp(engine: Engine, module: Any) -> None:
-    create = module.FullyShardedDataParallel.__init__
+    """Newer versions have several classes, and a function with the name of the old one."""
+    named = (each for name, each in vars(module).items() if name.startswith("FullyShardedDataParallel"))
+    kinds: list[Any] = [each for each in named if isinstance(each, type)]
+    if not kinds:
+        raise AttributeError(f"{module.__name__} has no class FullyShardedDataParallel")
+    for kind in kinds:
+        kind.__init__ = _refusing(engine, kind.__init__)
 
+
+def _refusing(engine: Engine, create: Any) -> Any:
     @functools.wraps(create)
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         engine.refuse("the state of Megatron's own FSDP cannot be captured")
         create(self, *args, **kwargs)
 
-    module.FullyShardedDataParallel.__init__ = __init__
+    return __init__
 
 
 class _Generators:
     """Megatron's random generators: a tensor with the state of each, or the generator itself for CUDA graphs."""
 
-    def __init__(self, module: Any) -> None:
-        self._module = module
-
-    def _held(self) -> dict[str, Any]:
-        held: dict[str, Any] = self._module.get_cuda_rng_tracker().get_states()
-        return held
+    def __init__(self, module: Any, fit: Fit) -> None:
+        self._module, self._fit = module, fit
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: h.get_state() if isinstance(h, torch.Generator) else h for name, h in self._held().items()}
+        with self._fit.tried():
+            held = self._module.get_cuda_rng_tracker().get_states()
+            return {name: h.get_state() if isinstance(h, torch.Generator) else h for name, h in held.items()}
+        return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        held = self._held()
-        for name, value in state.items():
-            if isinstance(held.get(name), torch.Generator):
-                held[name].set_state(value)
-            else:
-                held[name] = value
-        self._module.get_cuda_rng_tracker().set_states(held)
+        with self._fit.tried():
+            tracker = self._module.get_cuda_rng_tracker()
+            held = tracker.get_states()
+            for name, value in state.items():
+                if isinstance(held.get(name), torch.Generator):
+                    held[name].set_state(value)
+                else:
+                    held[name] = value
+            tracker.set_states(held)
 
 
 class _ExpertLosses:
-    """The sums of the losses that balance the experts, by name."""
+    """The sums of the losses that balance the experts, by name. Older versions keep them in a dictionary. Newer ones
+    have a tracker, and the old function returns a copy."""
 
-    def _held(self) -> dict[str, Any]:
-        module: Any = sys.modules.get("megatron.core.transformer.moe.moe_utils")
-        return module.get_moe_layer_wise_logging_tracker() if module is not None else {}
+    def __init__(self, fit: Fit) -> None:
+        self._fit = fit
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: each["values"] for name, each in self._held().items()}
+        with self._fit.tried():
+            if (tracking := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
+                return {name: each.values for name, each in tracking.get_moe_metrics_tracker().metrics.items()}
+            if (old := sys.modules.get(f"{_EXPERTS}.moe_utils")) is not None:
+                return {name: each["values"] for name, each in old.get_moe_layer_wise_logging_tracker().items()}
+        return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        held = self._held()
-        for name, values in state.items():
-            held.setdefault(name, {})["values"] = values
+        with self._fit.tried():
+            for name, values in state.items():
+                if (tracking := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
+                    entries = tracking.get_moe_metrics_tracker().metrics
+                    entries.setdefault(name, tracking.MetricEntry(values)).values = values
+                else:
+                    held = sys.modules[f"{_EXPERTS}.moe_utils"].get_moe_layer_wise_logging_tracker()
+                    held.setdefault(name, {})["values"] = values

@@ -11,45 +11,53 @@ from typing import Any, ClassVar
 
 from lmres.adapters.frameworks import checkpoints
 from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.fit import Fit, taking
+from lmres.adapters.spi.framework import Framework, release
 
 
 class Transformers(Framework):
     name = "transformers"
     packages: ClassVar = {"transformers.trainer": "transformers"}  # its models alone are plain PyTorch
     versions = ("4.57", "5.27")
-    jump_versions = ("5.27", "5.27")  # the jump needs inner methods of the Trainer that older ones lack
+    cost = "jump"
+    jumps_since = (5, 27)  # the jump needs inner methods of the Trainer that older ones lack
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         def jump(module: Any) -> None:
             from lmres.adapters.frameworks.transformers_jump import let_jump  # only with this framework
 
-            if not self.version_remark(self.jump_versions):
-                let_jump(engine, module.Trainer)
+            if all(release(version) >= self.jumps_since for _, version in self.installed()):
+                let_jump(engine, self.fit, module.Trainer)
 
         if engine.may_jump:
             self.after_import(engine, "transformers.trainer", jump)
         if engine.begins_late:
-            self.after_import(engine, "transformers.trainer", lambda module: _begin_late(engine, module.Trainer))
+            self.after_import(
+                engine, "transformers.trainer", lambda module: _begin_late(engine, self.fit, module.Trainer)
+            )
 
 
-def _begin_late(engine: Engine, kind: Any) -> None:
+def _begin_late(engine: Engine, fit: Fit, kind: Any) -> None:
     from lmres.adapters.resume.jump import EVERY_STEPS, agreed_step, is_first_loop  # only with this framework
 
-    train, save = kind.train, kind._save_checkpoint
+    train, save = taking(kind.train, "resume_from_checkpoint"), taking(kind._save_checkpoint, "model", "trial")
 
     @functools.wraps(train)
     def begin(self: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         if not resume_from_checkpoint:
-            step = agreed_step(engine, self.args.world_size) if engine.resume_step and is_first_loop(engine) else 0
-            is_near = step and engine.resume_step - step <= EVERY_STEPS
-            resume_from_checkpoint = None if is_near else checkpoints.to_begin_with(engine)
+            with fit.tried("jump"):
+                step = agreed_step(engine, self.args.world_size) if engine.resume_step and is_first_loop(engine) else 0
+                is_near = step and engine.resume_step - step <= EVERY_STEPS
+                resume_from_checkpoint = None if is_near else checkpoints.to_begin_with(engine)
         return train(self, resume_from_checkpoint, *args, **kwargs)
 
     @functools.wraps(save)
-    def _save_checkpoint(self: Any, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
-        save(self, model, trial, *args, **kwargs)
-        if not self.args.save_only_model:
-            checkpoints.saved(engine, Path(self._get_output_dir(trial=trial), f"checkpoint-{self.state.global_step}"))
+    def _save_checkpoint(self: Any, model: Any, trial: Any, *args: Any, **kwargs: Any) -> Any:
+        result = save(self, model, trial, *args, **kwargs)
+        with fit.tried("jump"):
+            if not self.args.save_only_model:
+                folder = Path(self._get_output_dir(trial=trial), f"checkpoint-{self.state.global_step}")
+                checkpoints.saved(engine, folder)
+        return result
 
     kind.train, kind._save_checkpoint = begin, _save_checkpoint

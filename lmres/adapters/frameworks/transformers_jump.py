@@ -15,6 +15,7 @@ import torch
 from lmres.adapters.resume.jump import LoopJump, foreign_class, is_first_loop, loader_problem
 from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.spi.engine import Loop
+from lmres.adapters.spi.fit import Fit, taking
 
 _OF_TRAINER = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 _OF_STATE = (
@@ -31,6 +32,10 @@ _CALLBACKS = {
 }
 """The known callbacks, with what they remember."""
 _FUNCTIONS = ("compute_metrics", "compute_loss_func", "preprocess_logits_for_metrics")
+_OF_EPOCH = {"epoch", "train_dataloader", "resume_from_checkpoint", "epochs_trained", "steps_trained_in_current_epoch"}
+"""The arguments of ``_run_epoch`` that the jump reads or sets."""
+_PASSED = ("get_resumed_dataloader", "_load_rng_state")
+"""The Trainer calls each of these once when it enters an epoch in its middle."""
 
 
 class _LeaveEpoch(Exception):
@@ -63,7 +68,7 @@ class TrainerJump(LoopJump):
         others = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
         if any(isinstance(each, torch.utils.data.IterableDataset) for each in others):
             return "a dataset is iterable"
-        if type(self._loader).__name__ != "DataLoaderShard":
+        if type(self._loader).__name__ != "DataLoaderShard" or not hasattr(self._loader, "end"):
             return f"a data loader is a {type(self._loader).__name__}"
         return loader_problem(self._loader.base_dataloader)
 
@@ -108,14 +113,13 @@ class TrainerJump(LoopJump):
         values = [getattr(owner, name) for owner, name in self._places()]
         return {"epoch": self._epoch, "batches": self._batches, "values": values}
 
-    def run_epoch(self, run: Any, given: dict[str, Any]) -> None:
+    def run_epoch(self, run: Any, given: dict[str, Any]) -> Any:
         """Run an epoch, a part of it, or nothing of it. ``given``: the arguments for ``run``."""
         trainer = self._trainer
         self._epoch, self._batches, self.iterators = given["epoch"], 0, self.engine.iterators
         if self._wanted is None:
             try:
-                run(trainer, **given)
-                return
+                return run(trainer, **given)
             except _LeaveEpoch:
                 if self._batches:
                     self._loader.end()
@@ -123,12 +127,13 @@ class TrainerJump(LoopJump):
         if self._epoch == self._wanted["epoch"]:
             del trainer.callback_handler.on_epoch_begin
             self._batches = self._wanted["batches"]
-            if self._batches:  # the Trainer calls each of these once
-                _pass_once(trainer, "get_resumed_dataloader")
-                _pass_once(trainer, "_load_rng_state")
+            if self._batches:
+                for name in _PASSED:
+                    _pass_once(trainer, name)
                 given |= {"resume_from_checkpoint": "", "epochs_trained": self._epoch}
                 given |= {"steps_trained_in_current_epoch": self._batches}
-            run(trainer, **given)
+            return run(trainer, **given)
+        return None
 
     def before_batches(self, iterator: Any, count: int) -> None:
         if self._wanted is not None:
@@ -146,16 +151,20 @@ class TrainerJump(LoopJump):
 def _pass_once(owner: Any, name: str) -> None:
     """Let the next call of a method only return its first argument."""
 
-    def method(first: Any, *others: Any) -> Any:
+    def method(first: Any, *others: Any, **named: Any) -> Any:
         delattr(owner, name)
         return first
 
     setattr(owner, name, method)
 
 
-def let_jump(engine: Loop, kind: Any) -> None:
+def let_jump(engine: Loop, fit: Fit, kind: Any) -> None:
     """Patch ``kind``, the class of the Trainer."""
     loop, run, fetch = kind._inner_training_loop, kind._run_epoch, kind.get_batch_samples
+    taking(fetch, "epoch_iterator", "num_batches")
+    lacks = {*_OF_EPOCH.difference(inspect.signature(run).parameters), *(n for n in _PASSED if not hasattr(kind, n))}
+    if lacks:
+        raise AttributeError(f"the Trainer has no {min(lacks)}")
     jumps: dict[int, TrainerJump] = {}
 
     @functools.wraps(loop)
@@ -169,8 +178,9 @@ def let_jump(engine: Loop, kind: Any) -> None:
     def _run_epoch(self: Any, *args: Any, **given: Any) -> Any:
         own = type(self)
         is_usual = (own._inner_training_loop, own._run_epoch, own.get_batch_samples) == patches and not args
-        if is_usual and is_first_loop(engine) and given["resume_from_checkpoint"] is None:
-            jumps[id(self)] = TrainerJump(engine, self, given["train_dataloader"])
+        with fit.tried("jump"):
+            if is_usual and is_first_loop(engine) and given["resume_from_checkpoint"] is None:
+                jumps[id(self)] = TrainerJump(engine, self, given["train_dataloader"])
         return jumps[id(self)].run_epoch(run, given) if id(self) in jumps else run(self, *args, **given)
 
     @functools.wraps(fetch)

@@ -36,7 +36,7 @@ from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.spi.registry import PLAIN, framework_of, managed, remarks, version_problem
+from lmres.adapters.spi.registry import PLAIN, framework_of, managed, misfits, remarks, untested
 from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
 
 RESERVE_ROOM = 1.25
@@ -113,6 +113,7 @@ class Checkpointer:
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
         self._late: deque[tuple[ResumeJournal, int, Late]] = deque()
         self._armed = False
+        self._remarks = ""
         self._contents = ProgramContents(engine, loaders.notes, rng.pack(rng.get_rng()))
         self._verdict = Verdict(engine, self._contents, settings, report, findings)
         self._restorer = Restorer(engine, self._contents, loaders, settings, self._verdict)
@@ -172,10 +173,12 @@ class Checkpointer:
         ResumeError."""
         engine, reader = self._engine, self._engine.reader
         assert reader is not None
-        if problem := self._version_problem():
-            engine.refuse(problem)
         if not engine.is_followed:
             self._restorer.check_model()
+        if (unsafe := misfits(engine.roots, "position")) and engine.is_followed:
+            raise ResumeError(f"this replica cannot repeat the steps of the others: {unsafe[0]}")
+        if unsafe:
+            return None
         if self._settings.direct and not engine.is_followed:
             self.note_difference(
                 "the program's loop could not be repeated, so it begins again, with the restored weights"
@@ -283,16 +286,12 @@ class Checkpointer:
 
     def own_start(self) -> int:
         """Return the step whose parameters the program has now, 0 if it has loaded none. If the previous process ran on
-        this host, its log is still in the vault's memory and identifies the step.
-
-        Protection ends here if the version of the program's framework is unknown."""
-        if problem := self._version_problem():
-            self._engine.give_up(problem)
+        this host, its log is still in the vault's memory and identifies the step."""
         if not self._settings.steps_made:
             return 0
         if not ranks.decides():
             step = ranks.ask()
-            self._report.began(step, loaded=step > 0, reason=problem)
+            self._report.began(step, loaded=step > 0)
             return step
         step, loaded = 0, False
         if self._engine.has_loaded:
@@ -301,11 +300,8 @@ class Checkpointer:
             steps = (m.step for m in reversed(marks) if m.fingerprint == fingerprint)
             step = next(steps, self.step_of_optimizers() or 0) if loaded else 0
         ranks.tell(step)
-        self._report.began(step, loaded=loaded, reason=problem)
+        self._report.began(step, loaded=loaded)
         return step
-
-    def _version_problem(self) -> str:
-        return version_problem(self._engine.roots) if self._settings.checks_versions else ""
 
     # -- capture -------------------------------------------------------------------------------------------------------
 
@@ -449,6 +445,8 @@ class Checkpointer:
             return
         if not self._copier.prepare_for(snapshot, grant.shared, grant.own):
             return
+        if not self._armed:
+            self._remarks = remarks(self._engine.roots)
         self._measure()
         blocked_s = time.perf_counter() - began
         journal = self._engine.journal
@@ -513,7 +511,7 @@ class Checkpointer:
         if not self._armed:
             self._armed = True
             framework = next((f for f in map(framework_of, self._engine.roots) if f is not PLAIN), PLAIN)
-            self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], remarks())
+            self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks)
         self._report.captured(pending.step, pending.layout.total_bytes, blocking_ms)
 
     def fingerprint(self) -> int:
@@ -565,5 +563,8 @@ class Checkpointer:
             if not self._lacks_tensors:  # early, so that the next step can be captured
                 self._reserve(len(restored.shared), len(restored.own))
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)
+        self._findings.differences += misfits(self._engine.roots, "exactness", "position")
+        if not self._settings.exact_only:  # there a doubt would end the run, and a version number alone must not
+            self._verdict.doubts += [f"{each}, and no repeated step was equal" for each in untested(self._engine.roots)]
         self._verdict.restored(step)
         self._engine.after_next_step(self._verdict.log_result)

@@ -20,7 +20,7 @@ class ResumeSettings:
     ``topology`` must match that of a state before it is used. ``replay_every``: steps between two replays of a part of
     the model, 0 for none. ``steps_made``: completed steps of the run that are not restored, because the program starts
     by itself. ``hands_off``: protection ends once the program is back at its step. ``adapter``: the user's own one, as
-    ``package.module:Class``. ``checks_versions``: a program with an unknown version of a framework is not protected.
+    ``package.module:Class``.
     ``exact_only``: fail rather than continue at the level ``state``. ``direct``: restore the state at the first
     training forward, wherever the loop is, because repeating the loop has failed. ``distrusts_log``: the steps after
     ``resume_step`` may have been computed wrongly before the restart, so their results prove nothing.
@@ -40,7 +40,6 @@ class ResumeSettings:
     steps_made: int = 0
     hands_off: bool = False
     adapter: str | None = None
-    checks_versions: bool = False
     exact_only: bool = False
     direct: bool = False
     distrusts_log: bool = False

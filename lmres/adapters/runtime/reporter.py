@@ -47,9 +47,9 @@ class Reporter:
         """Report the level that the way back has reached, once a new step is made. ``reason``: what differs."""
         self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000]})
 
-    def began(self, step: int, *, loaded: bool, reason: str) -> None:
-        """Report where the program begins by itself. ``reason``: why it has no state, if the worker knows that."""
-        self._send({"kind": "began", "step": step, "loaded": loaded, "reason": reason})
+    def began(self, step: int, *, loaded: bool) -> None:
+        """Report where the program begins by itself."""
+        self._send({"kind": "began", "step": step, "loaded": loaded})
 
     def nonfinite(self, step: int) -> None:
         """Report once that parameters are not finite: they do not recover by themselves."""

@@ -37,15 +37,17 @@ small trainer. Most adapters only patch some functions, with these means:
 ``checkpoints.to_begin_with(engine)``            the newest of these from before the step to restore, or None
 ================================================ =====================================================================
 
-If an adapter fails, no state is captured or restored, and the program trains on.
+If a patch of your adapter fails, no state is captured or restored, and the program trains on. Give ``after_import`` a
+lower ``cost`` if less is lost without the patch (``spi.fit``).
 """
 
 from __future__ import annotations
 
+import functools
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib import metadata
 from types import ModuleType
 from typing import Any, ClassVar
@@ -53,6 +55,7 @@ from typing import Any, ClassVar
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.spi import copies
 from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.fit import COSTS, Cost, Fit
 
 
 class Framework:
@@ -63,24 +66,42 @@ class Framework:
     packages: ClassVar[Mapping[str, str]] = {}
     """The framework's modules, each with the package that installs it."""
     versions = ("", "")
-    """The oldest and the newest version (``"2.4"``) for which the adapter was written."""
+    """The oldest and the newest version (``"2.4"``) for which the adapter was written. Others are tried."""
+    cost: Cost = "protection"
+    """What is lost if a patch does not fit the installed version, unless the patch has a cost of its own."""
 
     counters: ClassVar[frozenset[str]] = frozenset()
     """Variables that count what a process has done, such as its checkpoints. They get their captured values back."""
+
+    @functools.cached_property
+    def fit(self) -> Fit:
+        """The parts of this adapter that do not fit the installed version."""
+        return Fit()
+
+    def installed(self) -> Iterator[tuple[str, str]]:
+        """Yield the packages of the framework that the program has imported, each with its version."""
+        for module, package in self.packages.items():
+            if module in sys.modules:
+                try:
+                    yield package, metadata.version(package)
+                except metadata.PackageNotFoundError:  # it was not installed, but lies beside the program
+                    yield package, str(getattr(sys.modules[module], "__version__", self.versions[0]))
 
     def version_remark(self, versions: tuple[str, str] | None = None) -> str:
         """Return a sentence if the program has imported another version of the framework; otherwise an empty text.
         ``versions``: a narrower range, for a part of the adapter."""
         oldest, newest = versions or self.versions
-        for module, package in self.packages.items() if oldest else ():
-            if module in sys.modules:
-                try:
-                    version = metadata.version(package)
-                except metadata.PackageNotFoundError:  # it was not installed, but lies beside the program
-                    version = str(getattr(sys.modules[module], "__version__", oldest))
-                if not _release(oldest) <= _release(version) <= _release(newest):
-                    return f"lmres is tested with {package} {oldest} to {newest}, not with {version}"
+        for package, version in self.installed() if oldest else ():
+            if not release(oldest) <= release(version) <= release(newest):
+                return f"lmres is tested with {package} {oldest} to {newest}, not with {version}"
         return ""
+
+    def misfits(self) -> dict[Cost, str]:
+        """Return a sentence for each cost of the parts that do not fit."""
+        if self.version_remark():  # a tested version may lack a module that it does not need
+            self.fit.note_lost_modules()
+        problems = self.fit.problems.items()
+        return {cost: f"the adapter for {self.name} does not fit ({why}), so {COSTS[cost]}" for cost, why in problems}
 
     # -- detection -----------------------------------------------------------------------------------------------------
 
@@ -100,19 +121,30 @@ class Framework:
     def install(self, engine: Engine, forwards: Forwards) -> None:
         """Patch functions of the framework, before any code of the program runs. It may not be imported yet."""
 
-    def after_import(self, engine: Engine, module: str, patch: Callable[[Any], None]) -> None:
-        """Call ``patch`` with this module as soon as it is imported. If that fails, protection ends."""
+    def after_import(
+        self, engine: Engine, module: str | tuple[str, ...], patch: Callable[[Any], None], *, cost: Cost | None = None
+    ) -> None:
+        """Call ``patch`` with this module as soon as it is imported. ``module`` may be the names that it has in several
+        versions. ``cost``: what is lost if the patch fails."""
+        names, lost = (module,) if isinstance(module, str) else module, cost or self.cost
 
         def run(imported: ModuleType) -> None:
+            self.fit.awaited.pop(names, None)
             try:
                 patch(imported)
             except Exception as error:
+                if lost != "protection":
+                    self.fit.note(lost, repr(error))
+                    return
                 remark = self.version_remark()
                 engine.refuse(
                     f"the adapter for {self.name} does not fit: {error!r}" + (f"; {remark}" if remark else "")
                 )
 
-        when_imported(module, run, f"{self.name} is not known to lmres")
+        if lost != "protection":
+            self.fit.awaited[names] = lost
+        for name in names:
+            when_imported(name, run, f"{self.name} is not known to lmres")
 
     def keep(self, engine: Engine, name: str, state: Any) -> None:
         """Capture and restore ``state``, which has ``state_dict`` and ``load_state_dict``."""
@@ -182,6 +214,6 @@ class Framework:
         return copies.copy_of(module)
 
 
-def _release(version: str) -> tuple[int, ...]:
+def release(version: str) -> tuple[int, ...]:
     """Return the first two numbers of a version."""
     return tuple(map(int, re.findall(r"\d+", version)[:2]))

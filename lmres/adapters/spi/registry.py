@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from lmres.adapters.spi.fit import Cost
 from lmres.adapters.spi.framework import Framework
 
 PLAIN = Framework()
@@ -40,9 +41,12 @@ def order_problem(loader: Any) -> str:
     return next(filter(None, (framework.order_problem(loader) for framework in _frameworks)), "")
 
 
-def remarks() -> str:
-    """Return what is unusual about the versions of the frameworks that the program has imported."""
-    return ". ".join(dict.fromkeys(filter(None, (framework.version_remark() for framework in _frameworks))))
+def remarks(roots: Iterable[Any]) -> str:
+    """Return the untested versions that the program has imported, and what does not fit in the frameworks that it
+    trains with. Call it at the start of a training forward."""
+    untested = [f"{remark}, which is tried" for each in _frameworks if (remark := each.version_remark())]
+    unfit = [sentence for each in used_frameworks(roots) for sentence in each.misfits().values()]
+    return "; ".join(dict.fromkeys([*untested, *unfit]))
 
 
 def used_frameworks(roots: Iterable[Any]) -> list[Framework]:
@@ -50,10 +54,11 @@ def used_frameworks(roots: Iterable[Any]) -> list[Framework]:
     return [each for each in _frameworks if "torch" not in each.packages and each.is_used(roots)]
 
 
-def version_problem(roots: Iterable[Any]) -> str:
-    """Return a sentence if the program trains with an unknown version of a framework; otherwise an empty text. Another
-    version of PyTorch only gets a remark."""
-    for framework in used_frameworks(roots):
-        if remark := framework.version_remark():
-            return f"{remark}; set workers.resume: fast_forward to try this version anyway"
-    return ""
+def untested(roots: Iterable[Any]) -> list[str]:
+    """Return a sentence for each untested version that the program trains with. It may have state that is not found."""
+    return list(filter(None, (each.version_remark() for each in used_frameworks(roots))))
+
+
+def misfits(roots: Iterable[Any], *costs: Cost) -> list[str]:
+    """Return what does not fit in the frameworks that the program trains with, and has one of these costs."""
+    return [sentence for each in used_frameworks(roots) for cost, sentence in each.misfits().items() if cost in costs]

@@ -117,7 +117,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
             with engine.ours:
                 made = attachment.checkpointer.step_of_optimizers() if engine.has_loaded else None
-            reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1, reason="")
+            reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1)
         counter.reached(step)
 
     def on_failure(error: Exception) -> None:

@@ -201,7 +201,6 @@ class VaultController:
             steps_made=plan.fallback.steps_made,
             hands_off=plan.fallback.hands_off,
             adapter=self._context.policy.adapter,
-            checks_versions=self._context.policy.workers.resume == "auto",
             exact_only=self._context.policy.workers.resume == "exact",
             direct=plan.fallback.direct,
             distrusts_log=plan.failure_class == "silent_corruption",

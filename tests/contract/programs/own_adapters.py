@@ -23,3 +23,11 @@ class FailsLater(Framework):
 
     def forward_skipped(self, module, *, with_gradients):
         raise ValueError("no such layer")
+
+
+class CannotHoldBackSaves(Framework):
+    def is_used(self, roots):
+        return True
+
+    def install(self, engine, forwards):
+        self.after_import(engine, "sys", lambda module: module.save, cost="position")

@@ -18,8 +18,8 @@ from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.variables.frames import is_program
-from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.registry import remarks, version_problem
+from lmres.adapters.spi.framework import Framework, release
+from lmres.adapters.spi.registry import remarks, untested
 from tests.messages import mentions
 
 ROOT = Path(__file__).parents[3]
@@ -31,10 +31,10 @@ ROOT = Path(__file__).parents[3]
 )
 def test_a_remark_about_another_version(monkeypatch: pytest.MonkeyPatch, version: str, is_known: bool) -> None:
     monkeypatch.setattr(metadata, "version", {"deepspeed": version, "torch": "2.13.0"}.__getitem__)
-    assert remarks() == "", "the program has not imported it"
+    assert remarks([]) == "", "the program has not imported it"
     monkeypatch.setitem(sys.modules, "deepspeed", ModuleType("deepspeed"))
     monkeypatch.setattr(DeepSpeed, "versions", ("0.18", "0.20"))
-    remark = remarks()
+    remark = remarks([])
     assert remark == "" if is_known else mentions(remark, "deepspeed", "0.18", "0.20", version)
 
 
@@ -42,33 +42,23 @@ def test_a_remark_about_another_version(monkeypatch: pytest.MonkeyPatch, version
 def test_the_tested_version_is_the_newest_of_the_range(framework: Framework) -> None:
     pins = "".join(path.read_text() for path in [*ROOT.glob("tests/frameworks*.txt"), ROOT / "constraints.txt"])
     package = next(iter(framework.packages.values()))
-    pinned = re.search(rf"^{package}==(\d+\.\d+)", pins, re.MULTILINE)
-    assert pinned is not None and pinned[1] == framework.versions[1]
+    pinned = re.findall(rf"^{package}==(\d+\.\d+)", pins, re.MULTILINE)
+    assert max(map(release, pinned)) == release(framework.versions[1])
 
 
-def test_a_version_that_the_adapter_does_not_fit_ends_protection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metadata, "version", lambda _: "99.0")
-    monkeypatch.setitem(sys.modules, "transformers.trainer", ModuleType("transformers.trainer"))
-    problems: list[str] = []
-    engine = ResumeEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
-    engine.begins_late, engine.phase = True, "live"
-    Transformers().install(engine, None)  # type: ignore[arg-type]
-    (problem,) = problems
-    assert mentions(problem, "adapter", "transformers", "not fit") and problem.endswith("not with 99.0")
-
-
-@pytest.mark.parametrize(("version", "jumps"), [("4.57.6", False), ("5.14.1", False), ("5.27.1", True)])
-def test_the_jump_has_a_range_of_its_own(monkeypatch: pytest.MonkeyPatch, version: str, jumps: bool) -> None:
+@pytest.mark.parametrize(("version", "jumps"), [("4.57.6", False), ("5.14.1", False), ("5.27.1", True), ("6.0", True)])
+def test_older_versions_do_not_jump(monkeypatch: pytest.MonkeyPatch, version: str, jumps: bool) -> None:
     patched: list[type] = []
     module = ModuleType("transformers.trainer")
     vars(module)["Trainer"] = object
     monkeypatch.setattr(metadata, "version", lambda _: version)
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    monkeypatch.setattr("lmres.adapters.frameworks.transformers_jump.let_jump", lambda _, kind: patched.append(kind))
+    monkeypatch.setattr(
+        "lmres.adapters.frameworks.transformers_jump.let_jump", lambda *given: patched.append(given[-1])
+    )
     engine = engine_at(0)
     engine.begins_late, engine.may_jump = False, True
     Transformers().install(engine, None)  # type: ignore[arg-type]
-    assert Transformers().version_remark() == ""
     assert bool(patched) == jumps
 
 
@@ -82,13 +72,13 @@ def test_a_clone_of_lightning_is_not_the_program(monkeypatch: pytest.MonkeyPatch
     assert not is_program("/home/me/lightning/pytorch/trainer/call.py")
 
 
-def test_only_the_version_of_a_framework_in_use_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_version_of_a_framework_in_use_is_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metadata, "version", lambda _: "99.0")
     for name in ("deepspeed", "accelerate", "transformers.trainer"):
         monkeypatch.setitem(sys.modules, name, ModuleType(name))
 
     def problem_in(module: str) -> str:
-        return eval("problem([])", {"__name__": module, "problem": version_problem})
+        return "".join(eval("untested([])", {"__name__": module, "untested": untested}))
 
     assert problem_in("transformers.models") == problem_in("torch.nn") == ""
     assert mentions(problem_in("transformers.trainer"), "tested", "transformers")

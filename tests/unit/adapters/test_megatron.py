@@ -10,6 +10,7 @@ from lmres.adapters.frameworks import megatron
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.spi import registry
 from lmres.adapters.spi.engine import Phase
+from lmres.adapters.spi.fit import Fit
 
 
 def test_saves_are_held_back_until_the_program_is_back_at_its_step() -> None:
@@ -38,7 +39,9 @@ def test_a_step_whose_gradients_overflow_counts_once() -> None:
             return False
 
     engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=print)
-    megatron._count_overflows(engine, SimpleNamespace(MixedPrecisionOptimizer=Optimizer, ChainedOptimizer=Chained))
+    megatron._count_overflows(
+        engine, Fit(), SimpleNamespace(MixedPrecisionOptimizer=Optimizer, ChainedOptimizer=Chained)
+    )
     for count, optimizer in enumerate((Optimizer(), Chained(), Chained()), start=1):
         optimizer.step()
         assert engine.attempts == count

@@ -1,0 +1,28 @@
+"""With an untested version of a framework, the level is ``exact`` only if a repeated step shows that."""
+
+from __future__ import annotations
+
+from tests.contract.resume_kit import Start
+
+PROGRAM = ("unknown_version.py", "--steps=8")
+
+
+def test_without_a_repeated_step_the_level_is_state(program: Start) -> None:
+    program(*PROGRAM).is_state(5, "99.0")
+
+
+def test_a_repeated_step_shows_that_it_is_exact(program: Start) -> None:
+    trial = program(*PROGRAM)
+    trial.recorded(5, 6)
+    assert trial.resumed(5, later=6).level == ("exact", "")
+
+
+def test_the_version_number_does_not_end_a_run_that_must_be_exact(program: Start) -> None:
+    trial = program(*PROGRAM)
+    recorded = trial.recorded(5)
+    assert trial.resumed(5, settings={"exact_only": True}).last_words == recorded.last_words
+
+
+def test_a_loop_that_could_damage_files_is_not_repeated(program: Start) -> None:
+    resumed = program("zero_grad.py", "before").is_state(5, "begins again", adapter="own_adapters:CannotHoldBackSaves")
+    assert "steps skipped" not in resumed.err[0] and not resumed.noted("off")

@@ -1,0 +1,48 @@
+"""A program trains with a version of a framework that lmres has never seen, and a worker is killed."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster import wait_until
+from tests.e2e.running import running
+
+pytestmark = pytest.mark.e2e
+
+GONE = "torchtitan.components.optim.optimizer"
+
+
+@pytest.mark.parametrize("env", [{}, {"NAME_IS_GONE": "1"}], ids=["number", "name"])
+def test_the_state_is_restored(tmp_path: Path, env: dict[str, str]) -> None:
+    with running(tmp_path, "unknown_version.py", "--steps=18", env={"HOLD_AT": "12", **env}) as run:
+        run.reference = ("faulty.py", "--steps=18")
+        run.cluster.form("a", "b")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
+        run.assert_bitwise()
+        assert len(run.cluster.all_events("checkpoint_restored", generation=2)) == 2
+        assert run.cluster.all_events("protection_off") == []
+        assert any("99.0" in event["reason"] for event in run.cluster.all_events("protection_armed"))
+        levels = {(each["level"], GONE in each["reason"]) for each in run.cluster.all_events("recovery_completed")}
+        assert levels == {("state", True) if env else ("exact", False)}
+
+
+def test_a_replica_comes_back(tmp_path: Path) -> None:
+    """No step of the replica is repeated, so nothing can show that it is exact."""
+    program, env = ("unknown_version.py", "--steps=9000"), {"NAME_IS_GONE": "1"}
+    with running(tmp_path, *program, policy="mode: quorum\n", env=env) as run:
+        run.cluster.form("a", "b")
+        run.wait_steps(5)
+        victim = run.cluster.nodes["b"]
+        os.kill(victim.worker_pids(1)[0], signal.SIGKILL)
+        told = wait_until("the level of the replica", lambda: victim.events("resume_degraded"))
+        assert [each["to"] for each in told] == ["state"]
+        assert "99.0" in told[0]["reason"] and GONE in told[0]["reason"]
+        run.wait_steps(5)
+        assert not any("torchtitan" in each["reason"] for each in run.cluster.all_events("protection_off"))
+        assert run.cluster.nodes["a"].events("generation_started", generation=2) == []

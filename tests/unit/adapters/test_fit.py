@@ -1,0 +1,163 @@
+"""Each adapter meets a later version of its framework: with the same names, without one, and with other arguments."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib import metadata
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lmres.adapters.frameworks.builtin import FRAMEWORKS
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.spi.fit import Fit, taking
+from lmres.adapters.spi.framework import Framework
+from tests.messages import mentions
+
+# The methods that the adapters patch, by module and class. Each returns its arguments.
+NAMES: dict[str, dict[str, list[str]]] = {
+    "accelerate": {"accelerate": [], "accelerate.accelerator:Accelerator": ["save_state(output_dir=None"]},
+    "deepspeed": {
+        "deepspeed": [],
+        "deepspeed.runtime.engine:DeepSpeedEngine": [
+            *("_configure_optimizer(optimizer", "backward(loss", "step(lr_kwargs=None", "load_checkpoint(folder")
+        ],
+    },
+    "lightning": {
+        "lightning": [],
+        "lightning.pytorch.strategies.strategy:_ForwardRedirection": [
+            "__call__(wrapper_module, original_module, method_name"
+        ],
+        "lightning.pytorch.callbacks.model_checkpoint:ModelCheckpoint": ["file_exists(filepath, trainer"],
+        "lightning.pytorch.loops.fit_loop": ["_set_sampler_epoch(loader, epoch"],
+        "lightning.pytorch.loops.fit_loop:_FitLoop": ["run(unused=None"],
+        "lightning.pytorch.loops.fit_loop:_TrainingEpochLoop": ["on_run_start(data_fetcher", "advance(data_fetcher"],
+        "lightning.fabric.loggers.csv_logs:_ExperimentWriter": ["save(unused=None"],
+    },
+    "megatron": {
+        "megatron.core": [],
+        "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBucketGroup": [
+            *("start_grad_sync(force", "finish_grad_sync(force", "start_param_sync(force")
+        ],
+        "megatron.core.pipeline_parallel.schedules": ["custom_backward(output", "deallocate_output_tensor(out"],
+        "megatron.core.tensor_parallel.random": ["initialize_rng_tracker(force"],
+        "megatron.core.optimizer.optimizer:MixedPrecisionOptimizer": ["step(unused=None"],
+        "megatron.core.optimizer.optimizer:ChainedOptimizer": ["step(unused=None"],
+        "megatron.core.dist_checkpointing.serialization": ["save(state"],
+    },
+    "torchtitan": {
+        "torchtitan": [],
+        "torchtitan.components.optim.optimizer": ["init_optim_state(optim"],
+        "torchtitan.trainer:Trainer": ["train(unused=None", "should_continue_training(unused=None"],
+    },
+    "transformers": {
+        "transformers.trainer:Trainer": [
+            *("train(resume_from_checkpoint=None", "_save_checkpoint(model, trial", "_inner_training_loop(size"),
+            "_run_epoch(epoch, train_dataloader, resume_from_checkpoint, epochs_trained,"
+            " steps_trained_in_current_epoch",
+            *("get_batch_samples(epoch_iterator, num_batches", "get_resumed_dataloader(loader", "_load_rng_state(path"),
+        ]
+    },
+}
+PATCHED = [(name, place, each) for name in NAMES for place, methods in NAMES[name].items() for each in methods]
+COSTS = {"fit_loop": "jump", "csv_logs": "logs", "serialization": "position", "trainer": "jump"}
+Install = Callable[..., SimpleNamespace]
+
+
+@pytest.fixture
+def install(monkeypatch: pytest.MonkeyPatch) -> Install:
+    """Return a function that makes version 99 of a framework, and installs a new adapter for it."""
+    monkeypatch.setattr(metadata, "version", lambda _: "99.0")
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+
+    def made(name: str, change: Callable[[str, str], str] = lambda place, method: method) -> SimpleNamespace:
+        modules: dict[str, ModuleType] = {}
+        owners: dict[str, Any] = {}
+        for place, methods in NAMES[name].items():
+            path, _, kind = place.partition(":")
+            module = owners[place] = modules.setdefault(path, ModuleType(path))
+            module.__path__ = []
+            monkeypatch.setitem(sys.modules, path, module)
+            if kind:
+                owners[place] = vars(module)[kind] = type(kind, (), {})
+            for method in filter(None, (change(place, each) for each in methods)):
+                defined: dict[str, Any] = {}
+                exec(f"def {method.replace('(', '(self, ' if kind else '(')}, new=0): return new", {}, defined)
+                setattr(owners[place], *defined.popitem())
+        problems: list[str] = []
+        engine = ResumeEngine(resume_step=0, resume="framework", on_step=lambda _: None, on_problem=problems.append)
+        engine.phase = "live"
+        adapter = type(next(each for each in FRAMEWORKS if each.name == name))()
+        adapter.install(engine, SimpleNamespace(begin=lambda *_: None, end=lambda *_: None, within=None))
+        return SimpleNamespace(adapter=adapter, problems=problems, owners=owners, engine=engine)
+
+    return made
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_another_version_number_costs_nothing(install: Install, name: str) -> None:
+    found = install(name)
+    assert "99.0" in found.adapter.version_remark()
+    assert (found.problems, found.adapter.misfits()) == ([], {})
+
+
+@pytest.mark.parametrize(("name", "place", "method"), [each for each in PATCHED if "__call__" not in each[2]])
+def test_a_name_that_is_gone_costs_one_level_at_most(install: Install, name: str, place: str, method: str) -> None:
+    found = install(name, lambda *each: "" if each == (place, method) else each[1])
+    ((cost, sentence),) = found.adapter.misfits().items()
+    assert cost == COSTS.get(place.partition(":")[0].rpartition(".")[2], "exactness")
+    assert mentions(sentence, name, "not fit") and method.partition("(")[0] in sentence
+    assert found.problems == []
+
+
+@pytest.mark.parametrize(("name", "place", "method"), PATCHED)
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_every_call_gets_through(install: Install, name: str, place: str, method: str, is_renamed: bool) -> None:
+    """The methods have a further argument, perhaps another first one, and the objects have none of their attributes."""
+    found = install(name, lambda _, each: each.replace("(", "(other=None, *, ") if is_renamed else each)
+    function, _, parameters = method.partition("(")
+    owner = found.owners[place]
+    call = getattr(owner() if isinstance(owner, type) else owner, function)
+    names = [each.partition("=")[0] for each in parameters.split(", ")]
+    if function == "__call__" and not is_renamed:
+        result = call(None, SimpleNamespace(step=None), "step", new=True)
+    else:
+        result = call(*[None] * is_renamed, **dict.fromkeys(names, "text"), new=True)
+    assert result is True
+    assert found.problems == []
+
+
+def test_a_module_that_is_gone_is_found_without_an_import(install: Install, tmp_path: Path) -> None:
+    adapter = install("deepspeed").adapter
+    sys.modules["deepspeed"].__path__ = [str(tmp_path)]
+    (tmp_path / "ops" / "adam").mkdir(parents=True)
+    (tmp_path / "ops" / "adam" / "cpu_adam.py").touch()
+    assert adapter.misfits() == {}
+    (tmp_path / "ops" / "adam" / "cpu_adam.py").unlink()
+    assert "deepspeed.ops.adam.cpu_adam" in adapter.misfits()["exactness"]
+
+
+def test_a_users_adapter_chooses_its_cost() -> None:
+    problems: list[str] = []
+    engine = ResumeEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
+    engine.phase, adapter = "live", Framework()
+    adapter.after_import(engine, "sys", lambda module: module.trainer, cost="exactness")
+    assert (problems, list(adapter.misfits())) == ([], ["exactness"])
+    adapter.after_import(engine, "sys", lambda module: module.trainer)
+    assert len(problems) == 1
+
+
+def test_other_errors_are_not_taken_for_a_misfit() -> None:
+    fit = Fit()
+    with pytest.raises(RuntimeError), fit.tried():
+        raise RuntimeError("a peer has closed its connection")
+    assert fit.problems == {}
+
+
+def test_a_decorator_may_hide_the_parameters() -> None:
+    assert taking(lambda *args, **kwargs: None, "loss")
+    with pytest.raises(TypeError, match="loss"):
+        taking(lambda self: None, "loss")
