@@ -25,6 +25,7 @@ PARTS = {
     "slurm": "the recipe for Slurm, with a real one; needs root",
     "browser": "the dashboard in Chromium",
     "frameworks": "other training frameworks",
+    "current_frameworks": "Megatron Core and TorchTitan in versions that need Python 3.12",
     "modes": "every mode of every framework under real agents",
     "seeds": "more seeds of the simulator",
 }
@@ -32,6 +33,7 @@ PARTS = {
 NEEDS = {
     "contract/quorum/test_links.py": "namespaces",
     "e2e/every_mode.py": "modes",
+    "e2e/test_current_frameworks.py": "current_frameworks",
     "e2e/test_etcd.py::test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced": "namespaces",
     "e2e/test_etcd.py::test_any_host_may_be_lost_and_then_another": "namespaces",
     "e2e/test_etcd.py::test_half_of_the_hosts_are_cut_off": "namespaces",
@@ -88,4 +90,4 @@ def _entry(test: str, table: Collection[str]) -> str | None:
 
 
 if __name__ == "__main__":
-    print("\n".join(f"{name:12}{holds}" for name, holds in PARTS.items()))
+    print("\n".join(f"{name:20}{holds}" for name, holds in PARTS.items()))

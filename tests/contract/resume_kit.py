@@ -68,6 +68,7 @@ class Nursery:
     the programs need beside torch."""
 
     def __init__(self, python: str = sys.executable, modules: Sequence[str] = ()) -> None:
+        self.python = python
         self._command = [python, "-m", "tests.contract.resume_kit", *modules]
         self._process = _start(self._command)
 

@@ -38,6 +38,8 @@ IMPORTED = {
 }
 BEFORE_IMPORTS = (
     "DS_ACCELERATOR=cpu",
+    "HF_HUB_OFFLINE=1",
+    "WANDB_MODE=disabled",
     "TORCHDYNAMO_DISABLE=1",  # Megatron would compile its functions
     "JE_ARROW_MALLOC_CONF=background_thread:false",  # a process with PyArrow's thread could not be forked
 )
@@ -51,12 +53,12 @@ def nursery() -> Iterator[Nursery]:
 
 
 @contextlib.contextmanager
-def nursery_with(modules: Sequence[str]) -> Iterator[Nursery]:
-    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh --all frameworks"
+def nursery_with(modules: Sequence[str], python: Path = PYTHON) -> Iterator[Nursery]:
+    assert python.exists(), f"{python} is missing; run tests/run.sh --all frameworks"
     with pytest.MonkeyPatch.context() as patch:
         for each in BEFORE_IMPORTS:
             patch.setenv(*each.split("="))
-        found = Nursery(str(PYTHON), modules)
+        found = Nursery(str(python), modules)
     yield found
     found.close()
 
@@ -70,7 +72,7 @@ def with_agents(
     arguments = [each.replace("FOLDER", str(folder / "clean")) for each in program]
     clean = Trial(nursery, folder, *arguments, ranks=2 * settings.get("nproc", 1), env=TORCHRUN).clean()
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[program[0]]) if is_forked else ()
-    with running(folder, *program, python=str(PYTHON), preload=is_forked, imported=imported, **settings) as run:
+    with running(folder, *program, python=nursery.python, preload=is_forked, imported=imported, **settings) as run:
         run.expected = dict(enumerate(clean.last_words))
         yield run
 
@@ -301,6 +303,7 @@ def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> Life:
     resumed = trial.resumed(step, files=files)
     assert resumed.codes == [0] * trial.ranks, (resumed.noted("failure"), resumed.err)
     assert len(resumed.noted("restored")) == trial.ranks
+    assert not any("does not fit" in note[3] for note in (*recorded.noted("armed"), *resumed.noted("returned")))
     assert recorded.last_words == clean.last_words
     assert resumed.last_words == clean.last_words
     return recorded

@@ -3,8 +3,9 @@ processor pretends to be one."""
 
 import os
 import types
+from dataclasses import dataclass
 
-os.environ["TORCHDYNAMO_DISABLE"] = "1"
+os.environ.update(TORCHDYNAMO_DISABLE="1", HF_HUB_OFFLINE="1", WANDB_MODE="disabled")
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -29,14 +30,36 @@ def set_gradient_divide_factor(self, factor):
 
 FSDPModule.set_gradient_divide_factor = set_gradient_divide_factor
 
-import torchtitan.models.llama3.config_registry  # noqa: E402 (it looks for an accelerator when it is imported)
-import torchtitan.trainer  # noqa: E402, F401
-from torchtitan.models.common.attention import FlexAttention  # noqa: E402
+import torchtitan.models.llama3  # noqa: E402 (it looks for an accelerator when it is imported)
+import torchtitan.trainer  # noqa: E402
+from torchtitan.components.tokenizer import BaseTokenizer  # noqa: E402
+from torchtitan.models.common import attention  # noqa: E402
+
+ROWS, LENGTH = 2, 32
+IS_0_3 = not hasattr(torchtitan.trainer, "TrainingEngine")
 
 
-def attention(q, k, v, *, scale, enable_gqa, **_):
+def causal(q, k, v, *, scale, enable_gqa, **_):
     """FlexAttention has no backward on a processor. Each row here is one document, so the mask is this simple."""
     return F.scaled_dot_product_attention(q, k, v, is_causal=True, scale=scale, enable_gqa=enable_gqa), None
 
 
-FlexAttention.compiled_flex_attn = staticmethod(attention)
+(attention.FlexAttention if IS_0_3 else attention.FlexInnerAttention).compiled_flex_attn = staticmethod(causal)
+
+
+class Words(BaseTokenizer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseTokenizer.Config):
+        pass
+
+    def __init__(self, config, *, tokenizer_path):
+        super().__init__()
+
+    def encode(self, text):
+        return list(text.encode())
+
+    def decode(self, words):
+        return bytes(words).decode()
+
+    def get_vocab_size(self):
+        return 256

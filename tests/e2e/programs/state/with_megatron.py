@@ -38,6 +38,7 @@ def without_cuda():
     kind = torch.Tensor.type
     torch.Tensor.type = lambda self, *to: kind(self, *to) if to else kind(self).replace("torch.", "torch.cuda.")
     torch.cuda.current_device, torch.cuda.synchronize = lambda: "cpu", lambda *_: None
+    torch.cuda.current_stream, torch.cuda.is_current_stream_capturing = lambda *_: None, lambda: False
     moe_utils.te_general_gemm = None  # it looks for it even where Transformer Engine is not installed
     torch.cuda.manual_seed = torch.manual_seed
     torch.cuda.get_rng_state = torch.get_rng_state
@@ -80,6 +81,7 @@ def settings(args):
         given |= {
             "num_moe_experts": args.experts,
             "expert_model_parallel_size": 2,
+            "moe_token_dispatcher_type": "allgather",  # the others need streams of CUDA
             "moe_aux_loss_coeff": 0.01,
             "moe_router_score_function": "sigmoid",
             "moe_router_enable_expert_bias": True,

@@ -1,0 +1,57 @@
+"""Tests of ``test_frameworks.py`` with the versions of Megatron Core and TorchTitan that need a newer Python or torch.
+
+They are in ``.venv/current_frameworks``, which ``tests/run.sh`` makes from ``tests/frameworks_current.txt``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.contract.resume_kit import Nursery, Trial
+from tests.e2e import test_frameworks as pinned
+
+pytestmark = pytest.mark.e2e
+
+PYTHON = Path(sys.prefix, "current_frameworks", "bin", "python")
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    if not PYTHON.exists():
+        pytest.skip(f"{PYTHON} is missing; tests/run.sh --all current_frameworks makes it, if there is a Python 3.12")
+    modules = [*pinned.IMPORTED["with_megatron.py"], *pinned.IMPORTED["with_torchtitan.py"]]
+    with pinned.nursery_with(modules, PYTHON) as found:
+        yield found
+
+
+@pytest.mark.parametrize(
+    "words", ["with_megatron.py --distributed-optimizer --overlap", "with_torchtitan.py --folder=FOLDER/outputs"]
+)
+def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    pinned.test_comes_back_exactly(nursery, tmp_path, words, is_forked=False)
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks"),
+    [
+        ("with_megatron.py --tensor=2", 2),
+        ("with_megatron.py --half=bf16 --distributed-optimizer --experts=4", 2),
+        ("with_megatron.py --half=fp16 --pipeline=2 --chunks=2", 2),
+        ("with_torchtitan.py --ema --folder=outputs --steps=8", 1),
+        ("with_torchtitan.py --tensor=2 --steps=8", 2),
+        ("with_torchtitan.py --replicas=2 --steps=8", 4),
+    ],
+)
+def test_repeats_a_step(nursery: Nursery, tmp_path: Path, words: str, ranks: int) -> None:
+    pinned.repeat_a_step(Trial(nursery, tmp_path, *words.split(), ranks=ranks, env=pinned.TORCHRUN), files=6)
+
+
+def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
+    pinned.test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery, tmp_path)
+
+
+def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> None:
+    pinned.test_torchtitan_jumps_to_its_position(nursery, tmp_path)
