@@ -17,6 +17,7 @@ import pytest
 from lmres.adapters.enabled.files import LOCK_NAME, RUN, complete
 from lmres.drill.cluster import free_port
 from lmres.gemini.files.layout import run_folder, scan
+from tests.contract.bucket import bucket
 from tests.contract.resume_kit import COMMON, Nursery, Trial
 from tests.contract.vault_kit import until
 from tests.messages import mentions
@@ -142,6 +143,22 @@ def test_a_killed_program_ends_like_one_that_was_not(start: Callable[..., Job], 
     left = [path.name for path in run_folder(place, RUN).rglob(".*")]
     assert left == [LOCK_NAME]
     assert len(list(run_folder(place, RUN).iterdir())) <= 4
+
+
+def test_a_killed_program_continues_from_a_bucket(
+    start: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with bucket(tmp_path / "bucket") as place:
+        monkeypatch.setenv("BUCKET", str(place))
+        job = start(Path("$BUCKET"))
+        until(lambda: newest(place), "a saved step", BOUND_S)
+        job.signal(signal.SIGKILL)
+        job.output()
+        before = newest(place)
+        job = start(Path("$BUCKET"), before + 20)
+        output = job.output()
+        assert [process.returncode for process in job.ranks] == [0] * RANKS, output
+        assert mentions(output[0], f"step {before}", "restored") and newest(place) > before
 
 
 @pytest.fixture(name="nursery", scope="module")

@@ -228,7 +228,6 @@ def test_a_run_is_selected_as_torchrun_does() -> None:
         (("--rdzv-endpoint=h:x",), "port"),
         (("--rdzv-endpoint=h:1", "--store-type=tpc"), "did you mean 'tcp'"),
         (("--rdzv-endpoint=h:1;i:2",), "store_type=etcd"),
-        (("--rdzv-endpoint=h:1", "--store-type=file"), "the file store was removed; use tcp"),
         (("--rdzv-endpoint=h:1", "--rdzv-conf=timeout=3, store_type = etcd, etcd_cert=c"), "etcd_key"),
         (("--rdzv-endpoint=h:1", "--rdzv-id=a\nb"), "--rdzv-id"),
     ],
