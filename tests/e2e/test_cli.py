@@ -70,7 +70,7 @@ def look(c: Cluster) -> None:
     assert mentions(text, f"run {c.run_id}", f"{c.endpoint}: running") and "active slot 1" in text
     assert max(map(len, text.splitlines())) <= 100
     assert "no incidents" in lmres(c, "incidents")
-    found = json.loads(lmres(c, "doctor", "--json", code=None))["checks"]
+    found = json.loads(lmres(c, "doctor", "--json", "--trial-limit=0", code=None))["checks"]
     results = {check["check"]: check["status"] for check in found if check["check"].startswith(("run", "endpoint"))}
     assert results.pop("run_bandwidth") == "skip", "the copies are small"
     assert results == {"endpoint": "ok", "run_versions": "ok", "run_clocks": "ok", "run_ports": "ok"}, found
@@ -85,7 +85,8 @@ def run_the_commands_of_the_docs(c: Cluster) -> None:
     ours |= {name: str(folder / Path(name).name) for name in ("/etc/lmres-secret", "incidents.html", "recoveries.json")}
     calls = (words for page in PAGES for words in commands(page, "lmres") if words[0] not in TESTED_ELSEWHERE)
     for argv in sorted({tuple(ours.get(part, part) for word in words for part in word.split("=")) for words in calls}):
-        said = lmres(c, *argv, code=None if argv[0] == "doctor" else 0)  # it may find a problem of this host
+        more = ["--trial-limit=0"] if argv[0] == "doctor" else []  # the trials have tests of their own
+        said = lmres(c, *argv, *more, code=None if argv[0] == "doctor" else 0)  # it may find a problem of this host
         assert argv[0] != "doctor" or ("open_files" in said and "Traceback" not in said), said
         ran.add(argv[0])
     assert ran >= {"doctor", "incidents", "policy", "secret", "simulate", "status"}

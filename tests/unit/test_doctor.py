@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 
+from lmres.cli.doctor.frameworks import check_frameworks
 from lmres.cli.doctor.run import check_bandwidth, check_clocks, differences
 from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm
 from lmres.policy.schema import Policy, parse_policy
@@ -68,3 +72,22 @@ def test_the_clocks_that_are_farthest_apart_are_named() -> None:
     assert check_clocks({"a": -0.5, "b": 0.3}).status == "ok"
     found = check_clocks({"a": -1.5, "b": 0.1, "c": 1.0})
     assert found.status == "warn" and mentions(found.found, "clock of c", "2.5 s ahead", "of a")
+
+
+@pytest.mark.parametrize(("version", "status"), [("1.0.1", "ok"), ("99.0.0", "warn")])
+def test_frameworks_are_named_and_not_imported(version, status, tmp_path, monkeypatch) -> None:
+    def installed(package: str) -> str:
+        if package != "accelerate":
+            raise metadata.PackageNotFoundError(package)
+        return version
+
+    (tmp_path / "accelerate.py").write_text("raise RuntimeError('imported')")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(metadata, "version", installed)
+    found = check_frameworks()
+    assert found.status == status and f"accelerate {version}" in found.found and "deepspeed" not in found.found
+
+
+def test_other_commands_do_not_import_torch_for_the_doctor() -> None:
+    program = "import sys, lmres.cli.main; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", program], timeout=120, check=False).returncode == 0

@@ -7,14 +7,21 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 
 from lmres.cli.command import Command, CommandOutput
-from lmres.cli.doctor import health, host, launch, scheduler
+from lmres.cli.doctor import etcd, frameworks, health, host, launch, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.doctor.run import check_run, store_answers
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
+from lmres.drill.cluster import exit_on_signals
+from lmres.errors import ConfigError
+from lmres.policy.load import load_policy
+
+MAX_LIMIT_S = 3600
 
 
 def run_checks(checks: Mapping[str, Callable[[], CheckResult | dict[str, CheckResult]]]) -> dict[str, CheckResult]:
@@ -55,11 +62,42 @@ def _configure(parser: argparse.ArgumentParser) -> None:
         help="as given to torchrun",
     )
     parser.add_argument("--policy", metavar="FILE", help="policy file to check")
+    parser.add_argument(
+        "--trial-limit",
+        metavar="SECONDS",
+        type=_seconds,
+        default=trials.LIMIT_S,
+        help=f"time limit of the trials (default: {trials.LIMIT_S:g}); 0: make none",
+    )
+
+
+def _seconds(text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= float(text) <= MAX_LIMIT_S:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"found {text!r}; allowed: seconds from 0 to {MAX_LIMIT_S}")
+
+
+def _trials(policy_file: str | None, limit_s: float) -> CheckResult | dict[str, CheckResult]:
+    if limit_s and "torch.distributed.elastic" not in sys.modules:
+        return CheckResult("skip", "nothing was tried, see the checks of torch and of the plugin")
+    if not limit_s:
+        return CheckResult("skip", "nothing was tried (--trial-limit 0)")
+    from lmres.rendezvous.agent.vault_supervisor import durable_directory  # imports torch, unlike other commands
+
+    directory = None
+    with suppress(ConfigError):  # the policy check reports what is wrong
+        directory = durable_directory(load_policy(policy_file)) if policy_file is not None else None
+    exit_on_signals()
+    return trials.run_trials(directory, limit_s)
 
 
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
     run = select_run(arguments) if endpoint and given_run_id(arguments, os.environ) else None
+    store = run
+    with suppress(ConfigError):  # the endpoint check reports what is wrong
+        store = select_run(arguments)
     findings = run_checks(
         {
             "torch": launch.check_torch,
@@ -67,7 +105,10 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "torchrun": launch.check_torchrun,
             "max_restarts": lambda: launch.check_max_restarts(arguments.max_restarts),
             "policy": lambda: launch.check_policy(arguments.policy),
+            "frameworks": frameworks.check_frameworks,
+            "trials": lambda: _trials(arguments.policy, arguments.trial_limit),  # before any check starts a thread
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store_answers(arguments)),
+            "etcd": lambda: etcd.check_compaction(store),
             "host_name": host.check_host_name,
             "memory": host.check_memory,
             "shared_memory": host.check_shared_memory,

@@ -14,7 +14,7 @@ import psutil
 from lmres.cli.doctor.finding import CheckResult
 from lmres.errors import ConfigError, StoreUnavailable
 from lmres.rendezvous.options import parse_endpoint
-from lmres.system import cgroups, linux
+from lmres.system import cgroups
 from lmres.system.addresses import (
     Lookup,
     is_local_endpoint,
@@ -170,20 +170,12 @@ def check_open_files() -> CheckResult:
 
 
 def check_process_control(ptrace_scope: Path = _PTRACE_SCOPE) -> CheckResult:
-    """Check that the agent can wait for processes by descriptor, and read the stacks of workers."""
-    try:
-        os.close(linux.pidfd_open(os.getpid()))
-    except OSError as error:
-        return CheckResult(
-            "warn",
-            f"process descriptors (pidfd) do not work: {error}",
-            "use Linux 5.3 or newer, and allow pidfd_open in the container's seccomp profile",
-        )
+    """Check that the agent can read the stacks of workers."""
     scope = cgroups.number(ptrace_scope) or 0
     if scope >= 2 and os.geteuid() != 0:
         return CheckResult(
             "warn",
-            f"pidfd works; only administrators may use ptrace (ptrace_scope {scope})",
+            f"only administrators may use ptrace (ptrace_scope {scope})",
             "set kernel.yama.ptrace_scope to 1, or reports of hangs have no stacks from outside",
         )
-    return CheckResult("ok", f"pidfd works; ptrace_scope is {scope}")
+    return CheckResult("ok", f"ptrace_scope is {scope}")

@@ -1,0 +1,128 @@
+"""Try what a run needs: a vault, a capture, a quorum group, and a file in the durable directory.
+
+The trials run side by side, each in processes of its own, on loopback and without a GPU. All have one time limit. Their
+processes and files are removed however they end.
+
+A capture and a quorum group are tried with a real agent and an unchanged program, so that nothing can work here that
+fails in a run. The agents are forks of this process, which has imported torch already.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import msgspec
+
+from lmres.cli.doctor import probes
+from lmres.cli.doctor.finding import CheckResult
+from lmres.cli.doctor.forked import ForkedCluster
+from lmres.drill.cluster import POLL_S, Cluster, ClusterError, Node, wait_until
+
+LIMIT_S = 120.0
+PROGRAM = Path(__file__).with_name("program.py")
+POLICY = """\
+schema_version: 1
+mode: {mode}
+workers: {{warm: false}}
+checkpoint: {{interval_steps: 1}}
+detection: {{health: {{checks: []}}}}
+"""
+ENVIRONMENT = {"CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": "lo"}
+LAST_LINES = 5
+LAST_WORDS_S = 3.0
+_EXCEPTION = re.compile(r"^[\w.]+(Error|Exception): \S.*")
+_REPORT = "report this with the output of: lmres version"
+_ADVICE = {
+    "vault": probes.VAULT_ADVICE,
+    "directory": probes.DIRECTORY_ADVICE,
+    "capture": f"a run would not be protected: remove the cause, or use another Python or torch and {_REPORT}",
+    "quorum": f"mode: quorum would not start: remove the cause, or use another Python or torch and {_REPORT}",
+}
+
+Judge = Callable[[Node], CheckResult | str | None]
+"""Returns the result of a trial, or what went wrong, or None while neither is known."""
+
+
+def run_trials(directory: str | None, limit_s: float = LIMIT_S) -> dict[str, CheckResult]:
+    """Return the result of each trial. ``directory``: the durable one. This process must have no other threads."""
+    with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as name, ExitStack() as stack:
+        folder = Path(name)
+        trials: dict[str, tuple[Node, Judge]] = {
+            "vault": (_start_probe(stack, folder, "vault", name), _judge_probe),
+            "capture": (_start_agent(stack, folder, "restart"), _judge_capture),
+            "quorum": (_start_agent(stack, folder, "quorum"), _judge_quorum),
+        }
+        if directory is not None:
+            trials["directory"] = (_start_probe(stack, folder, "directory", directory), _judge_probe)
+        end_s = time.monotonic() + limit_s
+        found = {check: _result(check, *trial, end_s, limit_s) for check, trial in trials.items()}
+    found.setdefault("directory", CheckResult("skip", "no checkpoint.durable.directory given (--policy FILE)"))
+    return found
+
+
+def _start_probe(stack: ExitStack, folder: Path, probe: str, argument: str) -> Node:
+    cluster: Cluster = stack.enter_context(Cluster(folder / probe))
+    return cluster.run("doctor", [sys.executable, "-m", probes.__name__, probe, argument])
+
+
+def _start_agent(stack: ExitStack, folder: Path, mode: str) -> Node:
+    program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)  # files of this package are not the user's
+    policy = POLICY.format(mode=mode)
+    cluster = ForkedCluster(folder / mode, nnodes="1", max_restarts=0, policy=policy, env=ENVIRONMENT, program=program)
+    stack.enter_context(cluster)
+    return cluster.start("doctor", args={"--local-addr": "127.0.0.1"})
+
+
+def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) -> CheckResult:
+    """Wait for the result of a trial."""
+    while True:
+        code = node.process.poll()  # before it is judged: it may end just after its result
+        found = judge(node)
+        if isinstance(found, CheckResult):
+            return found
+        if found is None and code is not None:
+            found = f"the trial ended with exit code {code}"
+        if found is not None:
+            with suppress(ClusterError):  # an agent that crashes prints the cause last
+                wait_until("the end of a failed trial", lambda: not node.is_alive, LAST_WORDS_S)
+        elif time.monotonic() > end_s:
+            found = f"the trial had no result after {limit_s:g} s (--trial-limit)"
+        if found is not None:
+            return CheckResult("fail", "\n".join([found, *_last_words(node, found)]), _ADVICE[check])
+        time.sleep(POLL_S)
+
+
+def _last_words(node: Node, known: str) -> list[str]:
+    """Return the exceptions in the output of a trial, or else its last lines, unless they are known already."""
+    lines = [line for line in node.log.splitlines() if line.strip()]
+    errors = [found[0] for line in lines if (found := _EXCEPTION.search(line)) and "ChildFailedError" not in line]
+    return [line for line in dict.fromkeys(errors or lines) if line not in known][-LAST_LINES:]
+
+
+def _judge_probe(node: Node) -> CheckResult | None:
+    said = next((line for line in node.log_lines() if line.startswith(probes.RESULT)), None)
+    return None if said is None else msgspec.json.decode(said.removeprefix(probes.RESULT), type=CheckResult)
+
+
+def _judge_capture(node: Node) -> CheckResult | str | None:
+    for event in node.events("checkpoint_captured"):
+        return CheckResult("ok", f"an agent attached to a worker, and its vault got the state of step {event['step']}")
+    lost = (e["reason"] for e in node.events("protection_off") if "checkpoint" in e["parts"])
+    return _fault(node) or next((f"the state is not captured: {reason}" for reason in lost), None)
+
+
+def _judge_quorum(node: Node) -> CheckResult | str | None:
+    if node.events("training_resumed"):
+        return CheckResult("ok", "an unchanged DDP program made a step in a quorum group of one replica")
+    return _fault(node)
+
+
+def _fault(node: Node) -> str | None:
+    return next((f"the worker failed: {event['detail']}" for event in node.events("fault_detected")), None)
