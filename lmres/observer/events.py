@@ -171,7 +171,7 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
                     before,
                     _evidence(faults, plan.reason),
                     worker_activities(_first_sights(faults)),
-                    _phases([e for e in events if e.generation == generation]),
+                    _phases([e for e in events if e.generation == generation], faults[0].time if faults else None),
                     plan_at_s=round(time - faults[0].time, 3) if faults else None,
                     run_s=round(time - began, 3) if began is not None else None,
                     time=time,
@@ -193,13 +193,20 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     return found
 
 
-def _phases(events: Sequence[AgentEvent]) -> tuple[NodePhases, ...]:
-    """Return how the recovery went on each node. A level may have been lowered after the first step."""
-    found = {e.node_id: e.phases for e in events if e.phases is not None}
+def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePhases, ...]:
+    """Return how the recovery went on each node. A level may have been lowered after the first step.
+
+    ``fault_s``: the time of the earliest evidence.
+    """
+    found = {
+        e.node_id: replace(e.phases, at_s=None if fault_s is None else round(e.time - fault_s, 3))
+        for e in events
+        if e.phases is not None
+    }
     for e in events:
         node = found.get(e.node_id)
         if e.degraded is not None and node is not None and depth(e.degraded.level) > depth(node.level):
-            found[e.node_id] = replace(e.degraded, phases=node.phases)
+            found[e.node_id] = replace(e.degraded, phases=node.phases, at_s=node.at_s)
     return tuple(found[node_id] for node_id in sorted(found))
 
 

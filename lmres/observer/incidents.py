@@ -89,10 +89,14 @@ class SlotChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodePhases:
-    """A recovery on one node, as in ``recovery_completed``. ``phases`` are in seconds."""
+    """A recovery on one node, as in ``recovery_completed``. ``phases`` are in seconds.
+
+    ``at_s``: its end, in seconds after the earliest evidence. Only events have it.
+    """
 
     node_id: str
     phases: dict[str, float | None]
+    at_s: float | None = None
     level: str = ""
     reason: str = ""
     steps_lost: int | None = None
