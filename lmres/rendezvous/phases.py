@@ -6,8 +6,8 @@ The phases follow each other, and each ends with an event:
 - decide: the plan is committed
 - stop: the old workers have ended
 - rendezvous: the new group is formed
-- start: the new workers have started
-- restore: the state is restored (None if there was none to restore)
+- start: the new workers have started, imported their modules and set the program up
+- restore: the loop is fast-forwarded and the state is restored (None if there was none to restore)
 - first_step: the workers complete their first optimizer step
 
 A phase that this node can not see is None, for example without the bootstrap in the workers. If the first step is not
@@ -33,20 +33,22 @@ class Marks:
     stopped_ms: int | None = None
     formed_ms: int | None = None
     started_ms: int | None = None
+    set_up_ms: int | None = None
     restored_ms: int | None = None
     first_step_ms: int | None = None
 
     def phases(self) -> dict[str, float | None]:
         """Return the seconds of each phase, in the order of ``PHASES``."""
         stopped = self.stopped_ms if self.stopped_ms is not None else self.planned_ms
+        set_up = self.started_ms and max(self.started_ms, self.set_up_ms or 0)
         spans = (
             self.detect_ms,
             _span(self.noticed_ms, self.planned_ms),
             _span(self.planned_ms, stopped),
             _span(stopped, self.formed_ms),
-            _span(self.formed_ms, self.started_ms),
-            _span(self.started_ms, self.restored_ms),
-            _span(self.restored_ms if self.restored_ms is not None else self.started_ms, self.first_step_ms),
+            _span(self.formed_ms, set_up),
+            _span(set_up, self.restored_ms),
+            _span(self.restored_ms if self.restored_ms is not None else set_up, self.first_step_ms),
             self._total(),
         )
         return {name: None if span is None else max(0, span) / 1000 for name, span in zip(PHASES, spans, strict=True)}

@@ -39,6 +39,9 @@ class Agent:
         self.worker_group = SimpleNamespace(
             generation=number, started_ms=now_ms(), stopped_ms=None, step=0 if attached else None, has_failure=False
         )
+        self.page = SimpleNamespace(in_loop=False)
+        worker = SimpleNamespace(pid=1, progress=SimpleNamespace(look=lambda _: self.page))
+        self.worker_group.monitor = SimpleNamespace(workers=lambda _: [worker])
         self.reports.follow(self.plans[-1])
         return self.say()
 
@@ -79,6 +82,24 @@ def test_a_lower_level_is_reported_once(level, step, lost, caplog):
     agent = Agent().plan(made=30, restores=28).returns(level, step, "weight differs")
     assert agent.completed == [(False, level, lost)] and agent.degraded == [("exact", level, lost)]
     assert sum("weight differs" in line for line in caplog.messages) == 1
+
+
+@pytest.mark.parametrize(("is_seen", "start_s", "restore_s"), [(True, 9.0, 3.0), (False, 11.5, 0.5)])
+def test_imports_are_part_of_the_start(is_seen, start_s, restore_s, monkeypatch):
+    agent = Agent().plan(made=30, restores=28)
+    began_ms = agent.worker_group.started_ms
+
+    def at(seconds):
+        monkeypatch.setattr(recoveries, "now_ms", lambda: began_ms + 1000 * seconds)
+        return agent
+
+    at(0).reports.formed(2)
+    at(4).say("watch")
+    agent.page.in_loop = is_seen
+    at(9).say()
+    at(12).say("restored", duration_ms=500.0)
+    at(13).returns("exact", 28)
+    assert agent.told("recovery_completed", "start_s", "restore_s", "first_step_s") == [(start_s, restore_s, 1.0)]
 
 
 def test_workers_that_report_no_level_are_not_called_exact():

@@ -55,6 +55,8 @@ class Recoveries:
         """Of the attempt, until it is reported."""
         self._is_blind = False
         """Whether workers have started whose steps may never be seen."""
+        self._is_in_loop = False
+        """Whether the workers were seen to have reached their first forward."""
         self._before = self._reported = "exact"
         """The level of the last recovery, and the lowest one that was reported for this attempt."""
 
@@ -75,7 +77,7 @@ class Recoveries:
         with self._lock:
             self._attempt = Attempt(plans, is_replica=self._context.replica is not None)
             self._before = last.level if last is not None and last.level in LEVELS else "exact"
-            self._reported, self._is_blind = "exact", False
+            self._reported, self._is_blind, self._is_in_loop = "exact", False, False
             self._marks = Marks(
                 generation=plan.generation,
                 cause=cause.headline() if cause is not None else plan.reason,
@@ -107,8 +109,13 @@ class Recoveries:
             attempt, marks, kind = self._attempt, self._marks, message.get("kind")
             if attempt is None or attempt.plan.generation != generation:
                 return
+            if marks is not None and kind == "watch":  # torch is imported
+                marks.set_up_ms = now_ms()
             if marks is not None and kind == "restored":
                 marks.restored_ms = now_ms()
+                if not self._is_in_loop:  # the fast-forward was shorter than a round
+                    took_ms = message.get("duration_ms")
+                    marks.set_up_ms = marks.restored_ms - (int(took_ms) if isinstance(took_ms, int | float) else 0)
             if kind not in ("returned", "began", "first_step"):
                 return
             attempt.hear(rank, message)
@@ -133,6 +140,9 @@ class Recoveries:
             if worker_group.generation != marks.generation or started_ms is None:
                 return
             marks.started_ms = started_ms
+            is_early = marks.restored_ms is None and not attempt.stepped
+            if is_early and not self._is_in_loop and _are_in_loop(worker_group):
+                self._is_in_loop, marks.set_up_ms = True, now_ms()
             self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or worker_group.step is None)
             is_late = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not worker_group.has_failure
             if marks.first_step_ms is not None or not self._context.attach or is_late:
@@ -173,6 +183,12 @@ class Recoveries:
         elif phases["total_s"] is not None:
             what = "this replica trains again after" if self._context.replica is not None else _DONE[now.level]
             log.info("%s %.2f s (generation %d)", what, phases["total_s"], generation)
+
+
+def _are_in_loop(worker_group: WorkerGroup) -> bool:
+    """Return whether all workers have ended their imports and their set-up. Only watched workers mark that."""
+    pages = [w.progress.look(w.pid) for w in worker_group.monitor.workers(worker_group.generation)]
+    return bool(pages) and all(page is not None and page.in_loop for page in pages)
 
 
 def _with_level(record: Recovered, now: Continuation) -> Recovered:
