@@ -17,7 +17,12 @@ from lmres.observer.status import NodeStatus, RunStatus
 from lmres.observer.way_back import WayBack
 
 MAX_LISTED = 10
-COST_NAMES = {"beside": "agent, vault and copying, while no processor was idle"}
+COST_NAMES = {
+    "steps": "hooks in each step",
+    "captures": "waiting for captures",
+    "replays": "waiting for replays",
+    "beside": "processor time of agent, vault and copying",
+}
 
 
 def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
@@ -164,12 +169,15 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
     state = max(states, key=lambda state: sum(state.overhead.values()))
     parts = sorted(state.overhead.items(), key=lambda part: -part[1])
     total, budget = sum(part for _, part in parts), value.overhead_budget
-    costs = ", ".join(f"{COST_NAMES.get(name, name)} {part:.1%}" for name, part in parts)
-    text = f"protection takes {total:.1%} of a step ({costs})"
-    text += f"; the state is captured every {state.interval_steps} steps"
+    every = "step" if state.interval_steps == 1 else f"{state.interval_steps} steps"
+    lines = ["", *wrap(f"protection takes {total:.1%} of a step, with a capture every {every}", width=width)]
+    lines += table(
+        [[COST_NAMES.get(name, name), f"{part:.1%}"] for name, part in parts], width=width, shrink=(0,), indent="  "
+    )
     if budget is not None and total > budget:
-        text += f". This is more than overhead_budget ({budget:.1%}), to limit the loss of a fault to 10 s of work"
-    return ["", *wrap(text, width=width)]
+        text = f"more than overhead_budget ({budget:.1%}): with rarer captures, a fault would cost over 10 s of work"
+        lines += wrap(text, width=width, indent="  ")
+    return lines
 
 
 def _step_text(step: int | None) -> str:

@@ -11,7 +11,7 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import TracebackType
 from typing import Protocol
 from urllib.parse import unquote
@@ -92,6 +92,12 @@ class RunAddress:
     def store(self) -> StoreAddress:
         return parse_store(self.endpoint, self.run_id, self.conf)
 
+    @property
+    def store_host(self) -> str | None:
+        """The one host of the store, None for etcd."""
+        store = self.store
+        return store.endpoints[0][0] if store.type == "tcp" else None
+
 
 class Observer:
     """Reads a run and writes the records of an operator. For one thread. Each request takes at most ``TIMEOUT_MS``."""
@@ -120,7 +126,7 @@ class Observer:
             raise NoSuchRun(self._no_run_message())
         view = View(keys=self.keys)
         view.apply((*control, *register), result.revision)
-        return RunSnapshot(view=view, leases=self._by_node(leases))
+        return RunSnapshot(view=view, leases=self._by_node(leases), store_host=self.run.store_host)
 
     def read_changes(self, before: RunSnapshot) -> RunSnapshot:
         """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun.
@@ -136,7 +142,7 @@ class Observer:
             return self.read()
         control, register, leases = result.reads
         view.apply((*control, *register), result.revision)
-        return RunSnapshot(view=view, leases={**before.leases, **self._by_node(leases)})
+        return replace(before, leases={**before.leases, **self._by_node(leases)})
 
     def wait(self, prefixes: tuple[str, ...], timeout_ms: int) -> bool:
         """Wait for a change of a record with one of these prefixes, since the last read. Return whether there was one

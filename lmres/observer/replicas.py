@@ -20,7 +20,7 @@ from lmres.observer.requests import (
     wait_for_end,
 )
 from lmres.observer.run import Unreadable, run_policy, unreadable
-from lmres.observer.status import RunStatus, status_of_replicas
+from lmres.observer.status import RunStatus, status_of_replicas, total_losses
 from lmres.policy.schema import Policy
 from lmres.quorum.epoch import Epoch, ReplicaLoss, held, loss_key
 from lmres.rendezvous.protocol.codec import decode, encode
@@ -88,7 +88,8 @@ class ReplicaGroup:
         taken = {node.node_id for status in found.values() for node in status.nodes if node.role == "active"}
         hosts = {member.node_id: member.heartbeat(0).partition(" ")[0] for member in self.agents.members}
         drained = {node_id: (hosts.get(node_id, ""), reason) for node_id, reason in self.agents.drained.items()}
-        return status_of_replicas(found, standbys=len(self._standbys(taken)), drained=drained)
+        losses = total_losses(run_policy(self.agents.config), self.observer.run.store_host)
+        return status_of_replicas(found, standbys=len(self._standbys(taken)), drained=drained, losses=losses)
 
     def _standbys(self, taken: Collection[str]) -> list[str]:
         """Return the agents that wait for a slot. ``taken``: the nodes that have one."""

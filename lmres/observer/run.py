@@ -28,10 +28,14 @@ class LeaseEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSnapshot:
-    """All records of a run at one revision. ``leases`` maps node ids to leases."""
+    """All records of a run at one revision. ``leases`` maps node ids to leases.
+
+    ``store_host``: the one host that has the records, None if they are in etcd.
+    """
 
     view: View
     leases: Mapping[str, LeaseEntry]
+    store_host: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

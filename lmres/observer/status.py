@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from lmres.observer.progress import current_state, current_step
 from lmres.observer.run import (
     RoleName,
     RunSnapshot,
@@ -131,6 +132,8 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     known = config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE
     size = config.local_world_size if config is not None and known else None
     nodes = [_node(m, snapshot, heartbeats.get(m.node_id), size or 0) for m in all_members(view)]
+    step = max((n.step for n in nodes if n.role == "active" and n.step is not None), default=None)
+    nodes = [replace(n, state=current_state(view, state, n.role, n.state, step)) for n in nodes]
     nodes.sort(key=lambda n: (n.slot is None or n.role == "gone", n.role, n.slot or 0, n.node_id))
     standbys = sum(n.role == "standby" for n in nodes)
     budget = policy.checkpoint if policy is not None and policy.checkpoint.interval_steps == AUTO else None
@@ -145,25 +148,30 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         min_nodes=config.min_nodes if config is not None else None,
         max_nodes=config.max_nodes if config is not None else None,
         local_world_size=size,
-        step=max((n.step for n in nodes if n.role == "active" and n.step is not None), default=None),
+        step=step,
         standbys=standbys,
         stop_requested=stop.reason if stop is not None else None,
         overhead_budget=budget.overhead_budget if budget is not None else None,
         nodes=tuple(nodes),
         findings=_findings(view, head),
         refused=view.refused(),
-        not_covered=(*unprotected_lines(nodes), *_not_covered(policy, standbys)),
+        not_covered=(
+            *unprotected_lines(nodes),
+            *_not_covered(policy, standbys),
+            *total_losses(policy, snapshot.store_host),
+        ),
         unreadable=unreadable(snapshot),
         way_back=way_back(view) if can_return or config is None else WayBack(level="none"),
     )
 
 
 def status_of_replicas(
-    found: Mapping[int, RunStatus], standbys: int, drained: Mapping[str, tuple[str, str]]
+    found: Mapping[int, RunStatus], standbys: int, drained: Mapping[str, tuple[str, str]], losses: Sequence[str] = ()
 ) -> RunStatus:
     """Return the status of a run in ``mode: quorum``, given that of each slot, which is a run of its own.
 
-    ``drained``: address and reason of each drained node, by node id. It may still train.
+    ``drained``: address and reason of each drained node, by node id. It may still train. ``losses``: see
+    ``total_losses``.
     """
     order = sorted(found)
     shown = next((found[slot] for slot in order if found[slot].state == "running"), found[order[0]])
@@ -175,7 +183,9 @@ def status_of_replicas(
             is_drained = node.node_id in drained and node.role != "gone"
             reason = f"drained: {drained[node.node_id][1]}" if is_drained else node.reason
             mine = None if node.slot is None else slot
-            nodes.append(replace(node, slot=mine, ranks=ranks, reason=reason, taken_out=node.taken_out or is_drained))
+            taken_out = node.taken_out or is_drained
+            step = node.step or None  # a new replica counts from 0 until it has the state of the others
+            nodes.append(replace(node, slot=mine, ranks=ranks, reason=reason, taken_out=taken_out, step=step))
     there = {node.node_id for node in nodes if node.role != "gone"}
     nodes += [_drained(node_id, *why) for node_id, why in sorted(drained.items()) if node_id not in there]
     there |= drained.keys()
@@ -188,12 +198,12 @@ def status_of_replicas(
         world_size=sum(status.world_size or 0 for status in found.values()),
         min_nodes=len(found),
         max_nodes=None,
-        step=max((status.step for status in found.values() if status.step is not None), default=None),
+        step=max((status.step for status in found.values() if status.step), default=None),
         standbys=standbys,
         nodes=tuple(nodes),
         findings=tuple(finding for slot in order for finding in found[slot].findings),
         refused=tuple(refused for slot in order for refused in found[slot].refused),
-        not_covered=(*unprotected_lines(nodes), *no_standby),
+        not_covered=(*unprotected_lines(nodes), *no_standby, *losses),
         unreadable=tuple(item for slot in order for item in found[slot].unreadable),
         way_back=worst_way_back(found[slot].way_back for slot in order),
     )
@@ -238,7 +248,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         clock_ahead_s=heartbeat.clock_ahead_s if heartbeat is not None else None,
         heartbeat_age_s=heartbeat.age_s if heartbeat is not None else None,
         heartbeat_moved=heartbeat.moved if heartbeat is not None else None,
-        step=lease.step if lease is not None and role.name == "active" else None,
+        step=current_step(view, member.node_id, lease.step) if lease is not None and role.name == "active" else None,
         warm_workers=lease.warm if lease is not None else None,
         state=lease.keeping if lease is not None else None,
         failure_domain=member.failure_domain,
@@ -283,6 +293,18 @@ def unprotected_lines(nodes: Sequence[NodeStatus]) -> list[str]:
     lines = [f"the training state is not protected on {n.node_id}: {n.unprotected}" for n in found[:MAX_UNPROTECTED]]
     more = len(found) - len(lines)
     return [*lines, f"the training state is not protected on {more} more of the nodes"] if more else lines
+
+
+def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
+    """Return the failures that would cost the whole run or its state. ``store_host``: None for etcd."""
+    lines = []
+    if policy is not None and Checkpointing.of(policy).enabled and policy.checkpoint.durable.directory is None:
+        lines.append(
+            "the state is only in memory: it is lost with the job or with all hosts (no checkpoint.durable.directory)"
+        )
+    if store_host is not None:
+        lines.append(f"the store is on one host, {store_host}: if that is lost, the run ends (store_type is not etcd)")
+    return lines
 
 
 def _not_covered(policy: Policy | None, standbys: int) -> list[str]:

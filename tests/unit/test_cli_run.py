@@ -295,7 +295,7 @@ def test_status_shows_the_cost_of_protection_and_why_it_exceeds_the_budget() -> 
         )
         run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=keeping))
     text = " ".join(run.text().split())
-    assert mentions(text, "2.1%", "captures 2.0%", "steps 0.1%", "64 steps")
+    assert mentions(text, "2.1%", "64 steps", "captures 2.0%", "each step 0.1%")
     assert mentions(text, "overhead_budget", "1.0%", "10 s")
 
 

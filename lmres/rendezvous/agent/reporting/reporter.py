@@ -113,7 +113,7 @@ class AgentReporter:
                 me = self._agent.me
                 self._events.emit("agent_parked", self._agent.view.generation, address=me.address, reason=reason)
                 log.info("this node is now %s", "a standby" if standing == "standby" else "quarantined")
-        shown = f"{outcome.standing}: {outcome.waiting_for}"
+        shown = f"{standing}: {outcome.waiting_for}"
         if shown != self._shown and outcome.standing != "ended":
             self._shown = shown
             early = self._agent.view.generation == 0

@@ -1,0 +1,43 @@
+"""The steps to show for a node, also during a recovery.
+
+A heartbeat does not say which generation it is about. After a plan it first has the step of the old workers, then the 0
+of workers that are still starting, and for some seconds what the vault kept before. The plan knows better.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from lmres.observer.run import RoleName, RunState
+from lmres.rendezvous.protocol.records import Recovered, VaultSummary
+from lmres.rendezvous.protocol.view import View
+
+
+def current_step(view: View, node_id: str, reported: int | None) -> int | None:
+    """Return the step of an active node: until its new workers have made one, the one that they restore."""
+    plan = view.head()
+    if plan is None or plan.action == "stop":
+        return reported
+    if plan.from_generation == 0:
+        return max(reported or 0, plan.recovery_step) or reported
+    has_stepped = view.get(Recovered, plan.generation, node_id) is not None
+    return max((reported or 0) if has_stepped else 0, plan.recovery_step) or None
+
+
+def current_state(
+    view: View, run: RunState, role: RoleName, kept: VaultSummary | None, step: int | None
+) -> VaultSummary | None:
+    """Return what a vault has reported, without steps that no longer hold. ``step``: that of the run."""
+    plan = view.head()
+    if kept is None or kept.safe_step is None or plan is None or plan.action == "stop":
+        return kept
+    is_deciding = run.name == "recovering" and view.formed(plan.generation) is not None
+    if is_deciding or role not in ("active", "standby"):  # the vault of such a node no longer follows the run
+        return replace(kept, safe_step=None, verified_step=None)
+    is_passed = kept.safe_step < plan.recovery_step
+    is_undone = (step or 0) < kept.safe_step <= plan.steps_made
+    is_early = plan.from_generation > 0 and not view.by_node(Recovered, plan.generation)
+    if not (is_passed or is_undone or is_early):
+        return kept
+    verified = kept.verified_step if (kept.verified_step or 0) <= plan.recovery_step else None
+    return replace(kept, safe_step=plan.recovery_step or None, verified_step=verified)

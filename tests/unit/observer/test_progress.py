@@ -1,0 +1,64 @@
+"""The steps that the status shows around a recovery, and what it says is not covered."""
+
+from dataclasses import replace
+
+import pytest
+
+from lmres.observer.client import RunAddress
+from lmres.observer.live import live_view
+from lmres.observer.status import status_of_replicas, total_losses
+from lmres.policy.schema import parse_policy
+from lmres.rendezvous.protocol.records import Lease, VaultSummary
+from tests.unit.observer.test_levels import Protected
+from tests.unit.test_cli_run import KEYS
+
+
+def beats(run, step, safe):
+    kept = VaultSummary(
+        memory_bytes=1, memory_limit_bytes=2, safe_step=safe, verified_step=safe, copies=2, copies_wanted=2
+    )
+    for node in "ab":
+        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, step=step, keeping=kept))
+    return run
+
+
+def shown(run):
+    """Return the step, the restorable and the verified step, which all views must agree on."""
+    status = run.status()
+    view = live_view("demo", "h:1", status, None, 1)
+    assert {(n.step, n.state.safe_step) for n in status.nodes} == {(status.step, view.restorable_step)}
+    return status.step, view.restorable_step, view.verified_step
+
+
+def test_from_a_fault_to_the_next_capture():
+    run = beats(Protected(), 52, 31)
+    assert shown(run) == (52, 31, 31)
+    run.fail()
+    assert shown(run) == (52, None, None)
+    assert shown(run.restarts(50)) == (50, 50, 31)
+    assert shown(beats(run, 0, 31)) == (50, 50, 31)
+    run.reports("a", "exact").reports("b", "exact")
+    assert shown(beats(run, 53, 31)) == (53, 50, 31)
+    assert shown(beats(run, 60, 58)) == (60, 58, 58)
+
+
+@pytest.mark.parametrize("restored", [20, None])
+def test_a_state_that_was_given_up_is_not_restorable(restored):
+    run = beats(Protected(), 0, 50).restarts(restored or 0)
+    run.plan(replace(run.observer.read().view.head(), steps_made=52))
+    assert shown(run) == (restored, restored, None)
+    run.reports("a", "exact").reports("b", "exact")
+    assert shown(beats(run, 22, 50)) == (22, restored, None)
+
+
+def test_a_new_replica_is_not_at_step_0():
+    found = {0: beats(Protected(), 40, 30).status(), 1: beats(Protected(), 0, None).status()}
+    status = status_of_replicas(found, 1, {}, ["a loss"])
+    assert [n.step for n in status.nodes] == [40, 40, None, None] and status.not_covered == ("a loss",)
+
+
+def test_the_loss_of_the_job_and_of_the_host_of_the_store_are_not_covered():
+    *_, files, store = Protected().status().not_covered
+    assert "checkpoint.durable.directory" in files and "store" in store and " h:" in store
+    policy = parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: x}}\n", source="policy")
+    assert total_losses(policy, RunAddress("h:1", "demo", {"store_type": "etcd"}).store_host) == []
