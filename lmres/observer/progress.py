@@ -20,7 +20,7 @@ def current_step(view: View, node_id: str, reported: int | None) -> int | None:
         return reported
     if plan.from_generation == 0:
         return max(reported or 0, plan.recovery_step) or reported
-    has_stepped = view.get(Recovered, plan.generation, node_id) is not None
+    has_stepped = view.get(Recovered, plan.generation, node_id) is not None or 0 < plan.steps_made < (reported or 0)
     return max((reported or 0) if has_stepped else 0, plan.recovery_step) or None
 
 
@@ -36,7 +36,7 @@ def current_state(
         return replace(kept, safe_step=None, verified_step=None)
     is_passed = kept.safe_step < plan.recovery_step
     is_undone = (step or 0) < kept.safe_step <= plan.steps_made
-    is_early = plan.from_generation > 0 and not view.by_node(Recovered, plan.generation)
+    is_early = plan.from_generation > 0 and (step or 0) <= plan.recovery_step
     if not (is_passed or is_undone or is_early):
         return kept
     verified = kept.verified_step if (kept.verified_step or 0) <= plan.recovery_step else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import subprocess
 import sys
 from importlib import metadata
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from lmres.cli.doctor.frameworks import check_frameworks
+from lmres.cli.doctor.probes import try_directory
 from lmres.cli.doctor.run import check_bandwidth, check_clocks, differences
 from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm
 from lmres.policy.schema import Policy, parse_policy
@@ -86,6 +88,17 @@ def test_frameworks_are_named_and_not_imported(version, status, tmp_path, monkey
     monkeypatch.setattr(metadata, "version", installed)
     found = check_frameworks()
     assert found.status == status and f"accelerate {version}" in found.found and "deepspeed" not in found.found
+
+
+@pytest.mark.parametrize(("code", "status"), [(errno.ENOSYS, "ok"), (errno.EIO, "fail")])
+def test_a_mount_without_rename_is_named_and_passes(code, status, tmp_path, monkeypatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(code, "planted")
+
+    monkeypatch.setattr(Path, "rename", refuse)
+    found = try_directory(tmp_path / "new")
+    assert found.status == status and "rename" in found.found.replace(str(tmp_path), "")
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_other_commands_do_not_import_torch_for_the_doctor() -> None:

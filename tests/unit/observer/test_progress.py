@@ -51,6 +51,12 @@ def test_a_state_that_was_given_up_is_not_restorable(restored):
     assert shown(beats(run, 22, 50)) == (22, restored, None)
 
 
+def test_steps_count_although_a_worker_without_an_optimizer_holds_up_the_report():
+    run = beats(Protected(), 60, 58).restarts(50)
+    run.plan(replace(run.observer.read().view.head(), steps_made=52))
+    assert shown(run) == (60, 58, 58)
+
+
 def test_a_new_replica_is_not_at_step_0():
     found = {0: beats(Protected(), 40, 30).status(), 1: beats(Protected(), 0, None).status()}
     status = status_of_replicas(found, 1, {}, ["a loss"])
