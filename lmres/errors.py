@@ -33,6 +33,16 @@ class ConfigError(LmresError):
     exit_code = ExitCode.BAD_CONFIGURATION
 
 
+class InternalError(LmresError):
+    """A bug in this package has ended a worker. The program is not at fault: report the traceback."""
+
+
+class ProgramError(RuntimeError):
+    """The program asks for something that cannot be done, or has reported an error itself. Correct the program.
+
+    It is no ``LmresError``, because no code of this package handles it."""
+
+
 class RecordError(LmresError):
     """A record from a store or a socket is incomplete or foreign. Report and ignore it; never act on it."""
 

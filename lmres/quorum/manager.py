@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link as attached
-from lmres.errors import ConfigError
+from lmres.errors import ConfigError, ProgramError
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
@@ -178,7 +178,7 @@ class Manager:
             )
         self._raise_reported()
         if self._is_shut_down:
-            raise RuntimeError("this Manager has been shut down: create a new one to take part again")
+            raise ProgramError("this Manager has been shut down: create a new one to take part again")
         self.replicas.contributors.begin_step()
         if self._has_joined:
             self.replicas.at_boundary(self._step)
@@ -202,7 +202,7 @@ class Manager:
     def wait_quorum(self) -> None:
         """Check that a step has begun: ``start_quorum`` has waited for the replicas."""
         if not self._has_joined:
-            raise RuntimeError(
+            raise ProgramError(
                 "no step has begun: call zero_grad() of lmres.quorum.Optimizer, or Manager.start_quorum()"
             )
 
@@ -271,7 +271,7 @@ class Manager:
 
     def _raise_reported(self) -> None:
         if self._error is not None:
-            raise RuntimeError("this replica has reported an error, so it ends; the others continue") from self._error
+            raise ProgramError("this replica has reported an error, so it ends; the others continue") from self._error
 
     # -- numbers -------------------------------------------------------------------------------------------------------
 

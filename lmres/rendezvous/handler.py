@@ -13,6 +13,8 @@ import logging
 import os
 import sys
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn
 
 from torch.distributed.elastic.multiprocessing import SignalException
@@ -22,7 +24,7 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStoreInfo,
 )
 
-from lmres.errors import ExitCode, LmresError
+from lmres.errors import ExitCode, InternalError
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.context import Extensions
@@ -31,6 +33,7 @@ from lmres.rendezvous.agent.reporting.log_output import report_dropped, when_dro
 from lmres.rendezvous.options import BACKEND, AgentOptions
 from lmres.rendezvous.protocol.rounds import End
 from lmres.system.container import leave_code
+from lmres.system.own_failure import as_own
 
 log = logging.getLogger("lmres")
 
@@ -71,20 +74,11 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         """Do nothing: a run ends by its records in the store."""
 
     def next_rendezvous(self) -> RendezvousInfo:
-        try:
+        with self._ending_on_errors():
             self._leave_code = leave_code()
             node = self._started_unless_told_to_end()
             torch_agent.keep_logs(self._agent, self._generation)
             group = node.next_group(torch_agent.restarts_left(self._agent))
-        except LmresError as error:
-            self._leave_with(int(error.exit_code), str(error))
-        except SignalException:  # torch ends this agent
-            raise
-        except Exception as error:  # the training has not failed, so the exit code must not say so
-            log.exception("an error of lmres while the group was formed")
-            self._leave_with(
-                ExitCode.INFRASTRUCTURE_LOST, f"this agent can not continue: {error!r}; submit the job again"
-            )
         if isinstance(group, End):
             self._end(group)
         self._generation = group.generation
@@ -100,8 +94,9 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def num_nodes_waiting(self) -> int:
         if self._node is None:
             return 0
-        torch_agent.install_signal_handlers(self._on_signal)
-        verdict = self._node.verdict()
+        with self._ending_on_errors():
+            torch_agent.install_signal_handlers(self._on_signal)
+            verdict = self._node.verdict()
         if isinstance(verdict, End):
             self._end(verdict)
         return int(verdict)
@@ -113,6 +108,19 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return True
 
     # -- start and end ------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _ending_on_errors(self) -> Iterator[None]:
+        """End this agent with the code of an error. The training has not failed, so the code must not say so."""
+        try:
+            yield
+        except SignalException:  # torch ends this agent
+            raise
+        except Exception as error:
+            ours = as_own(error)
+            if isinstance(ours, InternalError):
+                log.exception("an error of lmres in this agent")
+            self._leave_with(int(ours.exit_code), str(ours))
 
     def _started_unless_told_to_end(self) -> AgentNode:
         try:

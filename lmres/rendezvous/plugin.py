@@ -10,6 +10,7 @@ imports it.
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -21,12 +22,17 @@ def get_handler() -> Callable[[Any], Any]:
 
 def create_handler(parameters: Any) -> Any:
     """Create a rendezvous handler from torch's ``RendezvousParameters``. Exits with code 64 if the configuration is
-    wrong."""
-    from lmres.assembly import make_handler
+    wrong or torch does not fit, and with 75 if lmres itself fails."""
     from lmres.errors import ConfigError
+    from lmres.system.own_failure import as_own
 
     try:
+        from lmres.assembly import make_handler
+
         return make_handler(parameters)
-    except ConfigError as error:
-        print(f"lmres: {error}", file=sys.stderr, flush=True)
-        raise SystemExit(int(error.exit_code)) from error
+    except Exception as error:
+        ours = as_own(error)
+        if not isinstance(ours, ConfigError):
+            traceback.print_exc()
+        print(f"lmres: {ours}", file=sys.stderr, flush=True)
+        raise SystemExit(int(ours.exit_code)) from error

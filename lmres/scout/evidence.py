@@ -96,6 +96,8 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
     if type_name in _STATE_TYPES:
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail, blames=False)
+    if type_name == "lmres.errors.InternalError":
+        return FaultFinding(failure_class="unknown", weight="primary", detail=detail)
     distributed = short in {"DistBackendError", "DistError", "RuntimeError"}
     if distributed and _CONNECTION.search(message):
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)

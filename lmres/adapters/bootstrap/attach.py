@@ -64,7 +64,7 @@ def attach(numbers: str) -> None:
             if watch is not None:
                 _watch(session)  # last, so that it records the program's calls and not the skipped steps
         except Exception as error:
-            _report_failure(error, is_replica=replica is not None)
+            _report_failure(error, session, is_replica=replica is not None)
 
     when_imported("torch", with_torch, "the program runs without protection")
     session.environment = dict(os.environ)
@@ -77,14 +77,22 @@ def _watch(session: WorkerSession) -> None:
 
         build(session)
     except Exception as error:
-        report_unwatched(session, str(error) or repr(error))
+        from lmres.system.torch_names import lack_of_torch
+
+        report_unwatched(session, lack_of_torch(error) or str(error) or repr(error))
 
 
-def _report_failure(error: Exception, *, is_replica: bool = False) -> None:
+def _report_failure(error: Exception, session: WorkerSession | None = None, *, is_replica: bool = False) -> None:
     """Print why attaching failed, and end the process if it was to continue from a later step, or with others."""
+    from lmres.system.own_failure import as_own
+    from lmres.system.torch_names import describe
+
     step = os.environ.get("LMRES_RESUME_STEP", "0")
     if step == "0" and not is_replica:
-        say(f"lmres: the program runs without protection, because attaching failed: {error!r}")
+        say(f"lmres: the program runs without protection, because attaching failed: {describe(error)}")
         return
-    say(f"lmres: the program cannot continue from step {step}, because attaching failed: {error!r}")
+    if is_replica and session is not None:  # no level is left, so the run's exit code must say whose failure it is
+        ours = as_own(error)
+        protect.end_worker(session, f"lmres.errors.{type(ours).__name__}", str(ours))
+    say(f"lmres: the program cannot continue from step {step}, because attaching failed: {describe(error)}")
     os._exit(1)

@@ -8,8 +8,9 @@ at once and then waits for the plan. While it waits its connections stay open, a
 3. run the exception hook that would have run without us (it prints the traceback, or does the user's own work);
 4. flush the streams, send ``{"kind": "holding"}`` and wait until the agent releases the process.
 
-Then the interpreter exits with its usual exit code. KeyboardInterrupt is not handled here, and SystemExit never
-arrives. If the user later installs a hook over ours, ours is put on top again at the next optimizer step (``renew``).
+A failure of lmres itself (``own_failure``) is reported and printed as such. Then the interpreter exits with its usual
+exit code. KeyboardInterrupt is not handled here, and SystemExit never arrives. If the user later installs a hook over
+ours, ours is put on top again at the next optimizer step (``renew``).
 """
 
 from __future__ import annotations
@@ -77,8 +78,15 @@ def _crashed(
     with contextlib.suppress(Exception):
         if session.attachment is not None:
             session.attachment.settle()
+    error, ours = _own_error(value), None
     with contextlib.suppress(Exception):
-        _report(session, _own_error(value), monotonic_ms)
+        from lmres.system.own_failure import failure_of_lmres
+
+        ours = failure_of_lmres(error)
+    with contextlib.suppress(Exception):
+        _report(session, ours or error, monotonic_ms)
+    if ours is not None:
+        kind, value, trace = type(ours), ours, None
     leave = _run(previous, kind, value, trace)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):

@@ -36,9 +36,12 @@ def attach(text: str, session: WorkerSession, counter: StepCounter) -> None:
         resume_step = settings.resume_step
         _build(settings, session, counter, reporter)
     except Exception as error:
+        from lmres.system.torch_names import lack_of_torch
+
+        reason = lack_of_torch(error) or str(error) or repr(error)
         if resume_step:
-            end_worker(session, f"lmres.errors.{_error_name(error)}", str(error) or repr(error))
-        reporter.off(str(error) or repr(error))
+            end_worker(session, f"lmres.errors.{_error_name(error)}", reason)
+        reporter.off(reason)
 
 
 def _error_name(error: BaseException) -> str:

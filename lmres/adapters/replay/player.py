@@ -33,6 +33,7 @@ from lmres.adapters.replay import machine
 from lmres.adapters.replay.parts import Like, Parts, ReplayPart, device_of, embedding_size
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.copies import ReplayGuard
+from lmres.system.torch_names import describe
 
 LARGEST_BATCH = 8
 MAX_REASONS = 3
@@ -134,7 +135,7 @@ class Player:
                     result = self._compute(part, module, step)
         except Exception as error:  # the program's module failed on our inputs; the program must not see this
             pass_on(error)
-            part.problem = f"the replay failed: {error!r:.200}"
+            part.problem = f"the replay failed: {describe(error):.300}"
         if part.problem and self._turn is not None and self._parts is not None:
             left = len([p for p in self._turn if not p.problem])
             self._covered(left, len(self._parts.all), f"{part.name}: {part.problem}")

@@ -38,6 +38,7 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.registry import PLAIN, framework_of, managed, misfits, remarks, untested
 from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
+from lmres.system.torch_names import describe
 
 RESERVE_ROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
@@ -414,7 +415,8 @@ class Checkpointer:
             pass_on(error)
             with self._engine.ours:
                 self._pending = None
-                self._engine.give_up(str(error) if isinstance(error, LmresError) else f"the capture failed: {error!r}")
+                is_told = isinstance(error, LmresError)
+                self._engine.give_up(str(error) if is_told else f"the capture failed: {describe(error)}")
 
     def _guarded_replay(self, work: Callable[[], None]) -> None:
         """Run replay code. If it fails, replays end, but captures continue."""
@@ -424,7 +426,7 @@ class Checkpointer:
             pass_on(error)
             with self._engine.ours:
                 self._player = None
-                self._report.replays(0, 0, f"the replay failed: {error!r:.300}")
+                self._report.replays(0, 0, f"the replay failed: {describe(error):.300}")
 
     def _capture(self, step: int, arguments: tuple[Any, Any]) -> None:
         """Start a capture if the vault's memory is ready and large enough. If not, request memory."""

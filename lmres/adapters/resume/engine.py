@@ -44,6 +44,7 @@ from lmres.adapters.runtime.steps import Rounds
 from lmres.adapters.spi.engine import Hooks, Phase
 from lmres.adapters.spi.registry import managed
 from lmres.errors import ResumeError, StateMismatch
+from lmres.system.torch_names import describe
 
 BLIND_STEPS = 3
 MAX_REAL_STEPS = 16
@@ -414,7 +415,7 @@ class ResumeEngine:
                 self.guarded(checkpointer.begun)
             except Exception as error:
                 pass_on(error)
-                self.give_up(f"the program's variables cannot be inspected: {error!r}")
+                self.give_up(f"the program's variables cannot be inspected: {describe(error)}")
             self.phase = "live"
             self._mark()
             return
@@ -424,7 +425,7 @@ class ResumeEngine:
             raise self.fail(error) from error.__cause__
         except Exception as error:
             pass_on(error)
-            raise self._fail(f"the way back could not begin: {error!r}") from error
+            raise self._fail(f"the way back could not begin: {describe(error)}") from error
 
     def _return(self, checkpointer: Checkpoints, arguments: tuple[Any, Any]) -> None:
         """Choose the way back, at the first training forward. Raises ResumeError."""
@@ -458,7 +459,7 @@ class ResumeEngine:
             raise
         except Exception as error:
             pass_on(error)
-            self.give_up(str(error) if isinstance(error, JournalError) else f"{problem}: {error!r}")
+            self.give_up(str(error) if isinstance(error, JournalError) else f"{problem}: {describe(error)}")
 
     def _go_to(self, mark: Mark) -> None:
         """Continue fast-forward at this place in the log."""
@@ -561,13 +562,13 @@ class ResumeEngine:
         except ResumeError as error:
             raise self.fail(error) from error.__cause__
         except Exception as error:
-            raise self._fail(f"the state of step {self.steps} could not be restored: {error!r}") from error
+            raise self._fail(f"the state of step {self.steps} could not be restored: {describe(error)}") from error
         for call in self.hooks.restored:
             try:
                 self._unlimited(call)
             except Exception as error:
                 pass_on(error)
-                say(f"lmres: the program's earlier outputs may be incomplete: {error!r}")
+                say(f"lmres: the program's earlier outputs may be incomplete: {describe(error)}")
         is_marked = self.reader is None or not self.reader.marks or self.reader.marks[-1].step >= self.steps
         self.phase = "live"
         self.reader = None

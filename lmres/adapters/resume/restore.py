@@ -37,6 +37,7 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
 from lmres.errors import CaptureError, StateError, StateMismatch
 from lmres.policy.messages import listed
+from lmres.system.torch_names import describe
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
 
@@ -92,7 +93,7 @@ class Restorer:
             pass_on(error)
             if self._is_others or isinstance(error, restore.OUT_OF_MEMORY):
                 raise
-            self._findings.differences.append(f"{what} could not be restored ({error!r:.200})")
+            self._findings.differences.append(f"{what} could not be restored ({describe(error):.300})")
 
     def keep_variables(self) -> None:
         """Copy the tensors of the program's variables out of the stored state, before that of another replica replaces

@@ -113,4 +113,6 @@ class ImportWatch:
         try:
             self._then(module)
         except Exception as error:
-            say(f"lmres: {self._otherwise}: {error!r}")
+            from lmres.system.torch_names import describe
+
+            say(f"lmres: {self._otherwise}: {describe(error)}")

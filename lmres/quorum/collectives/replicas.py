@@ -23,6 +23,7 @@ from typing import Any, NoReturn, Protocol
 import torch
 import torch.distributed as dist
 
+from lmres.errors import ProgramError
 from lmres.quorum.collectives import gloo, transport
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.first_results import FirstResults
@@ -307,7 +308,7 @@ class Replicas:
     def new_group(self) -> Units:
         """Count the units of one more process group. All replicas must create their groups in the same order."""
         if len(self.units) == MAX_GROUPS:
-            raise RuntimeError(
+            raise ProgramError(
                 f"quorum mode supports {MAX_GROUPS} process groups of all replicas, the program wants more"
             )
         self.units.append(Units(self, len(self.units)))

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from lmres.errors import ConfigError
+from lmres.errors import ConfigError, ProgramError
 from lmres.quorum.collectives.reductions import LaterWork, Reduction
 from lmres.quorum.manager import Manager
 from lmres.quorum.sampling.assignment import Pool, after_step, assigned
@@ -69,7 +69,7 @@ class SampleAssigner:
         if number < self._pass or not len(self._pool):  # a new replica also runs through passes that are over
             return None
         if self._drawn == batch_size:
-            raise RuntimeError(
+            raise ProgramError(
                 "a batch was fetched before the gradients of the last one were averaged. With DistributedSampler("
                 "manager=...), each batch needs its own backward, in a lmres.quorum.DistributedDataParallel"
             )
@@ -123,7 +123,7 @@ class SampleAssigner:
         """Raise RuntimeError if a step ends whose samples are not in a tally."""
         self._settle()
         if self._drawn:
-            raise RuntimeError(
+            raise ProgramError(
                 "it is not known which samples this step has used: DistributedSampler(manager=...) needs a model in"
                 " lmres.quorum.DistributedDataParallel without a communication hook, and without sparse, complex or"
                 " strided parameters"

@@ -14,6 +14,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
 from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup
 from lmres.quorum.collectives.replicas import Replicas
 
@@ -37,7 +38,7 @@ class JoinBlock:
         """Raises RuntimeError if the policy needs collectives between two steps, which idle ranks do not answer."""
         replicas, checkpointer = self._replicas, self._engine.checkpointer
         if replicas.trains_alone or (replicas.local is not None and replicas.least > 1):
-            raise RuntimeError(
+            raise ProgramError(
                 "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or give"
                 " all ranks the same number of batches, for example with DistributedSampler"
             )

@@ -13,6 +13,7 @@ from typing import Any
 
 from lmres.errors import ConfigError
 from lmres.rendezvous.workers.monitor import WorkerMonitor
+from lmres.system.torch_names import unsupported
 
 _EXPECTED = ("self", "args", "env")
 _lock = threading.Lock()
@@ -42,7 +43,6 @@ def uninstall(monitor: WorkerMonitor) -> None:
 
 
 def _replace() -> None:
-    import torch
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
     handler_class = getattr(subprocess_handler, "SubprocessHandler", None)
@@ -51,10 +51,7 @@ def _replace() -> None:
         return
     parameters = tuple(inspect.signature(original).parameters) if callable(original) else None
     if handler_class is None or original is None or parameters != _EXPECTED:
-        raise ConfigError(
-            f"this version of lmres does not support torch {torch.__version__}: SubprocessHandler._popen has the "
-            f"parameters {parameters}, expected {_EXPECTED}. Use a version of torch that lmres supports."
-        )
+        raise ConfigError(unsupported(f"has SubprocessHandler._popen with parameters {parameters}, not {_EXPECTED}"))
 
     def _popen(self: Any, args: tuple[str, ...], env: dict[str, str]) -> Any:
         monitor = _current

@@ -497,7 +497,8 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
         and fallback.has_no_progress(first.cause, streak, limit=policy.no_progress_limit)
     ):
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
-        plan = stop_plan(head, reason, ExitCode.NO_PROGRESS, first.cause, streak, clear=clear)
+        code = fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
+        plan = stop_plan(head, reason, code, first.cause, streak, clear=clear)
         return Commit(plan=_keeping(rules, head, plan, state, _made(rules, head, first)), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
     charged = blame.charged_node(first, head, lost) if choice.is_counted else None
@@ -657,7 +658,8 @@ def _end_instead(rules: _Rules, head: Plan, case: Case, made: int, *, has_failed
 def _no_standby(head: Plan, rules: _Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
     """Wait for a standby, or end the run. The newest state is then written to files."""
     what = "; ".join(v.reason for v in empty)
-    code = ExitCode.TRAINING_FAILED
+    cause = case.first.cause if case.first is not None else None
+    code = fallback.code_for(cause, ExitCode.TRAINING_FAILED)
     settle: Settle = "window"
     if any(v.dismissed for v in empty):
         reason, settle = f"{what}, and no standby is there to take over", "brief"
@@ -667,7 +669,8 @@ def _no_standby(head: Plan, rules: _Rules, case: Case, empty: Sequence[Vacancy],
         reason, code, settle = f"{what}; no standby came within join_timeout", ExitCode.INFRASTRUCTURE_LOST, "now"
     else:
         return Wait(reason=f"{what}; waiting for a standby to join", for_standby=True, freeze=case.final)
-    cause = case.first.cause if case.first is not None else None
+    if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
+        reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
     plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
     waits = rules.wait_for_holdings(head, rules.observed.silent) if made else None
     return waits or Commit(plan=_keeping(rules, head, plan, case.state, made, is_asked=made > 0), settle=settle)

@@ -38,6 +38,8 @@ DAMAGED = "lmres.errors.StateError"
 """That of a worker that found no complete copy of its state."""
 _STATE_LOST = "lmres.quorum.epoch.StateLost"
 """That of a worker that must begin again, because all other replicas do."""
+_OF_PROGRAM = "lmres.errors.ProgramError"
+_CONFIGURATION = "lmres.errors.ConfigError"
 DIRECT_AFTER = 2
 MAX_FAILURES = 3
 """After this many failed ways back in a row, the state is given up."""
@@ -147,8 +149,16 @@ def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job:
     if not exact and not is_new_job:
         return None
     if cause is not None and (not _is_ours(cause) if is_new_job else came_back(cause, streak)):
-        return ExitCode.NO_PROGRESS
+        return code_for(cause, ExitCode.NO_PROGRESS)
     return ExitCode.BAD_CONFIGURATION if is_new_job else ExitCode.TRAINING_FAILED
+
+
+def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
+    """Return the exit code of a run that this failure ends: ``of_program``, unless it is an error of lmres."""
+    name = cause.exception.type_name if cause is not None and cause.exception is not None else ""
+    if not name.startswith("lmres.") or name == _OF_PROGRAM:
+        return of_program
+    return ExitCode.BAD_CONFIGURATION if name == _CONFIGURATION else ExitCode.INFRASTRUCTURE_LOST
 
 
 def is_consequence(head: Plan, cause: Cause | None) -> bool:

@@ -1,0 +1,91 @@
+"""Tell whether an exception that ends a process is a failure of lmres.
+
+Our wrappers are in nearly every traceback, so only the frame that has raised counts. The failure is ours if that frame
+is ours, unless it only passes on what is wrong elsewhere:
+
+- it was forwarding a call (``original(*args, **kwargs)``);
+- the system has refused something, or torch has refused the program's tensors (a RuntimeError of its C++ code);
+- it tells the program of a mistake: it raises a ValueError, a TypeError or a ``ProgramError`` on purpose.
+
+It is also ours if torch calls one of our classes with arguments that the class does not take.
+"""
+
+from __future__ import annotations
+
+import opcode
+import re
+import sys
+from types import TracebackType
+
+from lmres.errors import ConfigError, InternalError, LmresError, ProgramError
+from lmres.system.torch_names import is_of_torch, lack_of_torch, unsupported
+
+_NEVER_OURS = (OSError, MemoryError, StopIteration, Warning, ProgramError)
+_WRONG_CALL = re.compile(r"(\w+)\.\w+\(\) (got an unexpected keyword|got multiple values|takes|missing) ")
+_MAX_CAUSES = 10
+
+
+def failure_of_lmres(error: BaseException) -> LmresError | None:
+    """Return what to report instead of this exception. None: it is not ours, or its class says so already."""
+    if _is_ours(type(error).__module__):
+        return None
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):  # a framework may have wrapped it
+        if cause is None or isinstance(cause, LmresError):
+            return cause
+        if (failure := _judge(cause)) is not None:
+            return failure
+        cause = cause.__cause__
+    return None
+
+
+def as_own(error: BaseException) -> LmresError:
+    """Return what to report for an exception that is known to be ours."""
+    if isinstance(error, LmresError):
+        return error
+    if lack := lack_of_torch(error):
+        return ConfigError(lack)  # a traceback would add nothing
+    failure = InternalError(f"lmres failed, not the program: {error!r}")
+    failure.__cause__ = error
+    return failure
+
+
+def _judge(error: BaseException) -> LmresError | None:
+    trace = _raising(error.__traceback__)
+    if trace is None or isinstance(error, _NEVER_OURS):
+        return None
+    module = trace.tb_frame.f_globals.get("__name__")
+    if is_of_torch(module) and _is_wrong_call_of_ours(error):
+        return ConfigError(unsupported(f"calls lmres in an unknown way ({error})"))
+    if not _is_ours(module):
+        return None
+    match opcode.opname[trace.tb_frame.f_code.co_code[trace.tb_lasti]]:
+        case "CALL_FUNCTION_EX":
+            passes_on = True
+        case "RAISE_VARARGS":
+            passes_on = isinstance(error, (ValueError, TypeError)) or is_of_torch(type(error).__module__)
+        case _:
+            passes_on = isinstance(error, RuntimeError)
+    return None if passes_on else as_own(error)
+
+
+def _raising(trace: TracebackType | None) -> TracebackType | None:
+    """Return the innermost entry. For a missing attribute that is the one that has asked for it."""
+    found = None
+    while trace is not None:
+        if trace.tb_frame.f_code.co_name != "__getattr__":
+            found = trace
+        trace = trace.tb_next
+    return found
+
+
+def _is_wrong_call_of_ours(error: BaseException) -> bool:
+    call = _WRONG_CALL.match(str(error)) if type(error) is TypeError else None
+    if call is None:
+        return False
+    kinds = (vars(module).get(call[1]) for name, module in list(sys.modules.items()) if _is_ours(name))
+    return any(isinstance(kind, type) and _is_ours(kind.__module__) for kind in kinds)
+
+
+def _is_ours(module: object) -> bool:
+    return str(module).startswith("lmres.")

@@ -1,0 +1,52 @@
+"""Say that torch lacks a name that lmres uses. Many of these names are private, so a new version may drop one.
+
+No list of them is kept: the error itself tells which one it is. This module does not import torch.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+
+OLDEST, NEWEST = "2.10", "2.16"
+"""The versions of torch that are tested."""
+
+
+def describe(error: BaseException) -> str:
+    """Return an error that our code has met, for a message."""
+    return lack_of_torch(error) or repr(error)
+
+
+def lack_of_torch(error: BaseException) -> str:
+    """Return a message if the error says that torch lacks a name; otherwise an empty text."""
+    name = _missing_name(error)
+    return unsupported(f"has no {name}, which lmres needs") if name else ""
+
+
+def unsupported(difference: str) -> str:
+    """Return the message for a version of torch that differs in this way from the tested ones."""
+    version = getattr(sys.modules.get("torch"), "__version__", "(unknown version)")
+    return (
+        f"torch {version} {difference}. This lmres is tested with torch {OLDEST} to {NEWEST}:"
+        " install one of these, or a newer lmres"
+    )
+
+
+def is_of_torch(module: object) -> bool:
+    """Return whether this is the name of torch or of one of its modules."""
+    return str(module).partition(".")[0] == "torch"
+
+
+def _missing_name(error: BaseException) -> str:
+    if isinstance(error, ImportError) and is_of_torch(error.name):
+        words = str(error).split("'")
+        return f"{error.name}.{words[1]}" if words[0] == "cannot import name " else str(error.name)
+    if not isinstance(error, AttributeError) or not error.name:
+        return ""
+    owner = error.obj
+    if isinstance(owner, ModuleType):
+        return f"{owner.__name__}.{error.name}" if is_of_torch(owner.__name__) else ""
+    kinds = (owner if isinstance(owner, type) else type(owner)).__mro__
+    kind = next((each for each in kinds if is_of_torch(each.__module__)), None)
+    # A public name that an object lacks says more about the object than about torch.
+    return f"{kind.__module__}.{kind.__qualname__}.{error.name}" if kind and error.name.startswith("_") else ""

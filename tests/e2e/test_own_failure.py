@@ -1,0 +1,46 @@
+"""A run that lmres itself ends says so, and its exit code does not blame the program."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from lmres.system.torch_names import NEWEST
+from tests.e2e.cluster import cluster
+from tests.e2e.replicas import PROGRAMS, training
+from tests.e2e.running import running
+
+pytestmark = pytest.mark.e2e
+
+OTHER_TORCH = ("tests.e2e.other_torch",)
+FACTS = ("dataloader._BaseDataLoaderIter", torch.__version__, NEWEST)
+
+
+@pytest.mark.parametrize(("mode", "restarts"), [("restart", 5), ("quorum", 5), ("restart", 1)])
+def test_a_bug_of_lmres_ends_the_run_with_75(tmp_path: Path, mode: str, restarts: int) -> None:
+    program = (str(PROGRAMS / "spoils_lmres.py"),)
+    with cluster(tmp_path, program=program, nnodes="1:1", policy=f"mode: {mode}", max_restarts=restarts) as agents:
+        node = agents.start("a")
+        assert node.wait_exit() == 75, node.log
+        assert "lmres failed" in node.events("run_finished")[0]["reason"]
+        assert {event["failure_class"] for event in node.events("fault_detected")} == {"unknown"}
+        assert "compute.py" in node.log, "the traceback is there, to be reported"
+
+
+def test_a_name_that_torch_lacks_costs_only_the_protection(tmp_path: Path) -> None:
+    with running(tmp_path, "faulty.py", "--steps", "3", nnodes="1:1", imported=OTHER_TORCH) as run:
+        node = run.cluster.start("a")
+        assert node.wait_exit() == 0, node.log
+        reasons = [event["reason"] for event in node.events("protection_off")]
+        assert reasons and all(fact in reason for fact in FACTS for reason in reasons), node.log
+        assert "Traceback" not in node.log
+
+
+def test_a_name_that_quorum_mode_needs_ends_the_run_with_64(tmp_path: Path) -> None:
+    with training(tmp_path, "a", nnodes="1:1", imported=OTHER_TORCH) as run:
+        node = run.agents.nodes["a"]
+        assert node.wait_exit() == 64, node.log
+        assert all(fact in node.events("run_finished")[0]["reason"] for fact in FACTS), node.log
+        assert "Traceback" not in node.log
