@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -10,7 +9,8 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 
-from lmres.quorum.collectives.program_group import REFUSED
+from lmres.errors import ProgramError
+from lmres.quorum.collectives.program_group import refuse_other_collectives
 
 
 class ProcessGroupGloo:
@@ -40,7 +40,7 @@ class _Unavailable:
     """Can be imported, so that a program can choose its group by the device."""
 
     def __init__(self, timeout: timedelta = timedelta(seconds=60)) -> None:
-        raise RuntimeError(
+        raise ProgramError(
             f"quorum mode does not support {type(self).__name__} in this version: use lmres.quorum.ProcessGroupGloo"
         )
 
@@ -100,24 +100,4 @@ class ManagedProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         return "gloo"
 
 
-def _refuse(name: str) -> Callable[..., None]:
-    def refuse(self: ManagedProcessGroup, *args: Any, **settings: Any) -> None:
-        raise RuntimeError(f"ManagedProcessGroup supports all_reduce only, the program calls {name!r}")
-
-    return refuse
-
-
-for _name in (
-    *REFUSED,
-    "_allgather_base",
-    "all_gather_single",
-    "allgather",
-    "barrier",
-    "broadcast",
-    "gather",
-    "gather_into_tensor",
-    "gather_single",
-    "reduce",
-    "scatter",
-):
-    setattr(ManagedProcessGroup, _name, _refuse(_name))
+refuse_other_collectives(ManagedProcessGroup, "ManagedProcessGroup supports all_reduce only, the program calls {!r}")

@@ -15,12 +15,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
+from lmres.system.torch_names import NEWEST, OLDEST
 
 
 class Ddp(Framework):
     name = "ddp"
     packages: ClassVar = {"torch": "torch"}
-    versions = ("2.10", "2.16")
+    versions = (OLDEST, NEWEST)
 
     def manages(self, module: Any) -> bool:
         return isinstance(module, DistributedDataParallel)

@@ -31,7 +31,7 @@ _MAX_SHAPES = 4096
 _MAX_GROUPS = 4096
 _UNEQUAL = "alltoall"
 """For these operations only the type is recorded, because shapes legitimately differ between ranks."""
-_SECOND = ("gather",)
+_SECOND = ("gather", "gather_into_tensor")
 """The shape is taken from the second argument, because the first is empty on ranks that receive nothing."""
 
 
@@ -62,17 +62,17 @@ class Collectives:
             kernel = self._kernel(op, name.strip("_"), places[0], flags[0] if flags else len(arguments))
             library.impl(name, kernel, _KEY, with_keyset=True)
             recorded.append(name)
-        self._install_wait()
+        for name in ("wait_tensor", "wait_tensors"):
+            self._install_wait(name)
         return recorded
 
-    def _install_wait(self) -> None:
-        """Record the operation with which compiled graphs and distributed tensors wait."""
-        name = "wait_tensor"
+    def _install_wait(self, name: str) -> None:
+        """Record an operation with which compiled graphs and distributed tensors wait."""
         if name not in _names("_c10d_functional") or self._has_kernel(f"_c10d_functional::{name}"):
             return
         library = torch.library.Library("_c10d_functional", "IMPL")
         self.libraries.append(library)
-        op = torch.ops._c10d_functional.wait_tensor.default
+        op = getattr(torch.ops._c10d_functional, name).default
         watch, key = self._watch, self._key
 
         def wait(keyset: Any, *args: Any) -> Any:

@@ -115,6 +115,7 @@ def make_refillable(settings: dict[str, Any]) -> None:
     """Change the arguments of a DDP module, so that its buckets can be filled again after a death."""
     settings["gradient_as_bucket_view"] = False
     settings.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
+    settings.pop("lazy_bucket_allocation", None)  # they must stay until the others have the result
 
 
 def _is_plain(parameter: torch.Tensor) -> bool:

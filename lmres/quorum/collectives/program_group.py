@@ -32,7 +32,9 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 
+from lmres.adapters.resume.patches.collectives import is_collective
 from lmres.adapters.runtime.any_source import may_come_from_any
+from lmres.errors import ProgramError
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.reductions import LaterWork
 from lmres.quorum.collectives.replicas import Replicas
@@ -44,25 +46,6 @@ _LIVING_ONLY = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dis
 
 def in_backward() -> bool:
     return bool(torch._C._current_graph_task_id() != -1)
-
-
-REFUSED = (
-    "all_gather_single_coalesced",
-    "all_to_all_single",
-    "allgather_coalesced",
-    "allgather_into_tensor_coalesced",
-    "allreduce_coalesced",
-    "alltoall",
-    "alltoall_base",
-    "reduce_scatter",
-    "reduce_scatter_single",
-    "reduce_scatter_single_coalesced",
-    "reduce_scatter_tensor_coalesced",
-    "_reduce_scatter_base",
-    "send",
-    "recv",
-    "recv_anysource",
-)
 
 
 class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
@@ -261,7 +244,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if self._needs_all is not None and group.size < self._slots:
             missing = next(filter(self.replicas.is_missing, range(self._slots)), None)
             if missing is None:
-                raise RuntimeError(
+                raise ProgramError(
                     f"{self._needs_all} in its set-up, which a new replica runs without the others. Do that after the"
                     " first step, or use mode: restart"
                 )
@@ -286,12 +269,19 @@ def _done(result: Any, tensors: Sequence[torch.Tensor] | None = None) -> Work:
     return work
 
 
-def _refuse(name: str) -> Callable[..., None]:
-    def refuse(self: ProgramGroup, *args: Any, **settings: Any) -> None:
-        raise RuntimeError(f"mode: quorum does not support the collective {name!r} yet; use mode: restart")
+def refuse_other_collectives(kind: type, message: str) -> None:
+    """Let each collective of this version of torch raise that the class does not define. ``message`` gets its name."""
 
-    return refuse
+    def refusing(name: str) -> Callable[..., None]:
+        def refuse(self: object, *args: Any, **settings: Any) -> None:
+            raise ProgramError(message.format(name))
+
+        return refuse
+
+    for name in filter(is_collective, dir(dist.ProcessGroup)):
+        if name not in vars(kind):
+            setattr(kind, name, refusing(name))
 
 
-for _name in REFUSED:  # else torch would run them in the placeholder
-    setattr(ProgramGroup, _name, _refuse(_name))
+# Else torch would run them in the placeholder.
+refuse_other_collectives(ProgramGroup, "mode: quorum does not support the collective {!r} yet; use mode: restart")

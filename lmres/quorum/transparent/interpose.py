@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.adapters.runtime.untraced import untraced
+from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.reductions import LaterWork, Reductions
@@ -23,6 +24,7 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.transparent import dcp, ddp_join
 
 rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.distributed hides it behind a function
+_ARCHIVE_END, _ARCHIVE_END_BYTES = b"PK\x05\x06\0\0\0\0", 22
 _BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")
 
 
@@ -72,7 +74,12 @@ def _use_store(store: dist.Store, rank: int, size: int) -> None:
 
 def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any, *args: Any, **settings: Any) -> Any:
     """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
-    the bytes of its player, which may be more. A pickle marks its own end."""
+    the bytes of its player, which may be more. A pickle marks its own end. With ``weights_only`` the object is an
+    archive, which is read from its end."""
+    whole = data.numpy().tobytes() if any(each is True for each in (*args, *settings.values())) else b""
+    if whole.startswith(b"PK"):
+        is_right = whole[: int(size)][-_ARCHIVE_END_BYTES:].startswith(_ARCHIVE_END)
+        return unpickle(data, size if is_right else whole.find(_ARCHIVE_END) + _ARCHIVE_END_BYTES, *args, **settings)
     return unpickle(data, data.numel(), *args, **settings)
 
 
@@ -147,7 +154,7 @@ def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
         return True
     if len(ranks) == replicas.size and len({rank % size for rank in ranks}) == 1:
         return False
-    raise RuntimeError(
+    raise ProgramError(
         f"mode: quorum does not support a process group of the ranks {ranks}: groups have all ranks, or ranks of one"
         f" node, or those with the same place on each node ({size} ranks a node)"
     )

@@ -87,6 +87,21 @@ def test_only_the_destination_gets_the_result_of_a_reduce() -> None:
     assert tensors.tolist() == [[1], [3]]
 
 
+def test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor() -> None:
+    options, outputs = dist.GatherOptions(), [torch.empty(0), torch.zeros(2)]
+    options.rootRank = 1
+
+    def work(group: GlooGroup) -> tuple[int, int]:
+        replicas = replicas_in(group)
+        replicas.size = 2
+        ours = ProgramGroup(None, group.rank, 2, replicas=replicas, enable_reconfigure=False)
+        ours.gather_single(outputs[group.rank], torch.tensor([5.0 + group.rank]), options)
+        return ours.rank(), ours.size()
+
+    assert on_all(2, work) == [(0, 2), (1, 2)]
+    assert [output.tolist() for output in outputs] == [[], [5, 6]]
+
+
 def test_a_count_within_a_backward_includes_the_missing_slot() -> None:
     group, count = ProgramGroup(None, 0, 3, replicas=replicas_in(Lane(2, 1))), torch.tensor([1])
     loss = torch.ones((), requires_grad=True)

@@ -97,7 +97,7 @@ class Silence:
         for kind in kinds:
             kinds += kind.__subclasses__()
             for name, method in list(vars(kind).items()):
-                if _is_collective(name):
+                if is_collective(name):
                     self._undo.callback(setattr, kind, name, method)
                     setattr(kind, name, self._method(name, method))
 
@@ -162,7 +162,7 @@ def _done_work() -> type:
     return DoneWork
 
 
-def _is_collective(method: str) -> bool:
+def is_collective(method: str) -> bool:
     """Return whether this method of a process group returns a work, according to its signature."""
     return re.search(r"\) -> \S*Work\b", getattr(dist.ProcessGroup, method, None).__doc__ or "") is not None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -22,6 +23,7 @@ from lmres.adapters.runtime.import_watch import when_imported
 def install(engine: ComputeEngine, inner_step: InnerStep) -> ForwardPatch:
     errors = CaughtErrors(engine)
     _backwards(engine, errors, inner_step)
+    _finalizations(engine)
     _clipping(engine)
     return ForwardPatch(engine, errors)
 
@@ -148,6 +150,20 @@ def _backwards(engine: ComputeEngine, errors: CaughtErrors, inner_step: InnerSte
     for owner in (torch.Tensor, torch.autograd):
         owner.backward = backwards(owner.backward, _nothing, is_look=False)
     torch.autograd.grad = backwards(torch.autograd.grad, no_gradients, is_look=True)
+
+
+def _finalizations(engine: ComputeEngine) -> None:
+    """Skip the call with which a program may end a backward of DDP or FSDP2 itself, in versions that have it."""
+
+    def finalized(module: Any, *, async_op: bool = False, **settings: Any) -> Any:
+        return SimpleNamespace(wait=_nothing) if async_op else None
+
+    stand_in(engine, torch.nn.parallel.DistributedDataParallel, "finalize_backward", finalized)
+    when_imported(
+        "torch.distributed.fsdp",
+        lambda module: stand_in(engine, module.FSDPModule, "finalize_backward", finalized),
+        "FSDP2's finalize_backward is not skipped on the way back",
+    )
 
 
 def _nothing(*args: Any, **kwargs: Any) -> None:
