@@ -1,0 +1,33 @@
+"""Other versions of torch and Python (``tests.environments``) pass the tests that kill workers."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests import environments
+
+pytestmark = pytest.mark.e2e
+
+TESTS = (
+    "unit/quorum/test_torch_versions.py",
+    "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
+    "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
+    "e2e/test_quorum.py::test_agents_start_the_replicas_of_a_manager",
+)
+RUN_S = 1500
+
+
+@pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
+@pytest.mark.parametrize("name", environments.ENVIRONMENTS)
+def test_both_modes_and_torchfts_api_recover(tmp_path: Path, name: str) -> None:
+    try:
+        python = environments.build(name)
+    except environments.Missing as error:
+        pytest.skip(str(error))
+    options = ("-p", "no:randomly", "-p", "no:cacheprovider", "--tb=short", f"--basetemp={tmp_path}/t")
+    command = [python, "-m", "pytest", *options, *(f"tests/{test}" for test in TESTS)]
+    done = subprocess.run(command, cwd=environments.ROOT, capture_output=True, text=True, timeout=RUN_S, check=False)
+    assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]

@@ -1,0 +1,138 @@
+"""The environments of the part ``matrix``: other versions of torch and of Python, and the Python of conda-forge.
+
+They lie in the folder ``matrix`` of the present environment, and are brought up to date each time they are used. uv
+installs the packages; it follows its own variables (``UV_CACHE_DIR``), and those of pip that name an index.
+
+    python -m tests.environments [NAME...]     builds them without a test, and prints their interpreters
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from lmres.system.torch_names import OLDEST
+
+ROOT = Path(__file__).parent.parent
+FOLDER = Path(sys.prefix) / "matrix"
+PINNED = re.findall(r"^torch==(\S+)", (ROOT / "constraints.txt").read_text(encoding="utf-8"), re.MULTILINE)[0]
+INSTALL_S = 1800
+_FROM_PIP = {
+    "PIP_INDEX_URL": "UV_DEFAULT_INDEX",
+    "PIP_EXTRA_INDEX_URL": "UV_INDEX",
+    "PIP_FIND_LINKS": "UV_FIND_LINKS",
+    "PIP_CERT": "SSL_CERT_FILE",
+}
+
+
+@dataclass(frozen=True)
+class Environment:
+    """``torch``: the first numbers of its version; empty for the newest one."""
+
+    python: str
+    torch: str
+    is_conda: bool = False
+
+
+ENVIRONMENTS = {
+    "oldest": Environment("3.10", OLDEST),
+    "pinned": Environment("3.11", PINNED),
+    "conda": Environment("3.13", "2.14", is_conda=True),
+    "recent": Environment("3.13", "2.15"),
+    "newest": Environment("3.12", ""),
+}
+
+
+class Missing(Exception):
+    """This machine lacks a program without which the environment cannot be built."""
+
+
+def build(name: str) -> Path:
+    """Return the interpreter of an environment, which has this clone's lmres. Raises Missing."""
+    wanted = ENVIRONMENTS[name]
+    folder = FOLDER / f"python{wanted.python}-{'conda-' * wanted.is_conda}torch{wanted.torch}"
+    python = folder / "bin" / "python"
+    FOLDER.mkdir(exist_ok=True)
+    with open(FOLDER / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # each install writes the clone's metadata; INSTALL_S bounds the holder
+        uv = _uv()
+        if not (folder / "made").exists() or not _is_python(python, wanted.python):
+            shutil.rmtree(folder, ignore_errors=True)
+            if wanted.is_conda:
+                _conda(folder, f"python={wanted.python}", f"pytorch-cpu={wanted.torch}")
+            else:
+                _run(uv, "venv", "--no-project", "--python", _find_python(wanted.python, uv), folder)
+            (folder / "made").touch()
+        torch = [f"torch=={wanted.torch}.*"] if wanted.torch else ["--upgrade-package", "torch"]
+        _run(uv, "pip", "install", "--python", python, "--editable", f"{ROOT}[test]", *torch)
+    return python
+
+
+def _uv() -> Path:
+    own = FOLDER / "uv" / "bin" / "uv"
+    if found := shutil.which("uv"):
+        return Path(found)
+    if not own.exists():
+        _run(sys.executable, "-m", "pip", "install", "--no-input", "--upgrade", "--target", FOLDER / "uv", "uv")
+    return own
+
+
+def _conda(folder: Path, *packages: str) -> None:
+    program = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
+    if program is None:
+        raise Missing(f"needs micromamba, mamba or conda, for {' and '.join(packages)} of conda-forge")
+    _run(program, "create", "--yes", "--prefix", folder, "--override-channels", "--channel", "conda-forge", *packages)
+
+
+def _find_python(version: str, uv: Path) -> Path:
+    for python in _pythons(version, uv):
+        if _is_python(python, version):
+            return python
+    folder = FOLDER / f"python{version}"
+    try:
+        if not _is_python(folder / "bin" / "python", version):
+            _conda(folder, f"python={version}")
+    except Missing:
+        raise Missing(f"needs Python {version}: on PATH, in pyenv, or by `uv python install {version}`") from None
+    return folder / "bin" / "python"
+
+
+def _pythons(version: str, uv: Path) -> Iterator[Path]:
+    """Yield what may be this version of Python."""
+    if pyenv := shutil.which("pyenv"):
+        yield from sorted(Path(_output(pyenv, "root")).glob(f"versions/{version}.*/bin/python"))
+    if found := shutil.which(f"python{version}"):
+        yield Path(found)
+    if found := _output(uv, "python", "find", "--no-project", "--system", version):
+        yield Path(found)
+
+
+def _is_python(python: Path, version: str) -> bool:
+    return python.exists() and _output(python, "--version").startswith(f"Python {version}.")
+
+
+def _output(*command: str | Path) -> str:
+    """Return what a command prints, or an empty text if it fails."""
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    return "" if done.returncode else done.stdout.strip()
+
+
+def _run(*command: str | Path) -> None:
+    env = {**{uv: os.environ[pip] for pip, uv in _FROM_PIP.items() if os.environ.get(pip)}, **os.environ}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=INSTALL_S, check=False)
+    assert done.returncode == 0, f"{' '.join(map(str, command))} failed:\n{done.stdout[-2000:]}{done.stderr[-4000:]}"
+
+
+if __name__ == "__main__":
+    for each in sys.argv[1:] or ENVIRONMENTS:
+        try:
+            print(f"{each}: {build(each)}", flush=True)
+        except Missing as error:
+            print(f"{each}: {error}", flush=True)
