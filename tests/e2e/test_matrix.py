@@ -13,6 +13,7 @@ pytestmark = pytest.mark.e2e
 
 TESTS = (
     "unit/quorum/test_torch_versions.py",
+    "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",
     "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
     "e2e/test_quorum.py::test_agents_start_the_replicas_of_a_manager",

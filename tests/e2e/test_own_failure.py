@@ -18,7 +18,7 @@ OTHER_TORCH = ("tests.e2e.other_torch",)
 FACTS = ("dataloader._BaseDataLoaderIter", torch.__version__, NEWEST)
 
 
-@pytest.mark.parametrize(("mode", "restarts"), [("restart", 5), ("quorum", 5), ("restart", 1)])
+@pytest.mark.parametrize(("mode", "restarts"), [("quorum", 5), ("restart", 1)])
 def test_a_bug_of_lmres_ends_the_run_with_75(tmp_path: Path, mode: str, restarts: int) -> None:
     program = (str(PROGRAMS / "spoils_lmres.py"),)
     with cluster(tmp_path, program=program, nnodes="1:1", policy=f"mode: {mode}", max_restarts=restarts) as agents:
@@ -27,6 +27,13 @@ def test_a_bug_of_lmres_ends_the_run_with_75(tmp_path: Path, mode: str, restarts
         assert "lmres failed" in node.events("run_finished")[0]["reason"]
         assert {event["failure_class"] for event in node.events("fault_detected")} == {"unknown"}
         assert "compute.py" in node.log, "the traceback is there, to be reported"
+
+
+def test_a_run_goes_on_without_the_part_that_has_a_bug(tmp_path: Path) -> None:
+    with cluster(tmp_path, program=(str(PROGRAMS / "spoils_lmres.py"),), nnodes="1:1") as agents:
+        node = agents.start("a")
+        assert node.wait_exit() == 0, node.log
+        assert "lmres failed" in node.events("fault_detected")[0]["detail"]
 
 
 def test_a_name_that_torch_lacks_costs_only_the_protection(tmp_path: Path) -> None:

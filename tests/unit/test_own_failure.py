@@ -27,7 +27,7 @@ def of_program() -> None:
 
 @pytest.mark.parametrize(
     "line",
-    ["None()", "{}[1]", "assert not torch", "raise RuntimeError('planted')", "torch.ones(1).nonsense", "a, = ()"],
+    ["torch()", "{}[1]", "assert not torch", "raise RuntimeError('planted')", "torch.ones(1).nonsense", "a, = ()"],
 )
 def test_a_bug_is_ours_only_in_our_code(line: str) -> None:
     error = raised_in("lmres.planted", line)
