@@ -1,25 +1,29 @@
 """Put an agent together: read its options and its policy, choose the handler, and give it the parts from above.
 
-Quorum mode and the metrics are built on ``lmres.rendezvous``, which therefore can not import them. They are imported
-here, and only when an agent needs them.
+Quorum mode, the metrics and the webhook are built on ``lmres.rendezvous``, which therefore can not import them. They
+are imported here, and only when an agent needs them.
 """
 
 from __future__ import annotations
 
 import logging
+import uuid
 from collections.abc import Callable
+from dataclasses import replace
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from lmres.errors import ConfigError
-from lmres.policy.load import load_policy, unavailable
+from lmres.policy.load import load_policy, unavailable, webhook_of
 from lmres.policy.schema import Policy, diff_policies, policy_to_dict
-from lmres.rendezvous.agent.context import Extensions, MetricsSink
+from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
 from lmres.rendezvous.handler import LmresHandler
-from lmres.rendezvous.options import parse_options
-from lmres.rendezvous.protocol.records import RunConfig
+from lmres.rendezvous.options import AgentOptions, parse_options
+from lmres.rendezvous.protocol.records import Keys, RunConfig
 from lmres.store.api import Store
+from lmres.store.open import open_store
+from lmres.system.addresses import default_node_id
 from lmres.system.listen import Ports
 
 log = logging.getLogger("lmres")
@@ -42,19 +46,33 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         if problem is not None:
             raise ConfigError(f"{options.policy_path}: {problem}")
     setup_logging(policy.observe.log_level if policy is not None else "info")
+    extensions = EXTENSIONS
     if policy is not None:
         warn_of_idle_settings(policy)
+        extensions = replace(extensions, notifier=_start_webhook(options, policy))
     if policy is not None and policy.mode == "quorum":
         from lmres.quorum.agent.handler import QuorumHandler
 
-        return QuorumHandler(options, policy, EXTENSIONS)
-    return LmresHandler(options, policy, EXTENSIONS)
+        return QuorumHandler(options, policy, extensions)
+    return LmresHandler(options, policy, extensions)
 
 
 def _start_metrics(*, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> MetricsSink:
     from lmres.observer.exporter import AgentMetrics
 
     return AgentMetrics(run_id=run_id, node_id=node_id, port=port, address=address, ports=ports)
+
+
+def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
+    url = webhook_of(policy)
+    if url is None:
+        return None
+    from lmres.observer.webhook.messages import MessageRules
+    from lmres.observer.webhook.notifier import WebhookNotifier
+
+    rules = MessageRules(policy=policy, run_id=options.run_id, node_id=options.node_id or default_node_id())
+    store = open_store(options.store, client_id=uuid.uuid4().hex, role="observer")
+    return WebhookNotifier(url, rules, store, Keys(run=options.run_key).posted)
 
 
 def _watch_other_mode(store: Store, run_id: str, config: RunConfig) -> Callable[[], bool]:

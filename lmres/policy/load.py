@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import os
 from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
+from lmres.policy import webhook_url
 from lmres.policy.paths import escaped, local_path
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
@@ -86,3 +88,16 @@ def unavailable(policy: Policy) -> str | None:
             " continue from the captured state; allowed: wait, fail"
         )
     return None
+
+
+def webhook_of(policy: Policy) -> str | None:
+    """Return the URL of ``observe.webhook``, with the values of its variables. Raises ConfigError."""
+    if policy.observe.webhook is None:
+        return None
+    url = os.path.expandvars(policy.observe.webhook).strip()
+    if not webhook_url.is_url(url) or webhook_url.has_variable(url):
+        raise ConfigError(
+            f"observe.webhook: {webhook_url.hidden(policy.observe.webhook)} does not give an http or https URL on this "
+            "host (the value is not shown, since it may be secret); set its variable, or write %24 for a $"
+        )
+    return url

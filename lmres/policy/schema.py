@@ -23,6 +23,7 @@ import msgspec
 import yaml
 from msgspec import Meta
 
+from lmres.policy import webhook_url
 from lmres.policy.messages import shown
 from lmres.policy.strict_yaml import Section, StrictDumper, read_section
 from lmres.policy.values import with_spellings
@@ -49,9 +50,9 @@ Reaction: TypeAlias = Literal["report", "replace"]
 HealthCheck: TypeAlias = Literal["memory", "disk", "cpu", "gpu", "network"]
 
 
-def setting(default: Any, text: str) -> Any:
+def setting(default: Any, text: str, *, is_secret: bool = False) -> Any:
     """Declare the default and the description of a field. Returns Any, so that a type checker sees the field's type."""
-    return field(default=default, metadata={"description": text})
+    return field(default=default, repr=not is_secret, metadata={"description": text})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -230,12 +231,21 @@ class Quorum(Section):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observe(Section):
-    """Logs and metrics."""
+    """Logs, metrics and messages."""
 
     prometheus_port: Annotated[int, Meta(ge=0, le=65535)] = setting(0, "Port for Prometheus metrics; 0: none.")
     log_level: Literal["debug", "info", "warning", "error"] = setting(
         "info", "Lowest level of messages that are logged."
     )
+    webhook: Line | None = setting(
+        None,
+        "URL to which incidents and the end of the run are posted, or a variable such as $SLACK_URL; null: none.",
+        is_secret=True,
+    )
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        if self.webhook is not None and not (webhook_url.is_url(self.webhook) or webhook_url.is_variable(self.webhook)):
+            yield "webhook", f"found other text (not shown, since it may be secret); allowed: {webhook_url.ALLOWED}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -268,13 +278,23 @@ def parse_policy(text: str, *, source: str) -> Policy:
 
 
 def policy_to_dict(policy: Policy) -> dict[str, Any]:
-    """Convert the policy to plain data, in the order of declaration."""
+    """Convert the policy to plain data, in the order of declaration. The URL of the webhook is hidden."""
     plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(policy))
+    if policy.observe.webhook is not None:
+        plain["observe"]["webhook"] = webhook_url.hidden(policy.observe.webhook)
+    return plain
+
+
+def shared_policy(policy: Policy) -> dict[str, Any]:
+    """Return what agents store and compare. A policy without a webhook is stored as before that field existed."""
+    plain = policy_to_dict(policy)
+    if policy.observe.webhook is None:
+        del plain["observe"]["webhook"]
     return plain
 
 
 def policy_to_yaml(policy: Policy) -> str:
-    """Convert the policy to YAML. ``parse_policy`` reads it back to an equal policy."""
+    """Convert the policy to YAML. ``parse_policy`` reads it back to an equal policy, unless a URL is hidden."""
     return yaml.dump(policy_to_dict(policy), Dumper=StrictDumper, sort_keys=False, width=1 << 20)
 
 
@@ -300,7 +320,7 @@ def _describe(section: Section, definitions: dict[str, Any]) -> None:
 
 def policy_digest(policy: Policy) -> str:
     """Return the SHA-256 of the policy. Equal policies have equal digests on every host and Python."""
-    canonical = json.dumps(policy_to_dict(policy), sort_keys=True, separators=(",", ":"))
+    canonical = json.dumps(shared_policy(policy), sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(canonical.encode()).hexdigest()
 
 

@@ -27,6 +27,7 @@ import yaml
 from lmres.errors import ConfigError
 from lmres.policy.messages import allowed, nearest_name, shown
 from lmres.policy.values import meant
+from lmres.policy.webhook_url import without_urls
 
 MAX_CHARS = 256 * 1024
 MAX_EVENTS = 20_000
@@ -110,7 +111,7 @@ class _Reader:
     problems: list[tuple[int, str]] = field(default_factory=list)
 
     def add(self, mark: Any, text: str) -> None:
-        self.problems.append((mark.line + 1 if mark is not None else 1, text))
+        self.problems.append((mark.line + 1 if mark is not None else 1, without_urls(text)))
 
     def message(self, source: str) -> str:
         found = sorted(self.problems, key=lambda problem: problem[0])

@@ -102,9 +102,9 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return int(verdict)
 
     def shutdown(self) -> bool:
-        report_dropped()
-        if self._node is not None:
-            self._node.close(torch_agent.group_state(self._agent))
+        self._leave_run()
+        if self._extensions.notifier is not None:
+            self._extensions.notifier.close()
         return True
 
     # -- start and end ------------------------------------------------------------------------------------------------
@@ -121,6 +121,11 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             if isinstance(ours, InternalError):
                 log.exception("an error of lmres in this agent")
             self._leave_with(int(ours.exit_code), str(ours))
+
+    def _leave_run(self) -> None:
+        report_dropped()
+        if self._node is not None:
+            self._node.close(torch_agent.group_state(self._agent))
 
     def _started_unless_told_to_end(self) -> AgentNode:
         try:

@@ -24,7 +24,7 @@ import msgspec
 from torch.distributed.elastic.rendezvous import RendezvousInfo
 
 from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE
-from lmres.errors import ConfigError, ExitCode, LmresError, StoreError, StoreLost
+from lmres.errors import ConfigError, ExitCode, LmresError, RecordError, StoreError, StoreLost
 from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.agent.agents import AgentList
@@ -54,6 +54,7 @@ from lmres.system.listen import ANY
 log = logging.getLogger("lmres")
 
 _REQUEST_MS = 10_000
+_LAST_REQUEST_MS = 2_000
 _LOOK_S = 5.0
 
 
@@ -103,12 +104,12 @@ class QuorumHandler(LmresHandler):
         size, first = self._options.min_nodes, self._slot * quorum.replica_nodes
         return RendezvousInfo(torch_agent.passed_barrier_store(size), first + own.rank, size, own.bootstrap_store_info)
 
-    def shutdown(self) -> bool:
+    def _leave_run(self) -> None:
         if not hasattr(self, "_store"):  # the store has never answered
-            return True
+            return
         if self._store.supervisor is not None:
             self._store.supervisor.stop()
-        ended = super().shutdown()
+        super()._leave_run()
         if self._node is None:
             self._newest_node.events.emit("agent_left", 0, address=self._store.address, reason=self._why_ended)
             self._newest_node.events.close()
@@ -117,8 +118,30 @@ class QuorumHandler(LmresHandler):
             self._agents.leave(has_finished=has_finished)
             if has_finished:
                 self._outlast_others("the training is complete")
+            self._notify_if_last()
         self._store.store.bye(timeout_ms=_REQUEST_MS)  # else the store would wait for this agent to come back
-        return ended
+
+    def _notify_if_last(self) -> None:
+        """Report the end of the run to the webhook if no agent is left. A replica that fails does not end the run."""
+        notifier, config = self._extensions.notifier, self._others.config
+        if notifier is None or config is None:
+            return
+        read = Txn(success=(Get(key=Keys(run=self._options.run_key).quorum_agents),))
+        with contextlib.suppress(StoreError, RecordError):  # the loss of the store has a message of its own
+            (found,) = self._store.store.transact(read, timeout_ms=_LAST_REQUEST_MS).reads
+            if not found or not decode(Epoch, found[0].value).members:
+                notifier.add_last_agent(self._why_ended, config.token)
+        notifier.settle()
+
+    def _notify_of_agents(self, epoch: Epoch) -> None:
+        notifier = self._extensions.notifier
+        if notifier is None or epoch.config is None:
+            return
+        pulses = {member.node_id: member.heartbeat(0).partition(" ") for member in epoch.members}
+        notifier.set_peers({name: (host, int(port)) for name, (host, _, port) in pulses.items() if port.isdecimal()})
+        if self._quorum.world == "fixed" and not epoch.is_last:
+            usable = [member.life for member in epoch.members if member.node_id not in epoch.drained]
+            notifier.add_agents(usable, self._places, epoch.config.token)
 
     def _leave_with(self, code: int, reason: str) -> NoReturn:
         if self._outlast_others(reason) and code != ExitCode.NO_PROGRESS:
@@ -209,6 +232,7 @@ class QuorumHandler(LmresHandler):
         self._others = self._agents.admit(
             config, may_change=lambda: time.monotonic() < end_s and self._is_any_leaving()
         )
+        self._notify_of_agents(self._others)
         node.events.emit("agent_joined", 0, address=found.address, reason="registered")
         if found.ends_store:
             runs = [self._keys_of(slot) for slot in range(self._replicas)]
@@ -319,6 +343,7 @@ class QuorumHandler(LmresHandler):
         """End this agent if the others have removed it, because its place may be taken. Leave if it is drained."""
         while True:
             self._others = epoch = self._agents.next(self._others.number)
+            self._notify_of_agents(epoch)
             node = self._node
             if epoch.index(self._incarnation) is None:
                 if node is not None and not node.is_closed:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -31,6 +31,32 @@ class StartMetrics(Protocol):
     def __call__(self, *, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> MetricsSink: ...
 
 
+class Notifier(Protocol):
+    """Posts what a person must know to ``observe.webhook``, once for the whole run. Any thread may call it. No method
+    raises, and only the last two wait. ``token``: that of the run's ``RunConfig``."""
+
+    def add_event(self, event: Mapping[str, Any], token: str) -> None: ...
+
+    def add_wait(self, reason: str, generation: int, token: str) -> None:
+        """In restart mode, after each round: why training has stopped until a node joins, or ""."""
+
+    def add_agents(self, usable: Collection[str], places: int, token: str) -> None:
+        """In quorum mode: the incarnations of the agents that may train, and how many are needed."""
+
+    def add_last_agent(self, reason: str, token: str) -> None:
+        """In quorum mode: this agent has left, and no other is there."""
+
+    def set_peers(self, agents: Mapping[str, tuple[str, int]]) -> None:
+        """Name the living agents, each with an address at which it accepts connections."""
+
+    def settle(self) -> None:
+        """Wait until it is known which agent posts the messages so far, for a limited time. Call it before leaving
+        the run, whose last agent deletes the records."""
+
+    def close(self) -> None:
+        """Wait for this agent's last messages, for a limited time, and end."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Extensions:
     """What an agent needs from the packages that are built on this one. ``lmres.assembly`` provides it.
@@ -41,6 +67,7 @@ class Extensions:
 
     start_metrics: StartMetrics
     watch_other_mode: Callable[[Store, str, RunConfig], Callable[[], bool]]
+    notifier: Notifier | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

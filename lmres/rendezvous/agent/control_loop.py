@@ -138,6 +138,17 @@ class ControlLoop:
         return self._agent.me
 
     @property
+    def run_token(self) -> str:
+        """The token of the run's records, "" until they are read."""
+        config = self._agent.view.config if hasattr(self, "_agent") else None
+        return config.token if config is not None else ""
+
+    @property
+    def live_members(self) -> tuple[Member, ...]:
+        """For the control thread."""
+        return self._agent.view.live_members()
+
+    @property
     def is_started(self) -> bool:
         return hasattr(self, "_control")
 

@@ -42,8 +42,8 @@ class EventLog:
         self._full = False
         self.destination = "null"
         """Name of torch's event handler, from ``--event-log-handler``."""
-        self.listener: Callable[[Mapping[str, Any]], None] | None = None
-        """Gets each event, too. It must return at once and never raise."""
+        self.listeners: list[Callable[[Mapping[str, Any]], None]] = []
+        """They get each event, too. They must return at once and never raise."""
         self.common: Mapping[str, Any] = {}
         """More fields for each event."""
         self._thread = threading.Thread(target=self._run, name="lmres-events", daemon=True)
@@ -60,8 +60,8 @@ class EventLog:
             **self.common,
             **fields,
         }
-        if self.listener is not None:
-            self.listener(record)
+        for listener in self.listeners:
+            listener(record)
         try:
             self._queue.put_nowait(record)
         except queue.Full:

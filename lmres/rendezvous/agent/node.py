@@ -67,6 +67,8 @@ class AgentNode:
         self._extensions = extensions
         self._metrics: MetricsSink | None = None
         self._loop = self._new_loop()
+        if (notifier := extensions.notifier) is not None:
+            self.events.listeners.append(lambda event: notifier.add_event(event, self._loop.run_token))
 
     def _new_loop(self) -> ControlLoop:
         return ControlLoop(
@@ -78,7 +80,7 @@ class AgentNode:
             events=self.events,
             replica=self.replica,
             extensions=self._extensions,
-            on_round=self._count_round,
+            on_round=self._report_round,
         )
 
     def join_replica(self, replica: ReplicaPart, options: AgentOptions, policy: Policy) -> None:
@@ -123,11 +125,15 @@ class AgentNode:
                 address=address,
                 ports=self.options.ports,
             )
-            self.events.listener = self._metrics.add_event
+            self.events.listeners.append(self._metrics.add_event)
 
-    def _count_round(self, outcome: Outcome, inputs: Inputs) -> None:
+    def _report_round(self, outcome: Outcome, inputs: Inputs) -> None:
         if self._metrics is not None:
             self._metrics.add_round(outcome, inputs, self.replica.number if self.replica else outcome.slot)
+        if (notifier := self._extensions.notifier) is not None and self.replica is None:
+            notifier.set_peers({each.node_id: (each.address, each.pulse_port) for each in self._loop.live_members})
+            generation = outcome.plan.generation if outcome.plan is not None else 0
+            notifier.add_wait(outcome.waiting_for if outcome.alert else "", generation, self._loop.run_token)
 
     def next_group(self, restarts_left: int | None) -> FormedGroup | End:
         """Block until this node is in a formed group, or must end."""
@@ -195,6 +201,8 @@ class AgentNode:
         if self.is_closed or not self._loop.is_started:
             return
         self.is_closed = True
+        if self._extensions.notifier is not None:
+            self._extensions.notifier.settle()
         self._loop.close(torch_state, leave)
         run_each(lambda: self._metrics.close() if self._metrics is not None else None, self.events.close)
 

@@ -102,6 +102,11 @@ class Keys:
         return f"{self.base}lease/"
 
     @property
+    def posted(self) -> str:
+        """The folder in which agents claim the messages to the webhook."""
+        return f"{self.base}posted/"
+
+    @property
     def quorum(self) -> str:
         """The folder in which the replicas of ``mode: quorum`` meet."""
         return f"{self.base}quorum/"

@@ -1,0 +1,85 @@
+"""Choose the one agent that posts a message.
+
+With the store, it is the first agent that writes the message's key. It writes the key again while it tries to post, and
+a last time when it is done. If these writes stop too early, that agent has died, and another one takes over.
+
+Without the store, it is the first living agent in an order that all agents know.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from lmres.observer.webhook.messages import Message
+from lmres.store.api import Compare, Get, Put, Store, Txn
+
+REQUEST_MS = 2_000
+PROBE_S = 1.0
+_POSTING = "posting"
+
+
+@dataclass(slots=True, kw_only=True)
+class Claim:
+    """One agent's part in one message. ``new``: the store was not asked yet. ``posted``: the others do not know yet."""
+
+    message: Message
+    state: Literal["new", "theirs", "mine", "posted", "done"] = "new"
+    revision: int = 0
+    changed_s: float = 0.0
+
+    def advance(self, store: Store, folder: str, now_s: float, take_over_s: float) -> None:
+        """Make the next request. ``now_s`` is monotonic. Raises StoreError, and may be called again then."""
+        key = folder + hashlib.sha256(json.dumps(self.message.key).encode()).hexdigest()[:32]
+        if self.state in ("mine", "posted"):
+            is_posted = self.state == "posted"
+            # Read first: the last write may have had effect without an answer, and a run's keys go when it ends.
+            (found,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
+            if found:
+                _write(store, key, found[0].mod_revision, str(self.message.event["time"]) if is_posted else _POSTING)
+            self.state = "done" if is_posted else "mine"
+            return
+        (found,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
+        revision = found[0].mod_revision if found else 0
+        if not found or found[0].value != _POSTING:
+            is_free = self.state == "new" and (not found or self._is_news_again(found[0].value))
+            if not is_free:
+                self.state = "done"
+                return
+        else:
+            is_free = revision == self.revision and now_s - self.changed_s >= take_over_s
+            if revision != self.revision:
+                self.revision, self.changed_s = revision, now_s
+        self.state = "mine" if is_free and _write(store, key, revision, _POSTING) else "theirs"
+
+    def _is_news_again(self, posted: str) -> bool:
+        try:
+            age_s = float(self.message.event["time"]) - float(posted)
+        except ValueError:  # not written by an agent of this run
+            return True
+        return self.message.again_s is not None and age_s >= self.message.again_s
+
+
+def _write(store: Store, key: str, revision: int, value: str) -> bool:
+    txn = Txn(compares=(Compare(key=key, mod_revision=revision),), success=(Put(key=key, value=value),))
+    return store.transact(txn, timeout_ms=REQUEST_MS).succeeded
+
+
+def is_first_alive(node_id: str, agents: Mapping[str, tuple[str, int]]) -> bool:
+    """Return whether no agent before this one accepts a connection. ``agents``: the host and port of each.
+
+    The order is that of the names, backwards, because the first host usually has the store and may be ending with it.
+    Those at the distances 1, 2, 4 and so on are tried, and the first of all.
+    """
+    before = sorted(name for name in agents if name > node_id)
+    nearest = [before[2**power - 1] for power in range(len(before).bit_length())]
+    for name in dict.fromkeys((*nearest, *before[-1:])):
+        with contextlib.suppress(OSError, OverflowError, ValueError):  # the address comes from the store
+            socket.create_connection(agents[name], timeout=PROBE_S).close()
+            return False
+    return True

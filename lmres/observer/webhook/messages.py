@@ -1,0 +1,185 @@
+"""Decide which of an agent's events are worth a message, and give each thing one key in the whole run.
+
+An incident is posted with its plan, which says what has failed and what happens next. So a fault is held back, and is
+posted by itself only if no plan follows, as for a straggler that is only reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from lmres.policy.schema import Policy
+
+EVENTS = frozenset(
+    {"fault_detected", "plan_committed", "protection_armed", "protection_off", "agent_parked", "run_finished"}
+)
+FAULT_HELD_S = 30.0
+STANDBY_HELD_S = 2.0
+"""Agents that end together, or a standby that is about to join, look like a lack of standbys for a moment."""
+PROTECTION_AGAIN_S = 3600.0
+"""Every rank reports a missing protection, after each restart."""
+_OF_ONE_NODE = ("straggler", "node_unhealthy", "silent_corruption")
+_ACTIONS = {
+    "restart": "the workers restart",
+    "replace": "a standby takes over",
+    "shrink": "training continues with fewer nodes",
+    "stop": "the replica ends",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Message:
+    """``key``: equal on all agents that see the same thing; empty if the store is lost. ``title``: words of lmres only.
+    ``detail``: may quote the program. ``again_s``: after this time the same key is news again."""
+
+    key: tuple[object, ...]
+    title: str
+    detail: str
+    event: Mapping[str, Any]
+    again_s: float | None = None
+
+
+@dataclass(slots=True, kw_only=True)
+class MessageRules:
+    """The messages of one agent. Times are Unix seconds.
+
+    ``token`` is that of the ``RunConfig`` to which an event belongs. In quorum mode each replica has its own, and the
+    event has that of the whole run.
+    """
+
+    policy: Policy
+    run_id: str
+    node_id: str
+    _ready: list[Message] = field(default_factory=list)
+    _held: dict[tuple[object, ...], tuple[float, Message]] = field(default_factory=dict)
+    _explained: tuple[str, int] = ("", 0)
+    """The token and the newest generation whose faults need no message of their own."""
+    _armed: set[str] = field(default_factory=set)
+    _usable: int = 0
+    _own_end: Mapping[str, Any] | None = None
+    _is_over: bool = False
+
+    def take(self, now_s: float) -> list[Message]:
+        """Return the messages that are due, and forget them."""
+        due = [name for name, (at_s, _) in self._held.items() if at_s <= now_s]
+        ready, self._ready = [*(self._held.pop(name)[1] for name in due), *self._ready], []
+        return ready
+
+    def add_event(self, event: Mapping[str, Any], token: str) -> None:
+        if self._is_over:
+            return
+        run = event.get("run_token", token)
+        match event["event"]:
+            case "fault_detected":
+                self._fault(event, token)
+            case "plan_committed":
+                self._plan(event, token, run)
+            case "protection_armed":
+                self._armed.update(event["parts"])
+            case "protection_off":
+                self._protection_off(event, run)
+            case "agent_parked" if self._is_quorum and event["reason"].startswith("drained"):  # there is no plan
+                detail = f"{self.node_id} is {event['reason']}"
+                self._post((run, self.node_id, event["time"]), "drain, a node is out of use", detail, event)
+            case "run_finished" if "replica" in event and event["outcome"] != "succeeded":
+                self._own_end = event  # the other replicas may go on
+                self._held.clear()
+            case "run_finished":
+                self._end(event, run)
+
+    def add_wait(self, reason: str, generation: int, token: str, now_s: float) -> None:
+        """In restart mode, note why training has stopped until a node joins. An empty reason: it has not."""
+        self._held.pop(("wait",), None)
+        if reason and not self._is_over:
+            self._explain(token, generation)
+            lacks_standby = "standby" in reason
+            name, title = (
+                ("no_standby", "no standby left, training waits") if lacks_standby else ("waiting", "training waits")
+            )
+            event = self._event(name, now_s, generation=generation, reason=reason)
+            message = Message(key=(token, name, "waits", generation), title=title, detail=reason, event=event)
+            self._held["wait",] = now_s + STANDBY_HELD_S, message
+
+    def add_agents(self, usable: Collection[str], places: int, token: str, now_s: float) -> None:
+        """In quorum mode, note the agents that may train, each by a name that is unique to its process."""
+        before, self._usable = self._usable, len(usable)
+        was_held = self._held.pop(("agents",), None) is not None
+        if len(usable) <= places and (len(usable) < before or was_held) and not self._is_over and not self._own_end:
+            reason = f"{len(usable)} agents are left for {places} slots"
+            event = self._event("no_standby", now_s, generation=0, reason=reason)
+            message = Message(
+                key=(token, "agents", *sorted(usable)), title="no standby left", detail=reason, event=event
+            )
+            self._held["agents",] = now_s + STANDBY_HELD_S, message
+
+    def add_last_agent(self, reason: str, token: str, now_s: float) -> None:
+        """In quorum mode, note that this agent has left and no other is there."""
+        if not self._is_over:
+            event = self._event("run_finished", now_s, generation=0, outcome="failed", reason=reason)
+            self._end(self._own_end or event, token)
+
+    @property
+    def _is_quorum(self) -> bool:
+        return self.policy.mode == "quorum"
+
+    def _fault(self, event: Mapping[str, Any], token: str) -> None:
+        kind, generation = event["failure_class"], event["generation"]
+        if kind == "store_lost" and not event["suspects"]:
+            title = "store_lost, the agents that cannot reach the store end with exit code 75"
+            self._post((), title, f"{self.node_id}: {event['detail']}", event)
+            self._is_over = True
+            self._held.clear()
+        elif kind == "node_lost" and self._is_quorum and self.policy.quorum.replica_nodes == 1:
+            # One agent reports it, and no plan follows.
+            self._post((token, self.node_id, event["time"]), _title(event, "the others go on"), event["detail"], event)
+        elif token != self._explained[0] or generation > self._explained[1]:
+            nodes = sorted({suspect["node_id"] for suspect in event["suspects"]}) if kind in _OF_ONE_NODE else []
+            key = ("fault", token, generation, kind, *nodes)
+            message = Message(key=key, title=_title(event, "no recovery so far"), detail=event["detail"], event=event)
+            self._held.setdefault(key, (event["time"] + FAULT_HELD_S, message))
+
+    def _plan(self, event: Mapping[str, Any], token: str, run: str) -> None:
+        kind, action, generation = event["failure_class"], event["action"], event["generation"]
+        self._explain(token, event["from_generation"])
+        self._held.pop(("wait",), None)
+        is_end = action == "stop" and (not self._is_quorum or kind == "drain")  # which has a message of its own
+        if kind == "none" or action not in _ACTIONS or is_end:
+            return
+        key: tuple[object, ...] = (token, "plan", generation)
+        if self._is_quorum and kind == "user_exception":  # a fault of the program strikes all replicas at one step
+            key = (run, kind, action, generation, event["steps_made"])
+        self._post(key, _title(event, _ACTIONS[action]), event["reason"], event)
+        if action in ("replace", "shrink") and not event["standby"] and not self._is_quorum:
+            reason = "the next node that is lost cannot be replaced; start more agents"
+            lack = self._event("no_standby", event["time"], generation=generation, reason=reason)
+            self._post((token, "no_standby", generation), "no standby left", reason, lack)
+
+    def _protection_off(self, event: Mapping[str, Any], run: str) -> None:
+        """Post what the policy asks for or has worked before. A host without GPUs loses no check of GPUs."""
+        wanted = {"checkpoint"} if self.policy.checkpoint.enabled else set()
+        if lost := sorted((self._armed | wanted).intersection(event["parts"])):
+            detail = f"{', '.join(lost)} on {self.node_id}: {event['reason']}"
+            key, title = (run, "protection", *lost), "protection is off"
+            self._ready.append(Message(key=key, title=title, detail=detail, event=event, again_s=PROTECTION_AGAIN_S))
+
+    def _end(self, event: Mapping[str, Any], run: str) -> None:
+        self._post((run, "end"), f"the run has {event['outcome']}", event["reason"], event)
+        self._is_over = True
+        self._held.clear()
+
+    def _explain(self, token: str, generation: int) -> None:
+        self._explained = token, generation
+        self._held = {name: held for name, held in self._held.items() if name[0] != "fault"}
+
+    def _post(self, key: tuple[object, ...], title: str, detail: str, event: Mapping[str, Any]) -> None:
+        self._ready.append(Message(key=key, title=title, detail=detail, event=event))
+
+    def _event(self, name: str, now_s: float, **fields: object) -> dict[str, Any]:
+        return {"time": now_s, "event": name, "run_id": self.run_id, "node_id": self.node_id, **fields}
+
+
+def _title(event: Mapping[str, Any], outcome: str) -> str:
+    where = f" in replica {event['replica']}" if "replica" in event else ""
+    return f"{event['failure_class']}{where}, {outcome}"

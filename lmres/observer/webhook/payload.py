@@ -1,0 +1,58 @@
+"""The JSON of a message, as the service at a URL wants it.
+
+Slack, Mattermost and most others show ``text`` and ignore other keys, so they get the event's fields too. Google Chat
+refuses unknown keys. Discord shows ``content``, of at most 2,000 characters. Workflows of Teams show Adaptive Cards.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from urllib.parse import urlsplit
+
+from lmres.observer.webhook.messages import Message
+
+MAX_DETAIL_CHARS = 1500
+MAX_NAME_CHARS = 100
+MAX_FIELD_CHARS = 2000
+"""A longer field, such as the stacks of all ranks, is left out."""
+_DISCORD = (".discord.com", ".discordapp.com")
+_TEAMS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
+# Code marks switch markup off, but not mentions such as <!channel>, <users/all> and @everyone. The services have no
+# escape in common, so these characters are replaced by ones that look alike.
+_HARMLESS = str.maketrans({"`": "'", "<": "‹", ">": "›", "@": "＠"})
+
+
+def payload(message: Message, url: str) -> dict[str, Any]:
+    """Return the body of the request."""
+    name, title = _plain(message.event["run_id"], MAX_NAME_CHARS), _plain(message.title, 2 * MAX_NAME_CHARS)
+    detail = _plain(message.detail, MAX_DETAIL_CHARS)
+    text = f"lmres, run `{name}`: {title}\n```\n{detail}\n```"
+    parts = urlsplit(url)
+    host = f".{parts.hostname}"
+    if host == ".chat.googleapis.com":
+        return {"text": text}
+    if host.endswith(_DISCORD) and not parts.path.endswith("/slack"):
+        return {"content": text, "allowed_mentions": {"parse": []}}
+    if host.endswith(_TEAMS):
+        return _card(f"lmres, run {name}: {title}", detail)
+    fields = {
+        key: value for key, value in message.event.items() if len(json.dumps(value, default=str)) <= MAX_FIELD_CHARS
+    }
+    return {**fields, "text": text}
+
+
+def _plain(text: str, most: int) -> str:
+    """Return one line of limited length in which nothing ends a code block or mentions a person."""
+    line = "".join(c if c.isprintable() else " " for c in text[:most]).translate(_HARMLESS)
+    return line if len(text) <= most else f"{line}…"
+
+
+def _card(*lines: str) -> dict[str, Any]:
+    """Return an Adaptive Card. Unlike a TextBlock, a TextRun has no markup."""
+    body = [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]} for line in lines]
+    card = {"type": "AdaptiveCard", "version": "1.2", "body": body}
+    return {
+        "type": "message",
+        "attachments": [{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}],
+    }

@@ -1,0 +1,71 @@
+"""``observe.webhook`` with real agents: each thing is posted once, and the URL is written nowhere."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+from tests.e2e.cluster import Cluster, cluster
+from tests.e2e.endless import tell_to_stop, until_told
+from tests.e2e.replicas import training
+from tests.webhook_server import SECRET, chat
+
+
+def assert_secret(agents: Cluster) -> None:
+    files = [path for node in agents.nodes.values() for path in node.folder.rglob("*") if path.is_file()]
+    assert files and not [path for path in files if SECRET.encode() in path.read_bytes()]
+
+
+def test_a_run_that_restarts_posts_each_thing_once(tmp_path: Path) -> None:
+    with chat() as server:
+        env = {**until_told(tmp_path), "PLANT_RAISE": "1:3", "CHAT_URL": server.url}
+        with cluster(tmp_path, env=env, policy="observe: {webhook: $CHAT_URL}") as c:
+            a, b, s = c.form("a", "b", "c")
+            assert "planted at step 3" in server.wait("plan_committed")["text"]
+            a.wait_event("training_resumed", generation=2)
+            a.kill_node()
+            assert server.wait("plan_committed", 2)["failure_class"] == "node_lost"
+            tell_to_stop(c, once_resumed=3)
+            assert [b.wait_exit(), s.wait_exit()] == [0, 0]
+            assert sorted(server.events) == ["no_standby", "plan_committed", "plan_committed", "run_finished"], (
+                server.bodies
+            )
+            assert server.bodies[-1]["outcome"] == "succeeded"
+            assert_secret(c)
+
+
+def test_replicas_post_each_thing_once(tmp_path: Path) -> None:
+    with chat() as server, training(tmp_path, *"abc", policy=f"observe: {{webhook: '{server.url}'}}") as run:
+        run.wait_standby()
+        victim = run.pid(1)
+        os.kill(victim, signal.SIGKILL)
+        assert server.wait("plan_committed")["replica"] == 1
+        run.wait_back(1, victim)
+        first = run.pid(0)
+        lost = run.holder(first)
+        lost.kill_node()
+        assert server.wait("fault_detected")["failure_class"] == "node_lost"
+        server.wait("no_standby")
+        run.wait_back(0, first)
+        for node in run.agents.living():
+            node.signal(signal.SIGTERM)
+        for node in run.agents.nodes.values():
+            node.wait_exit()
+        assert server.events == ["plan_committed", "fault_detected", "no_standby", "run_finished"], server.bodies
+        assert server.bodies[-1]["outcome"] == "failed"
+        assert_secret(run.agents)
+
+
+def test_the_loss_of_the_store_and_its_host_is_posted_once(tmp_path: Path) -> None:
+    with chat() as server:
+        policy = f"observe: {{webhook: '{server.url}'}}"
+        with cluster(tmp_path, env=until_told(tmp_path), policy=policy) as c:
+            host, *others = c.form("z", "a", "b")
+            host.wait_step(3)
+            store = c.store_pid()
+            os.kill(store, signal.SIGSTOP)
+            host.kill_node()
+            os.kill(store, signal.SIGKILL)
+            assert [node.wait_exit() for node in others] == [75, 75]
+            assert [body.get("failure_class") for body in server.bodies] == ["store_lost"], server.bodies

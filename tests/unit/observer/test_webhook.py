@@ -1,0 +1,168 @@
+"""Which events become messages, how they look, and that the URL stays secret."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from lmres.cli.main import main
+from lmres.errors import ConfigError
+from lmres.observer.webhook.messages import FAULT_HELD_S, STANDBY_HELD_S, Message, MessageRules
+from lmres.observer.webhook.payload import payload
+from lmres.policy.load import webhook_of
+from lmres.policy.schema import Policy, diff_policies, parse_policy, policy_digest, shared_policy
+
+SECRET = "T0KEN"
+URL = f"https://chat.example/hooks/{SECRET}"
+
+
+def rules(mode: str = "restart", node: str = "a") -> MessageRules:
+    return MessageRules(policy=Policy(mode=mode), run_id="run", node_id=node)
+
+
+def event(name: str, **fields: Any) -> dict[str, Any]:
+    return {"time": 0.0, "event": name, "run_id": "run", "generation": 1, "reason": "why", **fields}
+
+
+def fault(kind: str, **more: Any) -> dict[str, Any]:
+    return event("fault_detected", failure_class=kind, suspects=[{"node_id": "b"}], detail="what", **more)
+
+
+def plan(kind: str, action: str = "restart", standby: tuple[str, ...] = ("s",), **more: Any) -> dict[str, Any]:
+    fields = {"generation": 2, "from_generation": 1, "steps_made": 7, **more}
+    return event("plan_committed", failure_class=kind, action=action, standby=standby, **fields)
+
+
+def posted(made: MessageRules, *events: dict[str, Any], now_s: float = 1e6) -> list[str]:
+    for each in events:
+        made.add_event(each, "token")
+    return [message.event["event"] for message in made.take(now_s)]
+
+
+def test_an_incident_is_one_message() -> None:
+    events = plan("none", "start"), fault("process_crash"), fault("unknown"), plan("process_crash"), fault("hang")
+    assert posted(rules(), *events) == ["plan_committed"]
+    assert posted(rules(), fault("hang"), plan("hang", "stop"), event("run_finished", outcome="failed")) == [
+        "run_finished"
+    ]
+
+
+def test_a_fault_without_a_plan_is_posted_later() -> None:
+    made = rules()
+    assert posted(made, fault("straggler"), fault("straggler"), now_s=FAULT_HELD_S - 1) == []
+    assert posted(made, now_s=FAULT_HELD_S) == ["fault_detected"]
+
+
+def test_the_last_standby_and_the_wait_for_one_are_posted() -> None:
+    assert posted(rules(), plan("node_lost", "replace")) == ["plan_committed"]
+    assert posted(rules(), plan("node_lost", "replace", ())) == ["plan_committed", "no_standby"]
+    made = rules()
+    made.add_wait("waiting for a standby to join", 1, "token", 0)
+    made.add_wait("", 1, "token", 0.1)
+    assert posted(made) == []
+    made.add_wait("waiting for a standby to join", 1, "token", 0)
+    assert posted(made, fault("node_lost")) == ["no_standby"]
+
+
+def test_only_a_protection_that_is_wanted_or_has_worked_is_lost() -> None:
+    made, off = rules(), event("protection_off", parts=["gpu"])
+    assert posted(made, off) == []
+    assert posted(made, event("protection_armed", parts=["gpu"]), off) == ["protection_off"]
+    assert posted(made, event("protection_off", parts=["checkpoint"])) == ["protection_off"]
+
+
+def test_replicas_share_a_fault_of_the_program_but_not_a_crash() -> None:
+    def key(kind: str, replica: int) -> tuple[object, ...]:
+        made = rules("quorum")
+        made.add_event(plan(kind, replica=replica, run_token="whole"), f"token {replica}")
+        return made.take(0)[0].key
+
+    assert key("user_exception", 0) == key("user_exception", 1)
+    assert key("process_crash", 0) != key("process_crash", 1)
+
+
+def test_a_failed_replica_ends_the_run_only_if_it_is_the_last() -> None:
+    made = rules("quorum")
+    assert posted(made, event("run_finished", outcome="failed", replica=1)) == []
+    made.add_last_agent("the agent ended", "token", 0)
+    assert [message.detail for message in made.take(0)] == ["why"]
+
+
+def test_standbys_run_out_when_agents_go_not_while_they_come() -> None:
+    made = rules("quorum")
+    for agents in ("a", "ab", "abc", "abcd", "abc"):
+        made.add_agents(agents, 2, "token", 0)
+        assert made.take(STANDBY_HELD_S) == []
+    made.add_agents("ac", 2, "token", 0)
+    assert posted(made) == ["no_standby"]
+
+
+def body(url: str, detail: str = "what") -> dict[str, Any]:
+    fields = event("fault_detected", run_id="`@here", evidence=["x" * 5000])
+    return payload(Message(key=(), title="hang", detail=detail, event=fields), url)
+
+
+@pytest.mark.parametrize(
+    ("url", "keys"),
+    [
+        ("https://chat.googleapis.com/v1/spaces/x", {"text"}),
+        ("https://discord.com/api/webhooks/1/x", {"content", "allowed_mentions"}),
+        ("https://prod-1.westus.logic.azure.com:443/workflows/x", {"type", "attachments"}),
+        ("https://hooks.slack.com/services/x", {"text", "time", "event", "run_id", "generation", "reason"}),
+    ],
+)
+def test_each_service_gets_its_keys_and_no_markup(url: str, keys: set[str]) -> None:
+    made = body(url, "```\n@channel <!everyone> <users/all> <@1> \x1b\ud800" + "x" * 9000)
+    assert set(made) == keys
+    shown = made.get("text") or made.get("content") or json.dumps(made["attachments"], ensure_ascii=False)
+    assert "channel" in shown and len(shown.encode()) < 2000
+    assert not set(shown) & set("@<>\x1b")
+    assert shown.count("`") in (0, 8)
+
+
+def with_hook(value: str) -> Policy:
+    return parse_policy(f"schema_version: 1\nobserve:\n  webhook: {value}", source="p")
+
+
+def test_the_url_is_neither_shown_nor_stored(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    policy, file = with_hook(URL), tmp_path / "policy.yaml"
+    file.write_text(f"schema_version: 1\nobserve: {{webhook: '{URL}'}}")
+    assert main(["policy", "show", str(file)]) == main(["policy", "show", str(file), "--json"]) == 0
+    (difference,) = diff_policies(shared_policy(policy), shared_policy(with_hook(f"{URL}2")))
+    stored = json.dumps(shared_policy(policy))
+    assert SECRET not in capsys.readouterr().out + difference + stored + repr(policy)
+    assert policy_digest(msgspec.json.decode(stored, type=Policy)) == policy_digest(policy)
+    assert webhook_of(policy) == URL
+
+
+def test_a_policy_without_a_webhook_is_stored_without_the_field() -> None:
+    stored = json.dumps(shared_policy(Policy()))
+    assert "webhook" not in stored
+    assert msgspec.json.decode(stored, type=Policy) == Policy()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [f"webhook: file:///{SECRET}", f"webhook: chat.example/{SECRET}", f"webhook: [{URL}]", f"webhok: {URL}",
+     f"webhook: {URL} x", f"webhook: http://chat.example:x/{SECRET}", f"log_level: {URL}"],
+)  # fmt: skip
+def test_an_error_names_the_line_but_not_the_url(line: str) -> None:
+    with pytest.raises(ConfigError, match="line 3") as caught:
+        parse_policy(f"schema_version: 1\nobserve:\n  {line}", source="p")
+    assert SECRET not in str(caught.value)
+
+
+@pytest.mark.parametrize("value", [None, "", f"ftp://chat.example/{SECRET}"])
+def test_the_url_may_come_from_a_variable(value: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    policy = with_hook("$CHAT_URL")
+    monkeypatch.setenv("CHAT_URL", f"{URL}\n")
+    assert webhook_of(policy) == URL
+    assert shared_policy(policy)["observe"]["webhook"] == "$CHAT_URL"
+    monkeypatch.delenv("CHAT_URL") if value is None else monkeypatch.setenv("CHAT_URL", value)
+    with pytest.raises(ConfigError, match="CHAT_URL") as caught:
+        webhook_of(policy)
+    assert SECRET not in str(caught.value)
