@@ -28,6 +28,7 @@ PARTS = {
     "current_frameworks": "Megatron Core and TorchTitan in versions that need Python 3.12",
     "modes": "every mode of every framework under real agents",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
+    "install": "the wheel and a git URL, installed with pip into a new environment; needs a package index",
     "seeds": "more seeds of the simulator",
 }
 
@@ -41,6 +42,7 @@ NEEDS = {
     "e2e/test_frameworks.py": "frameworks",
     "e2e/test_hosts.py": "namespaces",
     "e2e/test_matrix.py": "matrix",
+    "e2e/test_install.py": "install",
     "e2e/test_quorum.py::test_only_one_side_of_a_divided_network_goes_on": "namespaces",
     "e2e/test_recipes.py": "namespaces",
     "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",

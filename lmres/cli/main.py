@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
+from lmres import __version__
 from lmres.cli import bench, dashboard, drill, incidents, policy, requests, secret, simulate, status, top, version
 from lmres.cli.command import Command, CommandOutput, Parser, add_json_option
 from lmres.cli.doctor import command as doctor
@@ -44,6 +45,7 @@ def build_parser(commands: Sequence[Command] = COMMANDS) -> Parser:
         "torchrun --rdzv-backend=lm_resiliency.",
     )
     add_json_option(parser)
+    version.add_version_option(parser)
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     for command in commands:
         child = subparsers.add_parser(command.name, help=command.help, description=command.help)
@@ -61,6 +63,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = build_parser().parse_args(argv)
         command: Command = arguments.command
         return command.run(arguments, output)
+    except version.VersionAsked:
+        output.emit({"lmres": __version__}, f"lmres {__version__}")
+        return 0
     except LmresError as error:
         if output.json:
             output.emit({"error": str(error), "exit_code": int(error.exit_code)}, "")

@@ -7,6 +7,7 @@ import platform
 from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as installed_version
 
+from lmres import __version__
 from lmres.cli.command import Command, CommandOutput
 from lmres.policy.schema import SCHEMA_VERSION
 
@@ -18,13 +19,27 @@ def _version(package: str) -> str | None:
         return None
 
 
+def add_version_option(parser: argparse.ArgumentParser) -> None:
+    """Add ``--version``. Like ``--help``, it ends the reading of the arguments, with ``VersionAsked``."""
+    parser.add_argument("-V", "--version", action=_Ask, nargs=0, help="print the version of lmres")
+
+
+class VersionAsked(Exception):
+    """The arguments have ``--version``."""
+
+
+class _Ask(argparse.Action):
+    def __call__(self, *_: object, **__: object) -> None:
+        raise VersionAsked
+
+
 def _configure(parser: argparse.ArgumentParser) -> None:
     """Add no options."""
 
 
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     versions = {
-        "lmres": _version("lmres"),
+        "lmres": __version__,
         "torch": _version("torch"),
         "python": platform.python_version(),
         "policy_schema_version": SCHEMA_VERSION,
