@@ -59,10 +59,11 @@ class DrillResult:
 
 
 def policy_of(campaign: Campaign, folder: Path) -> Policy:
-    """Return the campaign's policy, with a health command that the drill can make fail."""
+    """Return the campaign's policy, with a health command that the drill can make fail, and without a webhook."""
     detection = campaign.policy.detection
     health = replace(detection.health, command=health_command(folder, detection.health.command))
-    return replace(campaign.policy, detection=replace(detection, health=health))
+    observe = replace(campaign.policy.observe, webhook=None)  # planted faults must not alarm a person on call
+    return replace(campaign.policy, detection=replace(detection, health=health), observe=observe)
 
 
 def rules_of(campaign: Campaign) -> Rules:

@@ -33,6 +33,7 @@ def on_this_host(policy: Policy, *, source: str) -> Policy:
     Agents compare the result. So a variable that differs between hosts, such as that of a local disk, is noticed
     before the files of one step are spread over several folders. A ``~`` stays, like a relative path.
     """
+    webhook_of(policy)  # only checked: its value is a secret, and stays out of the policy
     durable = policy.checkpoint.durable
     if durable.directory is None:
         return policy

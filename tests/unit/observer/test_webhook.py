@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,8 @@ import msgspec
 import pytest
 
 from lmres.cli.main import main
+from lmres.drill.campaign import load_campaign
+from lmres.drill.conduct import policy_of
 from lmres.errors import ConfigError
 from lmres.observer.webhook.messages import FAULT_HELD_S, STANDBY_HELD_S, Message, MessageRules
 from lmres.observer.webhook.payload import payload
@@ -137,6 +140,11 @@ def test_the_url_is_neither_shown_nor_stored(tmp_path: Path, capsys: pytest.Capt
     assert SECRET not in capsys.readouterr().out + difference + stored + repr(policy)
     assert policy_digest(msgspec.json.decode(stored, type=Policy)) == policy_digest(policy)
     assert webhook_of(policy) == URL
+
+
+def test_a_drill_posts_nothing(tmp_path: Path) -> None:
+    campaign = replace(load_campaign("smoke"), policy=with_hook(URL))
+    assert policy_of(campaign, tmp_path).observe.webhook is None
 
 
 def test_a_policy_without_a_webhook_is_stored_without_the_field() -> None:
