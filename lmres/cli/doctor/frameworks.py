@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from importlib import metadata
 
 from lmres.cli.doctor.finding import CheckResult
@@ -11,6 +10,7 @@ from lmres.cli.doctor.finding import CheckResult
 def check_frameworks() -> CheckResult:
     try:
         from lmres.adapters.frameworks.builtin import FRAMEWORKS
+        from lmres.adapters.spi.framework import release
     except ImportError as error:
         return CheckResult("fail", f"the adapters can not be imported: {error}", "see the check of torch")
     tested = {package: each.versions for each in FRAMEWORKS for package in each.packages.values()}
@@ -20,7 +20,7 @@ def check_frameworks() -> CheckResult:
             version = metadata.version(package)
         except metadata.PackageNotFoundError:
             continue
-        fits = _release(oldest) <= _release(version) <= _release(newest)
+        fits = release(oldest) <= release(version) <= release(newest)
         lines.append(f"{package} {version}: {'tested' if fits else f'not tested (only {oldest} to {newest})'}")
         is_tested = is_tested and fits
     if is_tested:
@@ -28,7 +28,3 @@ def check_frameworks() -> CheckResult:
     return CheckResult(
         "warn", "\n".join(lines), "an untested version is tried; prove its way back with: lmres rehearse"
     )
-
-
-def _release(version: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", version)[:2]))
