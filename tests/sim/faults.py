@@ -394,6 +394,18 @@ def preempted(world: World) -> None:
     requeue(world, [(p.node_id, p.host.name) for p in living])
 
 
+def evict_store_host(world: World, node_id: str) -> None:
+    """Before the run begins: let the store end with this node, and tell only its agent to end at some moment."""
+
+    def evict() -> None:
+        for process in world.living():
+            if process.node_id == node_id:
+                process.sigterm()
+
+    world.store_host = node_id
+    world.after(random.Random(f"eviction of {world.seed}").randint(2_000, 15_000), evict)
+
+
 def _signalled(process: Process, name: str, *, workers: bool) -> None:
     if process.alive:
         process.sigterm(name)

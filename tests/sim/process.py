@@ -144,6 +144,7 @@ class Process:
             form_timeout_ms=s.form_timeout_ms,
             checkpointing=self.world.states.checkpointing,
             watched=self.world.looks.on,
+            ends_store=self.node_id == self.world.store_host,
         )
 
     def _new_incarnation(self) -> str:

@@ -15,10 +15,14 @@ KEPT_GENERATIONS = 2
 """Fewer than the shipped agents keep, so that old records are dropped here too."""
 
 
-def run_seed(seed: int, *, scenario: Scenario | None = None, trace: bool = False, everything: bool = False) -> World:
+def run_seed(
+    seed: int, *, scenario: Scenario | None = None, trace: bool = False, everything: bool = False, evicted: str = ""
+) -> World:
     """Raises Violation. The world that is returned has come to its end. ``everything``: with each kind of fault, of
-    which a seed usually has about half."""
+    which a seed usually has about half. ``evicted``: the store ends with this node, which is told to end."""
     world = World(seed, scenario=scenario, trace=trace)
+    if evicted:
+        faults.evict_store_host(world, evicted)
     if everything:
         for part in (world.states, world.links, world.looks, world.doubts, world.cluster):
             part.on = True

@@ -56,6 +56,7 @@ class World:
         self.keys = Keys(run=f"sim-{seed}")
         self.engine = StoreEngine()
         self.cluster = Cluster.of(self)
+        self.store_host = ""  # the node whose agents believe that the store ends with them
         self.states = States.of(self)
         self.links = Links.of(self)
         self.looks = Looks.of(self)

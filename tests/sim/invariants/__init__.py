@@ -28,6 +28,7 @@ from tests.sim.invariants.same_state import SameState
 from tests.sim.invariants.stable_slots import StableSlots
 from tests.sim.invariants.state_in_reach import StateInReach
 from tests.sim.invariants.state_is_newest import StateIsNewest
+from tests.sim.invariants.store_ends_last import StoreEndsLast
 from tests.sim.invariants.way_back_ends_nothing import WayBackEndsNothing
 from tests.sim.invariants.witnesses_and_lease import WitnessesAndLease
 from tests.sim.oracle import Invariant
@@ -63,4 +64,5 @@ ALL: tuple[type[Invariant], ...] = (
     NothingDropped,
     OtherHistoriesStay,
     LeavesFiles,
+    StoreEndsLast,
 )
