@@ -42,7 +42,7 @@ def test_no_link_is_dead(unpacked: dict[str, Path], kind: str) -> None:
 def test_the_wheel_has_all_of_the_package_but_its_pages(unpacked: dict[str, Path]) -> None:
     def files(root: Path) -> set[Path]:
         found = (path for path in (root / "lmres").rglob("*") if path.is_file())
-        return {path.relative_to(root) for path in found if path.suffix not in (".md", ".pyc")}
+        return {path.relative_to(root) for path in found if path.suffix not in (".md", ".pth", ".pyc")}
 
     assert files(unpacked["wheel"]) == files(ROOT)
 
