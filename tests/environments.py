@@ -1,4 +1,4 @@
-"""The environments of the part ``matrix``: other versions of torch and of Python, and the Python of conda-forge.
+"""Environments with other versions of torch and of Python, with the Python of conda-forge, and with current frameworks.
 
 They lie in the folder ``matrix`` of the present environment, and are brought up to date each time they are used. uv
 installs the packages; it follows its own variables (``UV_CACHE_DIR``), and those of pip that name an index.
@@ -34,11 +34,13 @@ _FROM_PIP = {
 
 @dataclass(frozen=True)
 class Environment:
-    """``torch``: the first numbers of its version; empty for the newest one."""
+    """``torch``: the first numbers of its version; empty for the newest one. ``more``: a list of further packages,
+    ``tests/MORE.txt``."""
 
     python: str
     torch: str
     is_conda: bool = False
+    more: str = ""
 
 
 ENVIRONMENTS = {
@@ -48,6 +50,8 @@ ENVIRONMENTS = {
     "recent": Environment("3.13", "2.15"),
     "newest": Environment("3.12", ""),
 }
+"""Those of the part ``matrix``."""
+OTHERS = {"current_frameworks": Environment("3.12", "2.16", more="frameworks_current")}
 
 
 class Missing(Exception):
@@ -56,8 +60,8 @@ class Missing(Exception):
 
 def build(name: str) -> Path:
     """Return the interpreter of an environment, which has this clone's lmres. Raises Missing."""
-    wanted = ENVIRONMENTS[name]
-    folder = FOLDER / f"python{wanted.python}-{'conda-' * wanted.is_conda}torch{wanted.torch}"
+    wanted = (ENVIRONMENTS | OTHERS)[name]
+    folder = FOLDER / f"python{wanted.python}-{'conda-' * wanted.is_conda}torch{wanted.torch}{wanted.more}"
     python = folder / "bin" / "python"
     FOLDER.mkdir(exist_ok=True)
     with open(FOLDER / "lock", "w") as lock:
@@ -71,7 +75,8 @@ def build(name: str) -> Path:
                 _run(uv, "venv", "--no-project", "--python", _find_python(wanted.python, uv), folder)
             (folder / "made").touch()
         torch = [f"torch=={wanted.torch}.*"] if wanted.torch else ["--upgrade-package", "torch"]
-        _run(uv, "pip", "install", "--python", python, "--editable", f"{ROOT}[test]", *torch)
+        more = ["--requirements", str(ROOT / "tests" / f"{wanted.more}.txt")] if wanted.more else []
+        _run(uv, "pip", "install", "--python", python, "--editable", f"{ROOT}[test]", *torch, *more)
     return python
 
 

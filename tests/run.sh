@@ -12,8 +12,8 @@
 # JOBS is the number of tests that run at a time (default 2); give each a core. Tests of detection run last, one at a
 # time. The last line counts all tests. A test whose program is missing is skipped and names the package; as root,
 # .ci/run takes the same arguments and installs these first. The parts frameworks and modes install other training
-# frameworks into the environment; the part matrix builds further environments in it (tests/environments.py).
-# REPORTS names a folder that gets the results as JUnit files.
+# frameworks into the environment; the parts matrix and current_frameworks build further environments in it
+# (tests/environments.py). REPORTS names a folder that gets the results as JUnit files.
 # PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting and lint.
 set -uo pipefail
 trap 'exit 130' INT

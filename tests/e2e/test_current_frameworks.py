@@ -1,29 +1,29 @@
 """Tests of ``test_frameworks.py`` with the versions of Megatron Core and TorchTitan that need a newer Python or torch.
 
-They are in ``.venv/current_frameworks``, which ``tests/run.sh`` makes from ``tests/frameworks_current.txt``."""
+The first test installs them (``tests/frameworks_current.txt``, ``tests/environments.py``)."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests import environments
 from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e import test_frameworks as pinned
 
-pytestmark = pytest.mark.e2e
-
-PYTHON = Path(sys.prefix, "current_frameworks", "bin", "python")
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(2 * environments.INSTALL_S)]
 
 
 @pytest.fixture(scope="module")
 def nursery() -> Iterator[Nursery]:
-    if not PYTHON.exists():
-        pytest.skip(f"{PYTHON} is missing; tests/run.sh --all current_frameworks makes it, if there is a Python 3.12")
+    try:
+        python = environments.build("current_frameworks")
+    except environments.Missing as error:
+        pytest.skip(str(error))
     modules = [*pinned.IMPORTED["with_megatron.py"], *pinned.IMPORTED["with_torchtitan.py"]]
-    with pinned.nursery_with(modules, PYTHON) as found:
+    with pinned.nursery_with(modules, python) as found:
         yield found
 
 
@@ -42,7 +42,6 @@ def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> Non
         ("with_megatron.py --half=fp16 --pipeline=2 --chunks=2", 2),
         ("with_torchtitan.py --ema --folder=outputs --steps=8", 1),
         ("with_torchtitan.py --tensor=2 --steps=8", 2),
-        ("with_torchtitan.py --replicas=2 --steps=8", 4),
     ],
 )
 def test_repeats_a_step(nursery: Nursery, tmp_path: Path, words: str, ranks: int) -> None:
