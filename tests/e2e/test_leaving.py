@@ -184,3 +184,17 @@ def test_only_a_run_that_is_over_for_good_ends_with_code_1(tmp_path: Path, mode:
         s.wait_event("generation_started")
         by_the_operator(run)
         assert codes_in_containers(run.cluster) == [1, 143, 1, 143], run.logs()
+
+
+@pytest.mark.parametrize(("mode", "code"), [("restart", 0), ("quorum", 0), ("quorum", 143)])
+def test_the_stores_host_asks_for_no_new_start_if_all_end_anyway(tmp_path: Path, mode: str, code: int) -> None:
+    """The training is complete, or all agents get the signal."""
+    epochs = "1000" if code else "2"
+    with running(tmp_path, "epochs.py", "--epochs", epochs, policy=f"mode: {mode}\n", env=IN_CONTAINERS) as run:
+        for name in "abs":
+            run.cluster.start(name).wait_event("agent_joined")
+        if code:
+            run.wait_step(3)
+            for node in run.cluster.nodes.values():
+                node.signal(signal.SIGTERM)
+        assert codes_in_containers(run.cluster) == [code] * 3, run.logs()
