@@ -1,4 +1,4 @@
-"""With an untested version of a framework, the level is ``exact`` only if a repeated step shows that."""
+"""An untested version of a framework is tried."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from tests.contract.resume_kit import Start
 PROGRAM = ("unknown_version.py", "--steps=8")
 
 
-def test_without_a_repeated_step_the_level_is_state(program: Start) -> None:
-    program(*PROGRAM).is_state(5, "99.0")
+def test_the_version_number_alone_costs_no_level(program: Start) -> None:
+    trial = program(*PROGRAM)
+    trial.recorded(5)
+    assert trial.resumed(5).level == ("exact", "")
 
 
 def test_a_repeated_step_shows_that_it_is_exact(program: Start) -> None:

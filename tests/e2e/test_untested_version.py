@@ -33,7 +33,6 @@ def test_the_state_is_restored(tmp_path: Path, env: dict[str, str]) -> None:
 
 
 def test_a_replica_comes_back(tmp_path: Path) -> None:
-    """No step of the replica is repeated, so nothing can show that it is exact."""
     program, env = ("unknown_version.py", "--steps=9000"), {"NAME_IS_GONE": "1"}
     with running(tmp_path, *program, policy="mode: quorum\n", env=env) as run:
         run.cluster.form("a", "b")
@@ -42,7 +41,7 @@ def test_a_replica_comes_back(tmp_path: Path) -> None:
         os.kill(victim.worker_pids(1)[0], signal.SIGKILL)
         told = wait_until("the level of the replica", lambda: victim.events("resume_degraded"))
         assert [each["to"] for each in told] == ["state"]
-        assert "99.0" in told[0]["reason"] and GONE in told[0]["reason"]
+        assert GONE in told[0]["reason"]
         run.wait_steps(5)
         assert not any("torchtitan" in each["reason"] for each in run.cluster.all_events("protection_off"))
         assert run.cluster.nodes["a"].events("generation_started", generation=2) == []

@@ -36,7 +36,7 @@ from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.spi.registry import PLAIN, framework_of, managed, misfits, remarks, untested
+from lmres.adapters.spi.registry import PLAIN, framework_of, managed, misfits, remarks
 from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
 from lmres.system.torch_names import describe
 
@@ -48,7 +48,6 @@ MAX_LATE = 8
 """Steps that the program may be ahead of its device before a log mark waits for the device."""
 UNKNOWN = -1
 """What rank 0 tells if it does not know where the program begins."""
-UNCONFIRMED = "no repeated step has confirmed the restore"
 GROWS_AFTER = 3
 """After so many requests for memory, the state is assumed to grow with each step."""
 
@@ -567,7 +566,5 @@ class Checkpointer:
                 self._reserve(len(restored.shared), len(restored.own))
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)
         self._findings.differences += misfits(self._engine.roots, "exactness", "position")
-        if not self._settings.exact_only:  # there a doubt would end the run, and a version number alone must not
-            self._verdict.doubts += [f"{each}, and {UNCONFIRMED}" for each in untested(self._engine.roots)]
         self._verdict.restored(step)
         self._engine.after_next_step(self._verdict.log_result)

@@ -54,11 +54,6 @@ def used_frameworks(roots: Iterable[Any]) -> list[Framework]:
     return [each for each in _frameworks if "torch" not in each.packages and each.is_used(roots)]
 
 
-def untested(roots: Iterable[Any]) -> list[str]:
-    """Return a sentence for each untested version that the program trains with. It may have state that is not found."""
-    return list(filter(None, (each.version_remark() for each in used_frameworks(roots))))
-
-
 def misfits(roots: Iterable[Any], *costs: Cost) -> list[str]:
     """Return what does not fit in the frameworks that the program trains with, and has one of these costs."""
     return [sentence for each in used_frameworks(roots) for cost, sentence in each.misfits().items() if cost in costs]

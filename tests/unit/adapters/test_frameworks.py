@@ -19,7 +19,7 @@ from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.spi.framework import Framework, release
-from lmres.adapters.spi.registry import remarks, untested
+from lmres.adapters.spi.registry import remarks, used_frameworks
 from tests.messages import mentions
 
 ROOT = Path(__file__).parents[3]
@@ -72,16 +72,15 @@ def test_a_clone_of_lightning_is_not_the_program(monkeypatch: pytest.MonkeyPatch
     assert not is_program("/home/me/lightning/pytorch/trainer/call.py")
 
 
-def test_only_the_version_of_a_framework_in_use_is_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metadata, "version", lambda _: "99.0")
+def test_only_a_framework_that_runs_the_forward_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("deepspeed", "accelerate", "transformers.trainer"):
         monkeypatch.setitem(sys.modules, name, ModuleType(name))
 
-    def problem_in(module: str) -> str:
-        return "".join(eval("untested([])", {"__name__": module, "untested": untested}))
+    def used_in(module: str) -> list[type]:
+        return list(map(type, eval("used([])", {"__name__": module, "used": used_frameworks})))
 
-    assert problem_in("transformers.models") == problem_in("torch.nn") == ""
-    assert mentions(problem_in("transformers.trainer"), "tested", "transformers")
+    assert used_in("transformers.models") == used_in("torch.nn") == []
+    assert used_in("transformers.trainer") == [Transformers]
 
 
 def engine_at(step: int, **learned: list[str]) -> ResumeEngine:
