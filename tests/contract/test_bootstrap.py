@@ -131,10 +131,11 @@ def test_children_neither_attach_nor_hold(workers: Attached) -> None:
 
 @pytest.mark.parametrize("users", ["", "/users/one:/users/two"])
 def test_children_see_the_users_environment(workers: Attached, users: str) -> None:
-    names = ("PYTHONPATH", "LMRES_WORKER_FDS")
+    names = ("PYTHONPATH", "LMRES_WORKER_FDS", "LMRES_WORKER_LINK", "LMRES_BOOTSTRAP")
     report = f"import os, sys; print([(n, os.environ[n]) for n in {names} if n in os.environ], sys.path[1:])"
     worker = workers.script(
-        f"import subprocess, sys\n{report}\nsys.stdout.flush()\nsubprocess.run([sys.executable, '-c', {report!r}])\n",
+        f"import subprocess, sys, torch\n{report}\nsys.stdout.flush()\n"
+        f"subprocess.run([sys.executable, '-c', {report!r}])\n",
         env={"PYTHONPATH": users},
     )
     out, _ = workers.output(worker)

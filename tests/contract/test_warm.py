@@ -120,7 +120,11 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
     made.close()
 
 
+HIDE = "import os; from lmres.adapters.bootstrap.attach import _hide; _hide(os.environ)"
+"""What ``import torch`` does to the environment. Until then a cold worker has variables for a launcher's children."""
+
 ALL_THERE_IS = """
+    HIDE
     import gc, os, resource, signal, site, subprocess, sys, threading, warnings
     import re
     show = lambda *words: print(re.sub("0x[0-9a-f]+", "ADDRESS", " | ".join(map(str, words))))
@@ -149,7 +153,7 @@ ALL_THERE_IS = """
         os.environ["NOT THERE"]
     except KeyError as error:
         show(error.args, len(os.environ), os.environ.copy() == dict(os.environ))
-"""
+""".replace("HIDE", HIDE)
 
 
 @pytest.mark.parametrize(
@@ -265,6 +269,7 @@ def test_children_of_every_kind(pair: Pair) -> None:
                     print(method, pool.apply(work, (Thing(1),)).n)
             with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
                 print(pool.submit(work, Thing(5)).result().n)
+            from lmres.adapters.bootstrap.attach import _hide; _hide(os.environ)
             child = "import os, sys; print(sys.path, sorted(k for k in os.environ if 'LMRES' in k or 'PYTHON' in k))"
             print(subprocess.run([sys.executable, "-c", child], capture_output=True, text=True).stdout)
         """,
@@ -361,7 +366,7 @@ def test_nothing_is_warmed_before_refill_and_a_launch_never_waits(pair: Pair) ->
     ],
 )
 def test_another_environment(pair: Pair, change: dict[str, str], warm: bool) -> None:
-    script = pair.write("main.py", "import os; print(sorted(os.environ.items()))")
+    script = pair.write("main.py", f"{HIDE}; print(sorted(os.environ.items()))")
     pair.finish(pair.launch(script))
     pair.warm_up()
     assert pair.is_warm(script, env=change) == warm, pair.server._logged

@@ -2,6 +2,10 @@
 
 At step 0 the program then runs without protection. From a later step it would silently start again from the beginning.
 So the process ends instead, and the next plan lets the program start from its own checkpoint.
+
+The worker itself connects when its interpreter starts, so that even a failed import is reported. But it may be only a
+launcher. So each process asks the agent when it imports torch (``rendezvous.workers.wrapped`` has the rules), and until
+then it leaves the variables of lmres to its children.
 """
 
 from __future__ import annotations
@@ -9,13 +13,14 @@ from __future__ import annotations
 import os
 import sys
 
-from lmres.adapters.bootstrap import crash, protect
+from lmres.adapters.bootstrap import LINK_VARIABLE, ONPATH, PTH_VARIABLE, crash, exit_note, protect
 from lmres.adapters.runtime import steps
 from lmres.adapters.runtime.agent_link import (
     CHECKPOINT_VARIABLE,
     REPLICA_VARIABLE,
     WATCH_VARIABLE,
     WorkerSession,
+    ask_agent,
     connect,
     report_unwatched,
 )
@@ -24,50 +29,146 @@ from lmres.adapters.runtime.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
+    from collections.abc import MutableMapping
     from types import ModuleType
 
+ATTACH_VARIABLE = "LMRES_ATTACH"
+"""Set by the user for one process: 0 if it does not train, 1 if it does."""
 
-def attach_worker(numbers: str) -> None:
-    """Attach. ``numbers``: the descriptors from the agent. Everything that waits in here has a time limit."""
+
+def attach_worker(numbers: str | None) -> None:
+    """Attach. ``numbers``: the descriptors from the agent; None in a process below a wrapper. Everything that waits in
+    here has a time limit."""
     try:
         attach(numbers)
     except Exception as error:
         _report_failure(error)
 
 
-def attach(numbers: str) -> None:
-    """Connect to the agent and install everything that works in this process. Raises as ``connect`` does."""
-    session = connect(numbers)
-    if session is None:
+def attach(numbers: str | None) -> None:
+    """Connect to the agent, and install the rest when torch is imported. Raises as ``connect`` does."""
+    own = _connect(numbers) if numbers is not None else None
+    pid, given = os.getpid(), os.environ.pop(ATTACH_VARIABLE, None)
+    if (own is None and LINK_VARIABLE not in os.environ) or _is_of_multiprocessing():
         return
-    hook = crash.install(session)
-    session.send(b'{"kind": "attached", "python": "%d.%d.%d", "pid": %d}' % (*sys.version_info[:3], os.getpid()))
-    # These are only for this process, not for its children.
-    state, watch = os.environ.pop(CHECKPOINT_VARIABLE, None), os.environ.pop(WATCH_VARIABLE, None)
-    replica = os.environ.pop(REPLICA_VARIABLE, None)
+    # The program may change its environment before it imports torch.
+    link, state, watch, replica = map(
+        os.environ.get, (LINK_VARIABLE, CHECKPOINT_VARIABLE, WATCH_VARIABLE, REPLICA_VARIABLE)
+    )
+    if own is not None:
+        own[0].environment = dict(os.environ)
 
     def with_torch(_: ModuleType) -> None:
         """Install the rest before the program's code runs."""
+        if os.getpid() != pid or not _may_train(os.environ.pop(ATTACH_VARIABLE, given), is_worker=own is not None):
+            return
         try:
-            from lmres.adapters.runtime import gloo_threads
-
-            gloo_threads.install()
-            counter = steps.install(session, hook.renew)
-            if replica is not None:
-                from pkgutil import resolve_name
-
-                function, _space, settings = replica.partition(" ")
-                session.named_modules.append(function.partition(":")[0])
-                resolve_name(function)(settings, state, session, counter)
-            elif state is not None:
-                protect.attach(state, session, counter)
-            if watch is not None:
-                _watch(session)  # last, so that it records the program's calls and not the skipped steps
+            connected = _claim(link, own) if link is not None else own
+            _hide(os.environ)
+            if connected is not None:
+                _hide(connected[0].environment)
+                _install(*connected, state, watch, replica)
         except Exception as error:
             _report_failure(error, session, is_replica=replica is not None)
 
     when_imported("torch", with_torch, "the program runs without protection")
-    session.environment = dict(os.environ)
+
+
+def _connect(numbers: str) -> tuple[WorkerSession, crash.CrashHook] | None:
+    session = connect(numbers)
+    if session is None:
+        return None
+    hook = crash.install(session)
+    session.send(b'{"kind": "attached", "python": "%d.%d.%d", "pid": %d}' % (*sys.version_info[:3], os.getpid()))
+    return session, hook
+
+
+def _is_of_multiprocessing() -> bool:
+    """Return whether ``multiprocessing`` has started this interpreter, for example for a data loader."""
+    return any(argument.startswith("from multiprocessing.") for argument in sys.orig_argv)
+
+
+def _may_train(given: str | None, *, is_worker: bool) -> bool:
+    if given in ("0", "1"):
+        return given == "1"
+    if given:
+        say(f"lmres: {ATTACH_VARIABLE} is ignored: found {given!r}, expected 0 or 1")
+    if is_worker:
+        return True
+    from lmres.adapters.bootstrap.helpers import is_helper
+
+    return not is_helper()
+
+
+def _claim(
+    link: str, own: tuple[WorkerSession, crash.CrashHook] | None
+) -> tuple[WorkerSession, crash.CrashHook] | None:
+    """Ask to be the attached process. Return its session, or None if another process has that place."""
+    try:
+        descriptors = ask_agent(link)
+    except OSError:
+        if own is None:
+            raise
+        return own  # for example in a network namespace of its own; it has its descriptors already
+    if own is not None or not descriptors:
+        for descriptor in descriptors:
+            os.close(descriptor)
+        return own if descriptors else None
+    channel, page, *note = descriptors
+    if note:  # else this is the worker itself, after an exec
+        exit_note.install(note[0])
+    connected = _connect(f"{channel},{page}")
+    if connected is not None and note:
+        connected[0].may_be_helper = True
+        _report_model(connected[0])
+    return connected
+
+
+def _report_model(session: WorkerSession) -> None:
+    """Report the first parameter of a model. From then on the agent names this process as the one that trains."""
+    from torch.nn.modules.module import register_module_parameter_registration_hook
+
+    unsent = [b'{"kind": "model"}']
+
+    def registered(*_: object) -> None:
+        if unsent:
+            session.send(unsent.pop())
+
+    register_module_parameter_registration_hook(registered)
+
+
+def _hide(env: MutableMapping[str, str]) -> None:
+    """Remove what would make a child attach."""
+    for name in (LINK_VARIABLE, PTH_VARIABLE, CHECKPOINT_VARIABLE, WATCH_VARIABLE, REPLICA_VARIABLE):
+        env.pop(name, None)
+    entries = env.get("PYTHONPATH", "").split(os.pathsep)
+    if entries == [ONPATH]:
+        del env["PYTHONPATH"]
+    elif ONPATH in entries:
+        env["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != ONPATH)
+
+
+def _install(
+    session: WorkerSession, hook: crash.CrashHook, state: str | None, watch: str | None, replica: str | None
+) -> None:
+    from lmres.adapters.runtime import gloo_threads
+
+    def each_step() -> None:
+        session.may_be_helper = False
+        hook.renew()
+
+    gloo_threads.install()
+    counter = steps.install(session, each_step)
+    if replica is not None:
+        from pkgutil import resolve_name
+
+        function, _space, settings = replica.partition(" ")
+        session.named_modules.append(function.partition(":")[0])
+        resolve_name(function)(settings, state, session, counter)
+    elif state is not None:
+        protect.attach(state, session, counter)
+    if watch is not None:
+        _watch(session)  # last, so that it records the program's calls and not the skipped steps
 
 
 def _watch(session: WorkerSession) -> None:

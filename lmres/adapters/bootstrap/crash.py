@@ -11,6 +11,9 @@ at once and then waits for the plan. While it waits its connections stay open, a
 A failure of lmres itself (``own_failure``) is reported and printed as such. Then the interpreter exits with its usual
 exit code. KeyboardInterrupt is not handled here, and SystemExit never arrives. If the user later installs a hook over
 ours, ours is put on top again at the next optimizer step (``renew``).
+
+A process below a wrapper that fails before its training has begun may be a helper, whose failure the wrapper expects.
+It reports an ``early_exception`` and does not wait.
 """
 
 from __future__ import annotations
@@ -68,13 +71,14 @@ def _crashed(
     value: BaseException,
     trace: TracebackType | None,
 ) -> None:
-    if session.crashing or not session.attached or issubclass(kind, (KeyboardInterrupt, SystemExit)):
+    if session.crashing or not session.has_page or issubclass(kind, (KeyboardInterrupt, SystemExit)):
         previous(kind, value, trace)
         return
     import contextlib
 
     session.crashing = True  # a user's hook may call an older hook of ours
     monotonic_ms = time.monotonic_ns() // 1_000_000
+    is_early = session.may_be_helper and not _has_peers()
     with contextlib.suppress(Exception):
         if session.attachment is not None:
             session.attachment.settle()
@@ -84,16 +88,22 @@ def _crashed(
 
         ours = failure_of_lmres(error)
     with contextlib.suppress(Exception):
-        _report(session, ours or error, monotonic_ms)
+        _report(session, ours or error, monotonic_ms, is_early=is_early)
     if ours is not None:
         kind, value, trace = type(ours), ours, None
     leave = _run(previous, kind, value, trace)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
-    hold(session)
+    if not is_early:
+        hold(session)
     if leave is not None:
         raise leave
+
+
+def _has_peers() -> bool:
+    distributed = sys.modules.get("torch.distributed")
+    return distributed is not None and distributed.is_available() and bool(distributed.is_initialized())
 
 
 def _own_error(error: BaseException) -> BaseException:
@@ -103,11 +113,13 @@ def _own_error(error: BaseException) -> BaseException:
     return error
 
 
-def _report(session: WorkerSession, error: BaseException, monotonic_ms: int) -> None:
+def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:
     kind = type(error)
     lines = _format(kind, error, error.__traceback__)
-    session.send(report(session.step, monotonic_ms, f"{kind.__module__}.{kind.__qualname__}", _text(error), lines))
-    _write_error_file(kind, error, lines)
+    name = f"{kind.__module__}.{kind.__qualname__}"
+    session.send(report(session.step, monotonic_ms, name, _text(error), lines, is_early=is_early))
+    if not is_early:
+        _write_error_file(kind, error, lines)
 
 
 def hold(session: WorkerSession) -> None:
@@ -152,12 +164,12 @@ def _text(value: BaseException) -> str:
         return f"(no message: {type(error).__name__})"
 
 
-def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str) -> bytes:
+def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False) -> bytes:
     """Return the message that reports to the agent the exception that ends this worker."""
     import json
 
     message = {
-        "kind": "exception",
+        "kind": "early_exception" if is_early else "exception",
         "type": type_name,
         "message": text[:MESSAGE_CHARS],
         "last_lines": [line[:LINE_CHARS] for line in trace.splitlines()[-LAST_LINES:]],

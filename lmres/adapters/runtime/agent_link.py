@@ -15,6 +15,7 @@ import itertools
 import mmap
 import os
 import select
+import struct
 import time
 
 from lmres.adapters.runtime.page import (
@@ -44,6 +45,8 @@ WATCH_VARIABLE = "LMRES_WATCH"
 DEFAULT_HOLD_S = 60.0
 
 _SEND_MS = 200
+_ANSWER_S = 60.0
+_NUMBER = struct.Struct("i")
 
 
 class WorkerSession:
@@ -52,6 +55,8 @@ class WorkerSession:
     def __init__(self, channel: int, page: mmap.mmap) -> None:
         self.page: mmap.mmap | bytearray = page
         self.crashing = False
+        self.may_be_helper = False
+        """Whether this process runs below a wrapper and has made no step yet."""
         self.attachment: Any = None
         self.named_modules: list[str] = []
         """The modules of lmres that this worker has imported because its agent named them."""
@@ -76,6 +81,11 @@ class WorkerSession:
     @property
     def attached(self) -> bool:
         return self._channel >= 0
+
+    @property
+    def has_page(self) -> bool:
+        """False in a forked child, and in a launcher while the agent has attached its child."""
+        return self.attached and HEAD.unpack_from(self.page)[2] == os.getpid()
 
     def send(self, line: bytes) -> bool:
         """Send one report; drop it if the agent is not ready within ``_SEND_MS``. Return whether it was sent."""
@@ -150,7 +160,7 @@ def connect(numbers: str) -> WorkerSession | None:
     """Connect to the agent through the descriptors in ``numbers``, written as ``REPORT,PAGE``.
 
     Raises ``ValueError`` or ``OSError`` if they are not from an agent. Returns None if this process is not the worker:
-    the page already has a writer, or the descriptors are closed.
+    the page already has another writer, or the descriptors are closed.
     """
     global _session
     channel, page_fd = (int(number) for number in numbers.split(","))
@@ -162,7 +172,7 @@ def connect(numbers: str) -> WorkerSession | None:
     magic, version, writer = HEAD.unpack_from(page)
     if magic != PAGE_MAGIC or version != PAGE_VERSION:
         raise ValueError(f"progress page {magic!r} version {version}, expected {PAGE_MAGIC!r} version {PAGE_VERSION}")
-    if writer != 0 or identity[0] != 0o140000:
+    if writer not in (0, os.getpid()) or identity[0] != 0o140000:
         return None
     HEAD.pack_into(page, 0, magic, version, os.getpid())
     os.close(page_fd)  # the mapping stays
@@ -171,6 +181,20 @@ def connect(numbers: str) -> WorkerSession | None:
     _session = session = WorkerSession(channel, page)
     os.register_at_fork(after_in_child=session.detach)
     return session
+
+
+def ask_agent(link: str) -> list[int]:
+    """Ask to be attached at the socket with this name. Return the descriptors that the agent sends: channel, page, and
+    below a wrapper the file for the exit code. Empty if the agent refuses. Raises OSError if it cannot be reached."""
+    sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+    try:
+        sock.settimeout(_ANSWER_S)
+        sock.connect("\0" + link)
+        sock.send(b"%d" % os.getpid(), _socket.MSG_NOSIGNAL)
+        _, extras, _, _ = sock.recvmsg(1, _socket.CMSG_SPACE(3 * _NUMBER.size), _socket.MSG_CMSG_CLOEXEC)
+    finally:
+        sock.close()
+    return [number for _, _, data in extras for (number,) in _NUMBER.iter_unpack(data)]
 
 
 def report_unwatched(session: WorkerSession, reason: str) -> None:

@@ -17,6 +17,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from lmres.adapters.bootstrap import bootstrap_env
@@ -26,11 +27,14 @@ from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
 from lmres.rendezvous.workers import patch
+from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.saving import await_saves
+from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
 from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
+from lmres.rendezvous.workers.warm_fit import is_from_torchrun
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.evidence import FaultFinding, classify_exception, classify_exit, killed_loader, may_be_out_of_memory
 from lmres.scout.health.probes.oom import OomWatch
@@ -41,6 +45,7 @@ MAX_ALIKE = 16
 """Limit of evidence of one kind about one worker in a generation; more is dropped."""
 TRACEBACK_S = 1.0
 """How long a failed worker may take to print its traceback before it is stopped."""
+HIDDEN_SIGNAL = "killed by a signal; its wrapper does not show which"
 UNKILLABLE_S = 30.0
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
@@ -65,6 +70,12 @@ class WorkerGroup:
         process of this agent to free memory.
         """
         self._context = context
+        given_s = given_shutdown_timeout_s()
+        self._grace_s = context.policy.workers.stop_grace_s if given_s is None else given_s
+        self._is_wrapped = False
+        """Whether a process below a worker has ever been attached."""
+        self._unsettled: set[WorkerProcess] = set()
+        """Workers of which it is not known yet which process trains."""
         self._forks = forks
         self._on_note = on_note
         self._on_out_of_memory = on_out_of_memory
@@ -92,7 +103,7 @@ class WorkerGroup:
         self._output_generation = 0
         self._restored: tuple[int, int] | None = None
         self._origin = 0
-        self._expected = 0
+        self._expected = self._launched = 0
         self._muted: set[tuple[Any, ...]] = set()
         """Kinds of evidence that have reached ``MAX_ALIKE``."""
         self._stopper: threading.Thread | None = None
@@ -158,19 +169,19 @@ class WorkerGroup:
             for worker in self.monitor.workers():
                 self._context.guardian.unregister(worker.pid)
             self.started_ms = self.stopped_ms = self._killed_s = None
-            self._muted, self._cleaned = set(), set()
+            self._muted, self._cleaned, self._unsettled = set(), set(), set()
             self._stopping = self._open = self._success_shown = False
             self._stopper, self._saves_end_s = None, math.inf
             self._pause_coordinator.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
             # The number is set last: a thread that reads the new number must not find data of the old generation.
-            self._expected = expected
+            self._expected, self._launched = expected, 0
             self._restored, self._origin = restored, origin
             self.generation = generation
         self.monitor.set_generation(generation, env)
 
     def pids(self) -> dict[int, int]:
-        """Return the pids of the newest generation, by local rank."""
-        return {w.place.local_rank: w.pid for w in self.monitor.workers(self.generation)}
+        """Return the pids of the processes that train in the newest generation, by local rank."""
+        return {w.place.local_rank: w.training_pid for w in self.monitor.workers(self.generation)}
 
     @property
     def alive(self) -> bool:
@@ -194,7 +205,7 @@ class WorkerGroup:
     @property
     def has_failure(self) -> bool:
         """Whether a worker has failed, even if torch can not see it yet."""
-        return any(w.exit_status() not in (None, 0) for w in self.monitor.workers(self.generation))
+        return any(w.failure or w.exit_status() for w in self.monitor.workers(self.generation))
 
     # -- the gate -----------------------------------------------------------------------------------------------------
 
@@ -246,10 +257,14 @@ class WorkerGroup:
             for worker in workers:
                 worker.release()
             guardian = self._context.guardian.pid
-            grace_s = 0.0 if at_once else self._context.policy.workers.stop_grace_s
+            grace_s = 0.0 if at_once else self._grace_s
             spare = [guardian] if guardian is not None else []
             report: StopReport = stop_workers(
-                workers, grace_s, spare=spare, on_told=lambda: self._release_pause(workers)
+                workers,
+                grace_s,
+                spare=spare,
+                wrapped=[w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended],
+                on_told=lambda: self._release_pause(workers),
             )
             if report.killed and not at_once:
                 log.warning(
@@ -288,11 +303,12 @@ class WorkerGroup:
 
     def end_within(self, time_s: float) -> None:
         """Shorten the wait for checkpoints, now or later, so that a stop can be over within this time from now."""
-        end_s = time.monotonic() + time_s - self._context.policy.workers.stop_grace_s
+        end_s = time.monotonic() + time_s - self._grace_s
         self._last_saves_end_s = min(self._last_saves_end_s, end_s)
 
     def join_stop(self, timeout_s: float) -> None:
-        """Wait for the stop, because this agent ends."""
+        """Wait for the stop, because this agent ends. ``timeout_s`` includes the policy's grace period."""
+        timeout_s += self._grace_s - self._context.policy.workers.stop_grace_s
         self.end_within(timeout_s - KILL_S)
         stopper = self._stopper
         if stopper is not None:
@@ -310,7 +326,15 @@ class WorkerGroup:
             worker.progress.pause(self._pause_coordinator.requested_step)
         if self._stopping:
             self.stop()  # a newer plan arrived while torch was starting this generation
-        if len(self.monitor.workers(self.generation)) == self._expected:
+        if worker.entrance is not None and (self._is_wrapped or not is_from_torchrun(worker.args)):
+            self._unsettled.add(worker)
+        self._launched += 1
+        self._note_started()
+
+    def _note_started(self, settled: WorkerProcess | None = None) -> None:
+        """Set ``started_ms`` once all workers run and the processes that train are known, because events name them."""
+        self._unsettled -= {settled}
+        if self.started_ms is None and not self._unsettled and self._launched == self._expected:
             self.started_ms = now_ms()
             self._context.poke()
 
@@ -319,12 +343,18 @@ class WorkerGroup:
         match message.get("kind"):
             case "attached":
                 reported.attached = True
-            case "modules" if self._forks is not None:
+            case "settled":
+                self._note_started(worker)
+            case "wrapped" if worker.attached is not None:
+                self._is_wrapped = True
+                fields = {"pid": worker.training_pid, "wrapper_pid": worker.pid, "command": message.get("command")}
+                self._context.events.emit("worker_attached", worker.place.generation, rank=worker.place.rank, **fields)
+            case "modules" if self._forks is not None and not self._is_wrapped:  # a wrapper must not start with torch
                 if self._forks.learn(unpack(message.get("names"))):
                     self._forks.refill()
             case "first_step":
                 reported.stepped = True
-                if self._forks is not None:  # the start is over, so the processor is free for imports
+                if self._forks is not None and not self._is_wrapped:  # the processor is free for imports now
                     self._forks.refill()
             case "lasting" if isinstance(files := message.get("files"), list):
                 reported.lasting = frozenset(number for number in files if isinstance(number, int))
@@ -387,8 +417,14 @@ class WorkerGroup:
         if worker.place.generation != self.generation:
             return
         if status != 0 and not worker.reported.failed:
-            why = self.why_killed(worker.pid) if may_be_out_of_memory(status) else ""
-            self._add_fault(worker, classify_exit(status, out_of_memory=why), status, at_ms, last_lines(worker.logs))
+            why = self.why_killed(worker.training_pid) if may_be_out_of_memory(status) else ""
+            finding = classify_exit(status, out_of_memory=why)
+            if not why and worker.attached is not None and worker.attached.is_signal_hidden:
+                finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
+            self._add_fault(worker, finding, status, at_ms, last_lines(worker.logs))
+        if status == 0 and worker in self._unsettled and not (worker.reported.attached or self._stopping):
+            self._reported(worker, not_attached(worker, f"the worker has ended without one. {WHO_ATTACHES}"))
+        self._note_started(worker)
         if status != 0:
             self._keep_output(worker)
         statuses = [w.exit_status() for w in self.monitor.workers(self.generation)]
@@ -435,7 +471,7 @@ class WorkerGroup:
             detail=finding.detail,
             rank=worker.place.rank if finding.blames else None,
             local_rank=worker.place.local_rank if finding.blames else None,
-            pid=worker.pid,
+            pid=worker.training_pid,
             exit_status=status,
             exception=found if isinstance(found, ExceptionInfo) else None,
             output=found if isinstance(found, tuple) else (),
@@ -448,7 +484,7 @@ class WorkerGroup:
 
     def _is_in_set_up(self, worker: WorkerProcess) -> bool:
         """Return whether the first forward is known not to have begun. Only a watched worker marks it."""
-        page = worker.progress.look(worker.pid) if self._context.policy.detection.enabled else None
+        page = worker.progress.look(worker.training_pid) if self._context.policy.detection.enabled else None
         return page is not None and not page.in_loop and not worker.reported.stepped
 
     def add_evidence(

@@ -9,6 +9,8 @@ torch until the recovery plan has decided what to do. The parts:
 - ``stacks``: reads the stack of a worker's main thread without the worker's cooperation.
 - ``monitor``: a thread that sees exits and reports immediately.
 - ``reports``: reads what a worker reports, and remembers what it has reported about itself.
+- ``wrapped`` and ``admission``: attach the process that trains below a wrapper, such as a shell script.
+- ``shutdown_timeout``: reads the grace period that the user has given to torchrun.
 - ``stop``: sends SIGTERM, waits for the grace period, then kills the whole process tree.
 - ``guardian`` and ``guardian_main``: a small process that cleans up when the agent itself is killed or frozen.
 - ``proctree``: finds the processes that belong to a worker, and kills no others.

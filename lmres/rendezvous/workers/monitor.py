@@ -7,6 +7,7 @@ One daemon thread waits for the pidfd and the report channel of every worker. Ru
    passed to ``on_error``. After that, torch's polls still respect the gate, but exits are no longer noticed early.
 3. The monitor never reaps a process. Only torch's poll (behind the gate) and ``wait`` do.
 4. A worker is watched from its start. ``set_generation`` forgets the workers that are already reaped.
+5. Each worker has one exit. If its attached process fails, that is the exit, even if the wrapper goes on.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
+from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE
+from lmres.rendezvous.workers.admission import Admission
 from lmres.rendezvous.workers.process import Gate, WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.reports import ReportReader
 from lmres.rendezvous.workers.warm_start import ForkServer
@@ -72,6 +75,8 @@ class WorkerMonitor:
         self._extra_env: dict[str, str] = {}
         self._workers: list[WorkerProcess] = []
         self._watched: dict[WorkerProcess, ReportReader] = {}
+        self._admissions: dict[WorkerProcess, Admission] = {}
+        self._exited: set[WorkerProcess] = set()
         self._closing = False
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(lambda _, context: self._fail(context["exception"]))
@@ -89,6 +94,9 @@ class WorkerMonitor:
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(_JOIN_S)
+        if not self._thread.is_alive():
+            for admission in self._admissions.values():
+                admission.close()
         for worker in self.workers():
             worker.close()
         if not self._thread.is_alive():
@@ -167,6 +175,16 @@ class WorkerMonitor:
     def _watch(self, worker: WorkerProcess) -> None:
         self._watched[worker] = ReportReader()
         self._loop.add_reader(worker.channel, self._read_reports, worker)
+        if worker.entrance is not None:
+            self._admissions[worker] = Admission(
+                worker,
+                worker.entrance,
+                self._loop,
+                is_replica=REPLICA_VARIABLE in self._extra_env,
+                read_reports=lambda: self._read_reports(worker),
+                report=lambda message: self._on_report(worker, message),
+                on_failure=lambda: self._report_exit(worker, worker.failure, time.monotonic_ns() // 1_000_000),
+            )
         if worker.pidfd >= 0:
             self._loop.add_reader(worker.pidfd, self._ended, worker)
         else:
@@ -193,7 +211,17 @@ class WorkerMonitor:
         if worker.pidfd >= 0:
             self._loop.remove_reader(worker.pidfd)
         del self._watched[worker]
-        self._on_exit(worker, status, now_ms)
+        if (admission := self._admissions.pop(worker, None)) is not None:
+            admission.close()
+            if (exception := admission.exception()) is not None:
+                self._on_report(worker, exception)
+        self._report_exit(worker, status, now_ms)
+        self._exited.discard(worker)
+
+    def _report_exit(self, worker: WorkerProcess, status: int | None, at_ms: int) -> None:
+        if status is not None and worker not in self._exited:
+            self._exited.add(worker)
+            self._on_exit(worker, status, at_ms)
 
     def _read_reports(self, worker: WorkerProcess) -> None:
         reader = self._watched[worker]
@@ -213,4 +241,6 @@ class WorkerMonitor:
                 log.warning("rank %s (pid %s) sent a report that is not a JSON object; all such reports are ignored",
                             worker.place.rank, worker.pid)  # fmt: skip
             for message in messages:
+                if worker in self._admissions:
+                    self._admissions[worker].heard(message)
                 self._on_report(worker, message)

@@ -10,6 +10,9 @@ server. It adds three things:
    That is the agent's main thread, which also adopts forked workers.
 3. **Connections.** The worker inherits a socket for reports and a progress page. ``LMRES_WORKER_FDS=REPORT,PAGE``
    holds their descriptors. A program that does not use them is not affected.
+
+The process may be a wrapper, and the training one of its descendants (``wrapped``). ``pid`` is always the process that
+torch has started, and ``training_pid`` the one that trains. The failure of either is the exit status.
 """
 
 from __future__ import annotations
@@ -27,9 +30,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Protocol
 
+from lmres.adapters.bootstrap import ONPATH
 from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE, read_process
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import Reported
+from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance
 from lmres.system import linux
 
 FDS_VARIABLE = "LMRES_WORKER_FDS"
@@ -104,14 +109,24 @@ class WorkerProcess:
         place: WorkerPlace,
         token: str,
         gate: Gate,
+        entrance: Entrance | None = None,
     ) -> None:
+        self.entrance = entrance
+        self.attached: AttachedProcess | None = None
+        """The attached process, if that is not this one."""
+        self.failed_early: AttachedProcess | None = None
+        """The last attached process, if it failed before it trained and no other has come since."""
+        self.failure: int | None = None
+        """The exit status of the attached process, once it is known to be the worker's."""
+        self._pipe = pipe
+        self._own_reported = Reported()
         self.args = child.args
         self.pid = child.pid
         self.place = place
         self.token = token
         self.progress = pipe.progress
         self.channel = pipe.channel
-        self.reported = Reported()
+        self.reported = self._own_reported
         self.logs: tuple[Path, ...] = ()
         """The files to which torchrun writes its standard error and its output, if any."""
         self.is_overdue = False
@@ -119,6 +134,7 @@ class WorkerProcess:
         self._child = child
         self._gate = gate
         self._status: int | None = None
+        self._result: int | None = None
         # The process is not reaped yet, so no other process can have its pid.
         self._pidfd = _open_pidfd(self.pid)
         process = read_process(self.pid)
@@ -137,8 +153,11 @@ class WorkerProcess:
         stderr: IO[Any] | int | None = None,
     ) -> WorkerProcess:
         """Start a new process. Raises what ``Popen`` raises."""
-        pipe = WorkerPipe()
+        pipe, entrance = WorkerPipe(), None
         try:
+            if env.get("PYTHONPATH", "").split(os.pathsep)[0] == ONPATH:
+                entrance = Entrance()
+                env = {**env, **entrance.env}
             numbers = pipe.worker_fds
             child = start_tied(
                 args,
@@ -149,14 +168,52 @@ class WorkerProcess:
             )
         except BaseException:
             pipe.close()
+            if entrance is not None:
+                entrance.socket.close()
             raise
-        pipe.handed_over()
-        return cls(child, pipe, place=place, token=token, gate=gate)
+        if entrance is None:  # else a process below the worker may need the descriptors
+            pipe.handed_over()
+        return cls(child, pipe, place=place, token=token, gate=gate, entrance=entrance)
+
+    @property
+    def training_pid(self) -> int:
+        """The pid of the attached process, or without one that of the worker itself."""
+        attached = self.attached or (self.failed_early if self.failure else None)
+        return attached.pid if attached is not None else self.pid
+
+    @property
+    def worker_fds(self) -> tuple[int, int]:
+        """The descriptors for the attached process."""
+        return self._pipe.worker_fds
+
+    def hand_to(self, attached: AttachedProcess | None) -> None:
+        """Give the progress page to this process, and forget the last one's reports. None: to the worker itself."""
+        before, self.reported = self.attached, Reported()
+        own = self.pid if self._own_reported.attached else 0
+        self.progress.clear(attached.pid if attached is not None else own)
+        self.attached = attached
+        if attached is None:
+            self.reported = self._own_reported
+        if before is not None:
+            before.close()
+
+    def failed_process(self) -> AttachedProcess | None:
+        """Return the process below this one whose failure is the worker's if the worker ends now."""
+        attached = self.attached
+        if attached is None:
+            return self.failed_early
+        is_helper = attached.is_in_doubt and not attached.has_trained
+        return attached if attached.has_ended and attached.exit_code != 0 and not is_helper else None
+
+    def note_failure(self) -> None:
+        """Set ``failure`` if a process below this one has failed."""
+        if self.failure is None and (failed := self.failed_process()) is not None:
+            self.failure = failed.status(self._own_status())
 
     @property
     def returncode(self) -> int | None:
         """The exit status once the process is reaped, else None."""
-        return self._child.returncode
+        return None if self._child.returncode is None else self.exit_status()
 
     @property
     def pidfd(self) -> int:
@@ -166,8 +223,15 @@ class WorkerProcess:
     def exit_status(self) -> int | None:
         """Return the exit status (negative: the signal) without reaping the process or asking the gate. None: it still
         runs."""
+        if self._result is None and (status := self._own_status()) is not None:
+            self.note_failure()
+            self._result = self.failure or status
+        return self._result
+
+    def _own_status(self) -> int | None:
         if self._status is None:
-            self._status = self.returncode if self.returncode is not None else self._peek(os.WNOHANG)
+            reaped = self._child.returncode
+            self._status = reaped if reaped is not None else self._peek(os.WNOHANG)
         return self._status
 
     def poll(self) -> int | None:
@@ -211,8 +275,11 @@ class WorkerProcess:
 
     def close(self) -> None:
         """Close the descriptors. The exit status and the progress remain readable."""
-        self.channel.close()
-        self.progress.close()
+        self._pipe.close()
+        if self.entrance is not None:
+            self.entrance.socket.close()
+        if self.attached is not None:
+            self.attached.close()
         if self._pidfd >= 0:
             self.exit_status()
             fd, self._pidfd = self._pidfd, -1

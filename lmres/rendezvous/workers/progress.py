@@ -108,6 +108,14 @@ class ProgressPage:
             if self._fd >= 0:
                 os.pwrite(self._fd, page.PAUSE.pack(step), page.PAUSE_AT)
 
+    def clear(self, writer: int) -> None:
+        """Empty the page for this process, 0 for any. A request to pause stays."""
+        with self._lock:
+            if self._fd >= 0:
+                head, rest_at = page.HEAD.pack(*_KIND, writer), page.PAUSE_AT + page.PAUSE.size
+                os.pwrite(self._fd, head.ljust(page.PAUSE_AT, b"\0"), 0)
+                os.pwrite(self._fd, bytes(page.PAGE_BYTES - rest_at), rest_at)
+
     def look(self, pid: int | None = None) -> PageView | None:
         """Return the contents of the page. None: it cannot be read, and ``blind`` holds the reason. Never raises.
 

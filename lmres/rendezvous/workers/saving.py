@@ -63,7 +63,7 @@ class Save:
     def poll(self) -> bool:
         """Inspect the worker. Return whether it writes, or may be between two files."""
         worker, now_ns = self._worker, time.monotonic_ns()
-        process, view = read_process(worker.pid), worker.progress.look(worker.pid)
+        process, view = read_process(worker.training_pid), worker.progress.look(worker.training_pid)
         if view is None or process is None or process.state in "TtZX" or worker.is_overdue:
             return False
         in_own_code = view.phase in _OWN_CODE and not worker.reported.failed
@@ -80,6 +80,6 @@ class Save:
         lasting = self._worker.reported.lasting
         files = []
         if lasting is not None and (in_own_code or view.saves):  # before the first step, any file may be a log
-            files = [path for path in written_files(self._worker.pid) if checksum(path) not in lasting]
+            files = [path for path in written_files(self._worker.training_pid) if checksum(path) not in lasting]
         self._files = files or self._files
         return bool(files) or (view.saves > 0 and view.phase == "checkpoint_io")

@@ -2,7 +2,8 @@
 
 1. List the family of each worker first. Once a parent is dead, its children cannot be found through it.
 2. Send SIGTERM to each worker's process group (as torch does) and to members outside it. Send SIGCONT to stopped
-   processes, which could not react otherwise.
+   processes, which could not react otherwise. The readers of a wrapped training's output, such as ``tee``, get no
+   SIGTERM: the training could not print while it saves, and they end by themselves after it.
 3. Wait until all have ended, for at most ``grace_s``.
 4. Send SIGKILL to the processes that are left, also to those of a worker that exited normally. Search again until none
    is found, for at most ``KILL_S``.
@@ -22,6 +23,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lmres.rendezvous.workers.proctree import Family, Process, read_process, send_signal, wait_gone
+from lmres.rendezvous.workers.wrapped import output_readers
 
 KILL_S = 4.5
 """The time allowed for killed processes to end, in seconds. A large process needs seconds to release its memory."""
@@ -54,16 +56,17 @@ def stop_workers(
     grace_s: float,
     *,
     spare: Collection[int] = (),
+    wrapped: Collection[int] = (),
     on_told: Callable[[], None] = lambda: None,
 ) -> StopReport:
     """Stop all workers together, within ``grace_s`` + 5 s.
 
     ``spare``: processes that are left alone with their sessions and descendants, even if they have the workers' token.
-    ``on_told`` is called after SIGTERM was sent.
+    ``wrapped``: the attached processes below wrappers. ``on_told`` is called after SIGTERM was sent.
     """
     family = _family(workers, spare)
     members = family.members()
-    _terminate(workers, members)
+    _terminate(workers, members, {reader for pid in wrapped for reader in output_readers(pid, members)})
     on_told()
     _wait(workers, members, time.monotonic() + grace_s)
     stopped = {worker.pid for worker in workers if worker.exit_status() is not None}
@@ -90,16 +93,21 @@ def _family(workers: Iterable[Stoppable], spare: Iterable[int]) -> Family:
     return family
 
 
-def _terminate(workers: Iterable[Stoppable], members: Iterable[Process]) -> None:
+def _terminate(workers: Iterable[Stoppable], members: Sequence[Process], readers: set[int]) -> None:
     groups = set()
+    with_reader = {process.group for process in members if process.pid in readers}
     for worker in workers:
+        if worker.pid in with_reader:
+            continue
         leader = read_process(worker.pid)  # a zombie keeps its group's number until it is reaped
         if leader is not None and leader.started == worker.started_ticks and leader.group == worker.pid:
             with contextlib.suppress(OSError):
                 os.killpg(worker.pid, signal.SIGTERM)
                 groups.add(worker.pid)
-    for process in members:
-        if process.group not in groups:
+    for process in sorted(
+        members, key=lambda member: member.started
+    ):  # a shell first, or it would start the next command
+        if process.group not in groups and process.pid not in readers:
             send_signal(process, signal.SIGTERM)
     for process in members:
         now = read_process(process.pid)

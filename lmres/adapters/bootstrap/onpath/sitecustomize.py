@@ -1,8 +1,11 @@
 """The first ``sitecustomize`` on the worker's path: remove it, run the user's own one, and attach the worker.
 
-The user must not notice this file. So its folder leaves ``sys.path`` and PYTHONPATH (children inherit neither), and
-``sitecustomize`` in ``sys.modules`` is the user's module or absent. If the user has none, the ImportError that the
-interpreter expects is raised from here. An error in the user's module is passed on unchanged.
+The user must not notice this file. So its folder leaves ``sys.path``, and ``sitecustomize`` in ``sys.modules`` is the
+user's module or absent. If the user has none, the ImportError that the interpreter expects is raised from here. An
+error in the user's module is passed on unchanged. The folder stays in PYTHONPATH as long as a child may be the
+training.
+
+Every Python that a wrapper starts runs this file, also an old one without lmres, and must not be disturbed by it.
 
 A fork server (``bootstrap.fork_server``) waits in here. Each worker that it forks continues like a new process.
 """
@@ -16,7 +19,7 @@ HERE = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 (pathl
 def _hide_folder() -> None:
     sys.path[:] = [entry for entry in sys.path if entry != HERE]
     entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-    if HERE in entries:
+    if HERE in entries and "LMRES_WORKER_LINK" not in os.environ:
         entries.remove(HERE)
         if entries:
             os.environ["PYTHONPATH"] = os.pathsep.join(entries)
@@ -37,17 +40,45 @@ def _stand_by() -> None:
         os._exit(1)
 
 
+class _WithoutLmres:
+    """A finder that finds nothing. When torch is imported, it reports that this interpreter cannot import lmres."""
+
+    def __init__(self, link: "str | None", error: Exception, is_worker: bool) -> None:
+        self._link, self._error, self._is_worker = link, error, is_worker
+        self._is_reported = False
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        if name != "torch" or self._is_reported:
+            return
+        self._is_reported = True
+        reason = f"{sys.executable} cannot import lmres ({self._error!r}). Install the agent's version of lmres there"
+        sys.stderr.write(f"lmres: the program runs without protection: {reason}\n")
+        if self._is_worker and os.environ.get("LMRES_RESUME_STEP", "0") != "0":
+            os._exit(1)  # it would silently start again from step 0; the next plan lets it use its own checkpoint
+        import socket
+
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
+            agent.settimeout(10)
+            try:
+                agent.connect(f"\0{self._link}")
+                agent.send(f"!{reason}".encode(errors="replace"))
+                agent.recv(1)
+            except OSError as error:
+                sys.stderr.write(f"lmres: the agent cannot be told: {error!r}\n")
+
+
 def _attach() -> None:
     numbers = os.environ.pop("LMRES_WORKER_FDS", None)  # only for this process, not for its children
-    # DataLoader workers and helpers belong to the worker's session but do not lead it.
-    if numbers is None or os.getpid() != os.getsid(0):
+    link = os.environ.get("LMRES_WORKER_LINK")
+    is_child_of_agent = link is None or link.startswith(f"lmres-{os.getppid()}-")
+    if os.getpid() != os.getsid(0) or not is_child_of_agent:
+        numbers = None  # this is not the worker itself
+    if numbers is None and link is None:
         return
     try:
         from lmres.adapters.bootstrap.attach import attach_worker
-    except Exception as error:  # the package is broken or was removed
-        sys.stderr.write(f"lmres: the program runs without protection: {error!r}\n")
-        if os.environ.get("LMRES_RESUME_STEP", "0") != "0":
-            os._exit(1)  # it would silently start again from step 0; the next plan lets it use its own checkpoint
+    except Exception as error:  # another interpreter, or the package is broken
+        sys.meta_path.insert(0, _WithoutLmres(link, error, numbers is not None))
         return
     attach_worker(numbers)
 

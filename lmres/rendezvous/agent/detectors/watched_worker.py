@@ -7,6 +7,7 @@ from typing import Literal
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
+from lmres.rendezvous.workers.stacks import read_stacks
 from lmres.scout.hangs.report import RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, teaches, timeout_ms, way_back_ms
 
@@ -22,6 +23,13 @@ class WatchedWorker:
         self.worker = worker
         self._history = history
         self._restores = restores
+        self._begin(at_ms)
+
+    def _begin(self, at_ms: int) -> None:
+        """Start to watch the process that trains now. Below a wrapper, a helper may have come before it."""
+        self._pid = self.worker.training_pid
+        self._stack: tuple[int, tuple[str, ...]] | None = None
+        """The stack of a process below a wrapper, and the ``_count`` at which it was read."""
         self.began_ms = at_ms
         self.quiet = Quiet()
         self.view: PageView | None = None
@@ -41,10 +49,13 @@ class WatchedWorker:
         ``excused``: the worker has failed or is being stopped, so it is not watched.
         """
         worker = self.worker
-        self.ended = self.ended or worker.exit_status() is not None
+        if worker.training_pid != self._pid:
+            self._begin(at_ms)
+        attached = worker.attached
+        self.ended = self.ended or worker.exit_status() is not None or (attached is not None and attached.has_ended)
         self.excused = excused
         self._look_at_process()
-        view = worker.progress.look(worker.pid)
+        view = worker.progress.look(self._pid)
         if view is None:
             self.problem = worker.progress.blind or "its page can not be read"
             if self.is_stopped:
@@ -101,7 +112,7 @@ class WatchedWorker:
         return max(1, self.view.step - self._first.step + 1)
 
     def _look_at_process(self) -> None:
-        process = read_process(self.worker.pid)
+        process = read_process(self._pid)
         raw = "Z" if self.ended else process.state if process is not None else ""
         if raw in _SURE_STATES or raw == self._raw_state:
             self.state = raw
@@ -158,18 +169,27 @@ class WatchedWorker:
         return WorkerObservation(
             rank=place.rank,
             local_rank=place.local_rank,
-            pid=self.worker.pid,
+            pid=self._pid,
             step=view.step if view is not None else 0,
             phase=view.phase if view is not None else "start",
             phase_ms=max(0, at_ms - view.phase_ns // 1_000_000) if view is not None and view.phase_ns else 0,
             quiet_ms=self.quiet.quiet_ms,
             state=self.state,
             groups=view.groups if view is not None and not blind else (),
-            stack=stack,
+            stack=stack or self._wrapped_stack(),
             blind=blind[:200],
             timeout_ms=self.timeout_ms,
             on_way_back=self.on_way_back,
         )
+
+    def _wrapped_stack(self) -> tuple[str, ...]:
+        """Return the stack of the attached process if it is not the worker itself. It is read once in a pause."""
+        channel, attached = self.worker.reported.stacks, self.worker.attached
+        if channel is None or attached is None or self.view is None or attached.has_ended:
+            return ()
+        if self._stack is None or self._stack[0] != _count(self.view):
+            self._stack = _count(self.view), read_stacks(attached.pid, *channel)
+        return self._stack[1]
 
 
 def _count(view: PageView) -> int:

@@ -31,8 +31,8 @@ NOT_FINITE = (
     " but only the last finite state is kept: end the job, mend the cause, and start it again"
 )
 NOT_ATTACHED = (
-    "lmres is not active in {}, so no step is seen or captured. Let torchrun start the training script itself: not with"
-    " python -I, -E or -S, and not through a wrapper that changes PYTHONPATH or starts it as a child process"
+    "lmres is not active in {}, so no step is seen or captured. The training must import torch in a Python that has"
+    " lmres installed, and is not started with -I, -E or -S"
 )
 
 

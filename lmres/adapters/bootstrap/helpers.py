@@ -1,0 +1,56 @@
+"""Recognize a program that imports torch below a wrapper but does not train, such as one that counts the GPUs.
+
+The decision is needed when torch is imported, before the program has done anything. So it is made from the names in the
+code of the main module. A program is a helper if none of them speaks of training, and if:
+
+- it is a file that imports only the standard library and ``LIBRARIES``, so that no other code can train for it;
+- or it is given on the command line or the standard input (``python -c``), and calls no ``main``.
+
+Any other program may be the training. ``LMRES_ATTACH=0`` or ``1`` overrules this for one process.
+"""
+
+from __future__ import annotations
+
+import dis
+import re
+import sys
+from collections.abc import Iterator
+from types import CodeType, FrameType
+
+LIBRARIES = frozenset(
+    {"torch", "torchvision", "torchaudio", "numpy", "transformers", "datasets", "tokenizers", "huggingface_hub"}
+)
+"""Packages that train only if the program names something of ``_TRAINS``."""
+
+_TRAINS = re.compile(r"(?<!pre)train|^pretrain(?!ed)|optim|backward|process_group|device_mesh|^step$|^fit$", re.I)
+_RUNS_OTHER_CODE = frozenset({"exec", "runpy", "importlib", "__import__"})
+
+
+def is_helper() -> bool:
+    """Return whether the running program is known not to train."""
+    frame: FrameType | None = sys._getframe()
+    main = None
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "__main__" and frame.f_code.co_name == "<module>":
+            main = frame.f_code
+        frame = frame.f_back
+    return main is not None and cannot_train(main)
+
+
+def cannot_train(main: CodeType) -> bool:
+    """Apply the rules above to the code of a main module."""
+    codes = list(_with_inner(main))
+    names = {name for code in codes for name in code.co_names}
+    if any(_TRAINS.search(name) or name.partition(".")[0] in _RUNS_OTHER_CODE for name in names):
+        return False
+    if main.co_filename in ("<string>", "<stdin>"):
+        return "main" not in names
+    imports = (op.argval for code in codes for op in dis.get_instructions(code) if op.opname == "IMPORT_NAME")
+    return {name.partition(".")[0] for name in imports} <= LIBRARIES | sys.stdlib_module_names
+
+
+def _with_inner(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _with_inner(constant)

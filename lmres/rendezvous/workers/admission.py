@@ -1,0 +1,236 @@
+"""Attach the processes below one worker by the rules of ``wrapped``, and follow the attached one to its end.
+
+All of this runs in the thread of the monitor. It adds three reports to those that the worker sends itself:
+
+- ``protection``, with the reason why the training is not attached;
+- ``wrapped``, when a process below the worker is attached;
+- ``settled``, once: it is known which process trains, or the wait for that is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable
+from typing import Any
+
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.proctree import Family, read_process
+from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance, command_of, why_not_attachable
+from lmres.system import linux
+
+log = logging.getLogger("lmres")
+
+LOOK_S = 10.0
+"""How often the processes of a worker are inspected while none is attached."""
+PATIENCE_S = 30.0
+"""After this time, a worker without an attached process is reported even if no cause is visible."""
+SIGNAL_S = 0.1
+"""How long a wrapper may take to end with the exit code that names the signal."""
+MAX_REQUEST_BYTES = 4096
+WHO_ATTACHES = (
+    "A process attaches when it imports torch, if its Python has lmres installed, is started without -I, -E and -S, and"
+    " is not in a container of its own"
+)
+_POLL_S = 0.02
+_MARK = "If it does not train, start it with LMRES_ATTACH=0"
+
+
+class Admission:
+    """Serves the entrance of one worker."""
+
+    def __init__(
+        self,
+        worker: WorkerProcess,
+        entrance: Entrance,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        is_replica: bool,
+        read_reports: Callable[[], None],
+        report: Callable[[dict[str, Any]], None],
+        on_failure: Callable[[], None],
+    ) -> None:
+        """``read_reports`` delivers what the worker has sent so far. ``on_failure`` is called when the attached process
+        has failed and the wrapper still runs."""
+        self._worker, self._entrance, self._loop = worker, entrance, loop
+        self._is_replica = is_replica
+        self._read_reports, self._report, self._on_failure = read_reports, report, on_failure
+        self._began_s = time.monotonic()
+        self._waiting: set[socket.socket] = set()
+        self._pidfd = -1
+        self._followed: AttachedProcess | None = None
+        self._command = ""
+        """That of the process that was attached last."""
+        self._is_itself = False
+        """Whether the worker itself has imported torch."""
+        self._is_settled = self._is_reported = self._is_closed = False
+        loop.add_reader(entrance.socket, self._accept)
+        loop.call_later(LOOK_S, self._look)
+
+    def heard(self, message: dict[str, Any]) -> None:
+        """Note a report of the worker."""
+        attached, kind = self._worker.attached, message.get("kind")
+        if attached is None:
+            return
+        if kind == "early_exception":
+            attached.exception = {**message, "kind": "exception"}
+        elif kind in ("first_step", "restored", "exception"):
+            attached.has_trained = True
+        if kind == "model" or attached.has_trained:
+            self._settle()
+
+    def close(self) -> None:
+        """Stop serving."""
+        self._is_closed = True
+        if self._entrance.socket.fileno() >= 0:
+            self._loop.remove_reader(self._entrance.socket)
+            self._entrance.socket.close()
+        for connection in tuple(self._waiting):
+            self._drop(connection)
+        self._unfollow()
+
+    def exception(self) -> dict[str, Any] | None:
+        """After the worker's end, return the early exception of a process that has turned out to be no helper."""
+        failed = self._worker.failed_process()
+        return failed.exception if failed is not None else None
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+
+    def _accept(self) -> None:
+        if (accepted := self._entrance.accept()) is not None:
+            self._waiting.add(accepted[0])
+            self._loop.add_reader(accepted[0], self._answer, *accepted)
+
+    def _drop(self, connection: socket.socket) -> None:
+        self._loop.remove_reader(connection)
+        self._waiting.discard(connection)
+        connection.close()
+
+    def _answer(self, connection: socket.socket, pid: int) -> None:
+        """Answer one request: the pid as the process sees it, or ``!`` and why it cannot attach."""
+        with contextlib.suppress(ConnectionError):  # the process has ended
+            request = connection.recv(MAX_REQUEST_BYTES).decode(errors="replace")
+            if request:
+                self._read_reports()
+                self._check_end(may_wait=False)
+                descriptors = self._admit(pid, request)
+                socket.send_fds(connection, [b"+" if descriptors else b"-"], descriptors, socket.MSG_NOSIGNAL)
+        self._drop(connection)
+
+    def _admit(self, pid: int, request: str) -> list[int]:
+        """Return the descriptors for this process; none if it is refused."""
+        worker, process = self._worker, read_process(pid)
+        if process is None or worker.failure is not None:
+            return []
+        worker.failed_early = None
+        if refusal := self._refusal(request, pid):
+            reason, attached = f"`{command_of(pid)}` is not attached: {refusal}", worker.attached
+            if self._is_itself or (attached is not None and attached.has_trained and not attached.has_ended):
+                log.info("rank %s: %s", worker.place.rank, reason)
+            else:
+                self._report_off(reason)
+            if attached is not None and not attached.has_trained:
+                attached.is_in_doubt = True
+            return []
+        self._command = command_of(pid)
+        if pid == worker.pid:
+            self._is_itself = True
+            self._settle()
+            return list(worker.worker_fds)
+        self._followed = attached = AttachedProcess(process)
+        worker.hand_to(attached)
+        try:
+            self._pidfd = linux.pidfd_open(pid)
+            self._loop.add_reader(self._pidfd, self._check_end)
+        except OSError:
+            self._loop.call_soon(self._poll, attached)
+        self._report({"kind": "wrapped", "pid": pid, "command": self._command})
+        return [*worker.worker_fds, attached.note]
+
+    def _refusal(self, request: str, pid: int) -> str:
+        attached = self._worker.attached
+        if request.startswith("!"):
+            return request[1:]
+        if request != str(pid):
+            return "it runs in another process namespace. Start torchrun in the same container"
+        if attached is not None and attached.has_ended:
+            return f"a worker has one training, and that was `{self._command}`"
+        if attached is not None or self._is_itself or (self._is_replica and self._command):
+            return f"`{self._command}` has imported torch first. {_MARK}"
+        return ""
+
+    # -- the end of the attached process ------------------------------------------------------------------------------
+
+    def _poll(self, attached: AttachedProcess) -> None:
+        """Check for the end again and again, on a kernel without pidfds."""
+        if self._followed is attached:
+            self._loop.call_later(_POLL_S, self._poll, attached)
+            self._check_end()
+
+    def _unfollow(self) -> None:
+        self._followed = None
+        if self._pidfd >= 0:
+            self._loop.remove_reader(self._pidfd)
+            os.close(self._pidfd)
+            self._pidfd = -1
+
+    def _check_end(self, *, may_wait: bool = True) -> None:
+        attached = self._followed
+        if attached is None or not attached.has_ended:
+            return
+        self._unfollow()
+        self._read_reports()
+        code = attached.exit_code
+        if code is None and not attached.is_in_doubt and may_wait:
+            self._loop.call_later(SIGNAL_S, self._fail)
+        elif (code is None and not attached.is_in_doubt) or (code != 0 and attached.has_trained):
+            self._fail()
+        elif not attached.has_trained:
+            self._worker.failed_early = attached if code != 0 and not attached.is_in_doubt else None
+            self._worker.hand_to(None)
+
+    def _fail(self) -> None:
+        if not self._is_closed:
+            self._worker.note_failure()
+            self._on_failure()
+
+    # -- no process attaches ------------------------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        worker = self._worker
+        if self._is_closed or self._is_itself or self._is_reported or worker.reported.stepped:
+            return
+        self._loop.call_later(LOOK_S, self._look)
+        is_late = time.monotonic() - self._began_s >= PATIENCE_S
+        if worker.attached is None:
+            family = Family(set(), since=worker.started_ticks)
+            family.add_root(worker.pid, worker.started_ticks)
+            members = family.members()
+            if cause := why_not_attachable(members, self._entrance):
+                self._report_off(cause)
+            elif is_late and members and not worker.reported.attached:
+                newest = max(members, key=lambda process: (process.started, process.pid))
+                running = f"now `{command_of(newest.pid)}` runs"
+                self._report_off(f"none has attached in {PATIENCE_S:.0f} s; {running}. {WHO_ATTACHES}")
+        if is_late or (worker.attached is None and worker.reported.attached):
+            self._settle()
+
+    def _report_off(self, cause: str) -> None:
+        self._is_reported = True
+        self._report(not_attached(self._worker, cause))
+        self._settle()
+
+    def _settle(self) -> None:
+        if not self._is_settled:
+            self._is_settled = True
+            self._report({"kind": "settled"})
+
+
+def not_attached(worker: WorkerProcess, cause: str) -> dict[str, Any]:
+    """Return the report that the training of this worker is not protected."""
+    reason = f"no training process of rank {worker.place.rank} is protected: {cause}"
+    return {"kind": "protection", "armed": False, "adapter": "agent", "reason": reason[:2000]}
