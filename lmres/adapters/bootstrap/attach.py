@@ -62,6 +62,7 @@ def attach(numbers: str | None) -> None:
         """Install the rest before the program's code runs."""
         if os.getpid() != pid or not _may_train(os.environ.pop(ATTACH_VARIABLE, given), is_worker=own is not None):
             return
+        connected = own
         try:
             connected = _claim(link, own) if link is not None else own
             _hide(os.environ)
@@ -69,7 +70,7 @@ def attach(numbers: str | None) -> None:
                 _hide(connected[0].environment)
                 _install(*connected, state, watch, replica)
         except Exception as error:
-            _report_failure(error, session, is_replica=replica is not None)
+            _report_failure(error, connected[0] if connected is not None else None, is_replica=replica is not None)
 
     when_imported("torch", with_torch, "the program runs without protection")
 
