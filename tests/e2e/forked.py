@@ -13,6 +13,7 @@ the imports themselves, puts a command like ``env`` before the agent's: ``Cluste
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import importlib.util
@@ -174,6 +175,8 @@ def serve(number: int) -> CodeType | str:
     del sys.modules["torch.distributed.run"]  # it runs as __main__
     gc.collect()
     gc.freeze()  # all programs share these pages
+    if "triton" in sys.modules:  # it would report what is never collected
+        atexit.register(gc.unfreeze)
     assert len(os.listdir("/proc/self/task")) == 1, "a process with threads can not be forked safely"  # noqa: PTH208
     channel = socket.socket(fileno=number)
     while True:

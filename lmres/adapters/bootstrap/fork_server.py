@@ -19,6 +19,7 @@ message with an environment and five descriptors asks for a worker.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import io
@@ -63,6 +64,9 @@ def stand_by() -> None:
     mark = os.environ.pop(MARK_VARIABLE)
     message, descriptors = _receive(channel)
     output = HeldOutput()
+    for name in ("lmres.system", linux.__name__):  # a cold worker does not have them yet
+        sys.modules.pop(name, None)
+    vars(sys.modules["lmres"]).pop("system", None)
     try:
         places = Places()
         refuse_customization(places)
@@ -82,6 +86,13 @@ def stand_by() -> None:
         _send(channel, {"kind": "unfit", "name": unfit.name, "reason": unfit.reason})
         os._exit(0)
     _become(message, descriptors[:4], warmed, output, block)
+    atexit.register(_thaw, os.getpid())
+
+
+def _thaw(worker: int) -> None:
+    """Let the last collection free the imported objects, as in a cold worker. Else Triton reports leaks."""
+    if os.getpid() == worker:
+        gc.unfreeze()
 
 
 def _fork_worker(channel: socket.socket, agent: int, descriptors: list[int]) -> bool:
