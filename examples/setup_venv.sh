@@ -42,7 +42,8 @@ _find_python() {
 
 # The inputs of an environment. If the folder, the clone or the versions change, the environment is outdated.
 _inputs() {
-    printf 'venv %s\nroot %s\npins %s\nhas %s\n' "$VENV" "$ROOT" "$(cat "$ROOT"/{constraints.txt,pyproject.toml} | cksum)" "$1"
+    local sources=("$ROOT"/{constraints.txt,pyproject.toml,setup.py,lmres/adapters/bootstrap/lmres.pth})
+    printf 'venv %s\nroot %s\npins %s\nhas %s\n' "$VENV" "$ROOT" "$(cat "${sources[@]}" | cksum)" "$1"
 }
 
 _venv_runs() {

@@ -15,6 +15,7 @@ import time
 from typing import Any
 
 from lmres.adapters.resume.pace import Span
+from lmres.adapters.runtime.agent_link import agent_pid
 
 INNER_CALL_S = 0.6e-6
 """What the patches add to the call of a module inside another one."""
@@ -68,7 +69,7 @@ class Meter:
     def _clocks(self) -> tuple[float, float, float, float]:
         """Return seconds: wall time, this process, vault and agent together, and the idle time of all processors."""
         beside_s = idle_s = 0.0
-        for pid in (self._vault.pid, os.getppid()):
+        for pid in (self._vault.pid, agent_pid()):
             with contextlib.suppress(OSError):  # the process has ended
                 beside_s += time.clock_gettime((~pid << 3) | _CPUCLOCK_SCHED)
         with contextlib.suppress(OSError, IndexError, ValueError), open("/proc/uptime", "rb") as file:

@@ -149,6 +149,7 @@ class WorkerSession:
 
 
 _session: WorkerSession | None = None
+_agent_pid = 0
 
 
 def current() -> WorkerSession | None:
@@ -186,6 +187,8 @@ def connect(numbers: str) -> WorkerSession | None:
 def ask_agent(link: str) -> list[int]:
     """Ask to be attached at the socket with this name. Return the descriptors that the agent sends: channel, page, and
     below a wrapper the file for the exit code. Empty if the agent refuses. Raises OSError if it cannot be reached."""
+    global _agent_pid
+    _agent_pid = int(link.split("-")[1])
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
     try:
         sock.settimeout(_ANSWER_S)
@@ -195,6 +198,11 @@ def ask_agent(link: str) -> list[int]:
     finally:
         sock.close()
     return [number for _, _, data in extras for (number,) in _NUMBER.iter_unpack(data)]
+
+
+def agent_pid() -> int:
+    """Return the agent's pid. Below a wrapper the agent is not the parent, and the name of its socket has the pid."""
+    return _agent_pid or os.getppid()
 
 
 def report_unwatched(session: WorkerSession, reason: str) -> None:

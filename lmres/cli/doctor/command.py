@@ -20,6 +20,7 @@ from lmres.cli.run_selection import add_run_options, given_run_id, select_run
 from lmres.drill.cluster import exit_on_signals
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
+from lmres.rendezvous.options import endpoint_of_file
 
 MAX_LIMIT_S = 3600
 
@@ -98,6 +99,8 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     store = run
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         store = select_run(arguments)
+        if store.conf.get("store_type", "").lower() == "file":
+            endpoint = endpoint_of_file(store.endpoint)
     findings = run_checks(
         {
             "torch": launch.check_torch,

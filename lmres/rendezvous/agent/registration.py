@@ -16,6 +16,7 @@ from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
+from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
 from lmres.system.addresses import boot_name
 
 FORM_TIMEOUT_S = 60.0
@@ -51,6 +52,7 @@ def make_settings(
 ) -> AgentSettings:
     """Return the agent's settings. If the user gave a policy, all agents must have the same."""
     used = policy or Policy()
+    stop_grace_s = max(used.workers.stop_grace_s, given_shutdown_timeout_s() or 0.0)
     return AgentSettings(
         keys=Keys(run=options.run_key),
         me=me,
@@ -61,7 +63,7 @@ def make_settings(
         ends_store=ends_store,
         join_timeout_ms=round(options.join_timeout_s * 1000),
         files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
-        form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + used.workers.stop_grace_s) * 1000),
+        form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + stop_grace_s) * 1000),
     )
 
 

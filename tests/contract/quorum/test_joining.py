@@ -308,9 +308,7 @@ def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: thre
     """The replica that trained is lost while this one repeats its loop, and the state in a vault is older."""
     engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), resume_step=450, steps=500, roots=())
     here: Any = SimpleNamespace(log_bytes=9, take_part=print)
-    receiver = HealReceiver(
-        engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print, aim_at=print), None
-    )  # type: ignore[arg-type]
+    receiver = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
     receiver._has_state = True
     with pytest.raises(SystemExit):
         assert not receiver.read_on()

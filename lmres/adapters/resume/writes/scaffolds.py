@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from lmres.adapters.resume.writes.copying import PREFIX, try_lock
+from lmres.adapters.runtime.agent_link import agent_pid
 
 MAX_HELD = 64
 """Only the folders that were used last stay, because each takes a descriptor."""
@@ -32,7 +33,7 @@ class Scaffolds:
         self._marker = f"{PREFIX}scaffold-{zlib.crc32(ascii([*map(os.getenv, _GENERATION)]).encode()):08x}"
         self._held: dict[Path, BinaryIO] = {}
         self._pid = os.getpid()
-        agent = f"lmres-scaffolds-{os.getuid()}-{os.getppid()}-"
+        agent = f"lmres-scaffolds-{os.getuid()}-{agent_pid()}-"
         self._list = Path(tempfile.gettempdir(), agent + uuid.uuid4().hex)
         self._listed: BinaryIO | None = None
         for left in self._list.parent.glob(agent + "*"):
