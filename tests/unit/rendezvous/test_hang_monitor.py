@@ -48,6 +48,10 @@ class Worker:
     reported: Reported = field(default_factory=lambda: Reported(attached=True, unwatched=""))
 
     @property
+    def training_pid(self) -> int:
+        return self.pid
+
+    @property
     def place(self) -> WorkerPlace:
         return WorkerPlace(generation=1, rank=self.rank, local_rank=self.rank)
 
