@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import psutil
 
@@ -27,6 +28,7 @@ class Ancestor:
 
     ``has_older``: it has another child that was started before. ``has_twin``: it has another child of the same name.
     ``has_jobs``: it has a terminal and has put the child into another process group, as an interactive shell does.
+    ``has_adopted``: the child is in another session, like an orphan of ``ssh`` or ``docker exec``.
     """
 
     pid: int
@@ -34,12 +36,13 @@ class Ancestor:
     has_older: bool = False
     has_twin: bool = False
     has_jobs: bool = False
+    has_adopted: bool = False
 
     @property
     def ends_with_child(self) -> bool:
         if self.name in INITS:
             return not self.has_older
-        return self.name in WRAPPERS and not self.has_twin and not self.has_jobs
+        return self.name in WRAPPERS and not (self.has_twin or self.has_jobs or self.has_adopted)
 
 
 def is_main_process(pid: int, ancestors: Sequence[Ancestor]) -> bool:
@@ -71,16 +74,19 @@ def _ancestors() -> list[Ancestor]:
     try:
         while child.ppid() != 0:
             parent = psutil.Process(child.ppid())
-            if parent.name() not in INITS | WRAPPERS:
-                return [*found, Ancestor(pid=parent.pid, name=parent.name())]
+            # The kernel names a script's process after the script; its command line begins with the shell.
+            name = Path((parent.cmdline() or [parent.name()])[0]).name
+            if name not in INITS | WRAPPERS:
+                return [*found, Ancestor(pid=parent.pid, name=name)]
             others = [other for other in parent.children() if other.pid != child.pid]
             found.append(
                 Ancestor(
                     pid=parent.pid,
-                    name=parent.name(),
+                    name=name,
                     has_older=any(other.create_time() < child.create_time() for other in others),
                     has_twin=any(other.name() == child.name() for other in others),
                     has_jobs=parent.terminal() is not None and os.getpgid(parent.pid) != os.getpgid(child.pid),
+                    has_adopted=os.getsid(parent.pid) != os.getsid(child.pid),
                 )
             )
             child = parent

@@ -47,8 +47,10 @@ def test_the_main_process_of_a_container(pid: int, ancestors: list[Ancestor], ex
         (["--as-pid-1"], f"{ASK} | cat", "True"),
         ([], f"{ASK}; true", "True"),  # bwrap is the init
         (["--as-pid-1"], f"{sys.executable} -c 'import time; time.sleep(60)' & sleep 0.5; {ASK}; true", "False"),
+        (["--as-pid-1"], f"(setsid {ASK} &) | cat", "False"),
+        (["--as-pid-1"], f"printf run.sh > /proc/$$/comm; {ASK}; true", "True"),
     ],
-    ids=["first", "below a shell", "below an init", "beside another"],
+    ids=["first", "below a shell", "below an init", "beside another", "adopted", "below a script"],
 )
 def test_in_a_process_namespace(first: list[str], script: str, expected: str) -> None:
     walls = ["bwrap", "--unshare-pid", "--die-with-parent", "--dev-bind", "/", "/", "--proc", "/proc", *first]
