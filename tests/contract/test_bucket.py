@@ -109,3 +109,17 @@ def test_the_probe_of_a_disk(tmp_path: Path) -> None:
     assert probe(tmp_path / "new") == Probed(renames=True) and not list(tmp_path.iterdir())
     (tmp_path / "file").touch()
     assert str(tmp_path / "file") in probe(tmp_path / "file").problem
+
+
+@pytest.mark.parametrize("code", [errno.ENOTSUP, errno.EINVAL])
+def test_a_mount_that_renames_but_has_no_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(durable_write, "_SYNC_BYTES", 1)
+    for call in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, call, refuse)
+    make().write(tmp_path)
+    assert probe(tmp_path) == Probed() and steps(tmp_path) == [10]
+    monkeypatch.setattr(os, "write", refuse)  # the upload has ended with the sync
+    assert "after a sync" in probe(tmp_path).problem

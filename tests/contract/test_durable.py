@@ -319,7 +319,7 @@ def test_a_limit_on_the_size_of_files(tmp_path: Path) -> None:
     assert keys(tmp_path) == [(10, 1, 0)] and left(tmp_path) == []
 
 
-@pytest.mark.parametrize("call", ["fsync", "write", "open", "rename", "mkdir", "fdatasync"])
+@pytest.mark.parametrize("call", ["fsync", "write", "open", "rename", "mkdir"])
 @pytest.mark.parametrize("times", [1, 2, 3, 5])
 def test_an_error_of_any_system_call_keeps_the_old_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, times: int

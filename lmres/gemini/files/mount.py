@@ -35,13 +35,19 @@ def probe(directory: str | Path) -> Probed:
     try:
         made = make_folder(folder)
         doing = "write a file"
-        create(path, data)
+        with path.open("xb", buffering=0) as file:
+            file.write(data)
+            sync(file.fileno())
+            unwritable = _append(file.fileno(), data)
         doing = "rename a file"
         if renames := try_rename(path, folder / "renamed"):
             path = folder / "renamed"
+            if unwritable is not None:  # only with a rename are large files synchronised before their end
+                doing = "write on after a sync"
+                raise unwritable
         sync_folder(folder)
         doing = "read a file"
-        if path.read_bytes() != data:
+        if not path.read_bytes().startswith(data):
             raise OSError(errno.EIO, "it has other bytes than were written")
         doing = "remove a file"
         path.unlink()
@@ -54,6 +60,15 @@ def probe(directory: str | Path) -> Probed:
             for each in made:
                 each.rmdir()
     return Probed(renames=renames)
+
+
+def _append(fd: int, data: bytes) -> OSError | None:
+    try:
+        os.write(fd, data)
+        sync(fd)
+    except OSError as error:
+        return error
+    return None
 
 
 def try_rename(path: Path, to: Path) -> bool:

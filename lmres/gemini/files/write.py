@@ -206,7 +206,7 @@ class _Writer:
                 _write_all(file.fileno(), chunk)
                 unsynced += len(chunk)
                 if syncs_early and unsynced >= _SYNC_BYTES:
-                    os.fdatasync(file.fileno())
+                    sync(file.fileno())
                     unsynced = 0
             sync(file.fileno())
             with contextlib.suppress(OSError):  # keep the host's memory free for training
