@@ -46,6 +46,15 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         if problem is not None:
             raise ConfigError(f"{options.policy_path}: {problem}")
     setup_logging(policy.observe.log_level if policy is not None else "info")
+    if (
+        options.max_nodes > 1
+        and str(parameters.config.get("store_type")).lower() == "file"
+        and (options.endpoint != parameters.endpoint)
+    ):
+        log.warning(
+            "store_type=file joins only the agents of this host: those of another host would train apart, into the "
+            "same directory. For several hosts, give store_type=tcp and --rdzv-endpoint=HOST:PORT"
+        )
     extensions = EXTENSIONS
     if policy is not None:
         warn_of_idle_settings(policy)
