@@ -80,7 +80,7 @@ def meant(text: str, name: str, schema: Mapping[str, Any]) -> object:
     if "anyOf" in schema:
         return next((found for each in schema["anyOf"] if (found := meant(text, name, each)) is not None), None)
     if "enum" in schema:
-        return next((each for each in schema["enum"] if str(each) == text.strip().lower()), None)
+        return _names(schema).get(text.strip().lower())
     if re.match(r"\s*[-+]?0[0-9]", text):  # 010 is eight in YAML 1.1
         return None
     match schema["type"]:
@@ -91,6 +91,12 @@ def meant(text: str, name: str, schema: Mapping[str, Any]) -> object:
         case "number":
             return number(text, unit_of(name, schema))
     return None
+
+
+def _names(schema: Mapping[str, Any]) -> dict[str, object]:
+    """Return the values of an enum by the words for them."""
+    names = {str(each): each for each in schema["enum"]}
+    return {**names, "warn": "warning"} if "warning" in names else names
 
 
 def with_spellings(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
@@ -105,7 +111,7 @@ def with_spellings(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
 
 def _pattern(name: str, schema: Mapping[str, Any]) -> str:
     if "enum" in schema:
-        return _any_case(map(str, schema["enum"]))
+        return _any_case(_names(schema))
     if schema.get("type") == "boolean":
         return _any_case(_SWITCH)
     if unit := unit_of(name, schema):

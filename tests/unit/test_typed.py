@@ -110,6 +110,7 @@ def test_agents_compare_the_values_of_variables(monkeypatch: pytest.MonkeyPatch)
         ("workers.warm", "No", False),
         ("workers.preload", "on", True),
         ("observe.log_level", "DEBUG", "debug"),
+        ("observe.log_level", "WARN", "warning"),
         ("checkpoint.interval_steps", "1e3", 1000),
         ("recovery.rehearse_at_step", "1_000", 1000),
         ("checkpoint.replicas", "3", 3),
@@ -158,6 +159,7 @@ def test_options_arguments_and_campaigns() -> None:
     given = build_parser().parse_args(["simulate", "--nodes=1e3", "--days=36h", "--step-s=500ms", "--repair-hours=2d"])
     assert (given.nodes, given.days, given.step_s, given.repair_hours) == (1000, 1.5, 0.5, 48.0)
     assert build_parser().parse_args(["drill", "soak", "--minutes=2h"]).minutes == 120
+    assert build_parser().parse_args(["doctor", "--trial-limit=2m"]).trial_limit == 120
     Path("c.yaml").write_text("schema_version: 1\nminutes: 90s\nfaults: [{what: kill_worker, at_s: 1m}]")
     campaign = load_campaign("$HERE/c.yaml")
     assert (campaign.minutes, campaign.faults[0].at_s) == (1.5, 60.0)
@@ -186,3 +188,9 @@ def test_curly_quotes_are_named_and_other_characters_of_a_path_stay() -> None:
         parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: \u201c/d\u201d}}", source="p")
     policy = parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: /a\u00a0b}}", source="p")
     assert policy.checkpoint.durable.directory == "/a\u00a0b"
+
+
+@pytest.mark.parametrize("value", ["${SLACK_URL}", "https://chat.example/x?key=1"])
+def test_a_value_that_needs_quotes_between_braces(value: str) -> None:
+    with pytest.raises(ConfigError, match=r"line 2.*quotes"):
+        parse_policy(f"schema_version: 1\nobserve: {{webhook: {value}}}", source="p")

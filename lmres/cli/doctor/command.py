@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 
-from lmres.cli.command import Command, CommandOutput
+from lmres.cli.command import Command, CommandOutput, between
 from lmres.cli.doctor import etcd, frameworks, health, host, launch, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.doctor.run import check_run, store_answers
@@ -66,17 +66,10 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--trial-limit",
         metavar="SECONDS",
-        type=_seconds,
+        type=between(float, 0, MAX_LIMIT_S, "s"),
         default=trials.LIMIT_S,
         help=f"time limit of the trials (default: {trials.LIMIT_S:g}); 0: make none",
     )
-
-
-def _seconds(text: str) -> float:
-    with suppress(ValueError):
-        if 0 <= float(text) <= MAX_LIMIT_S:
-            return float(text)
-    raise argparse.ArgumentTypeError(f"found {text!r}; allowed: seconds from 0 to {MAX_LIMIT_S}")
 
 
 def _trials(policy_file: str | None, limit_s: float) -> CheckResult | dict[str, CheckResult]:
