@@ -22,7 +22,7 @@ from lmres.drill.schedule import due_faults
 from lmres.drill.score import BurstScore, Effectiveness, effectiveness
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError, ExitCode
-from lmres.policy.load import load_policy
+from lmres.policy.load import on_this_host, read_policy
 from lmres.policy.schema import AUTO, Policy
 
 MAX_MINUTES = 100_000.0
@@ -52,7 +52,8 @@ def chosen(arguments: argparse.Namespace) -> Campaign:
         raise ConfigError(f"--minutes: {arguments.campaign} has a list of faults; it ends after the last one")
     changes = {"minutes": arguments.minutes, "seed": arguments.seed}
     if arguments.policy is not None:
-        changes["policy"] = without_waiting(load_policy(arguments.policy), campaign.policy)
+        policy = on_this_host(read_policy(arguments.policy), source=f"policy {arguments.policy}")
+        changes["policy"] = without_waiting(policy, campaign.policy)
     campaign = replace(campaign, **{name: value for name, value in changes.items() if value is not None})
     problem = next(campaign.problems(), None)
     if problem is not None:

@@ -19,7 +19,9 @@ DIRECTORY = "checkpoint.durable.directory"
 
 def load_policy(path: str | Path | None) -> Policy:
     """Return the policy in this file for a run on this host, or the default one without a path. Raises ConfigError."""
-    return on_this_host(read_policy(path), source=f"policy {path}")
+    policy = read_policy(path)
+    webhook_of(policy)  # only checked: its value is a secret, and stays out of the policy
+    return on_this_host(policy, source=f"policy {path}")
 
 
 def read_policy(path: str | Path | None) -> Policy:
@@ -33,7 +35,6 @@ def on_this_host(policy: Policy, *, source: str) -> Policy:
     Agents compare the result. So a variable that differs between hosts, such as that of a local disk, is noticed
     before the files of one step are spread over several folders. A ``~`` stays, like a relative path.
     """
-    webhook_of(policy)  # only checked: its value is a secret, and stays out of the policy
     durable = policy.checkpoint.durable
     if durable.directory is None:
         return policy

@@ -8,6 +8,7 @@ from pathlib import Path
 import jsonschema
 import pytest
 
+from lmres.cli.drill import chosen
 from lmres.cli.main import build_parser, main
 from lmres.drill.campaign import load_campaign
 from lmres.errors import ConfigError
@@ -163,6 +164,15 @@ def test_options_arguments_and_campaigns() -> None:
     Path("c.yaml").write_text("schema_version: 1\nminutes: 90s\nfaults: [{what: kill_worker, at_s: 1m}]")
     campaign = load_campaign("$HERE/c.yaml")
     assert (campaign.minutes, campaign.faults[0].at_s) == (1.5, 60.0)
+
+
+def test_a_drill_does_not_need_the_variable_of_the_webhook() -> None:
+    Path("p.yaml").write_text("schema_version: 1\nobserve: {webhook: $UNSET}")
+    Path("c.yaml").write_text("schema_version: 1\npolicy: {observe: {webhook: $UNSET}}\nfaults: [{what: kill_worker}]")
+    for given in (["smoke", "--policy=p.yaml"], ["c.yaml"]):
+        assert chosen(build_parser().parse_args(["drill", *given])).policy.observe.webhook == "$UNSET"
+    with pytest.raises(ConfigError, match="UNSET"):
+        load_policy("p.yaml")
 
 
 def test_a_file_as_the_endpoint_stands_for_a_port_of_this_host(tmp_path: Path) -> None:
