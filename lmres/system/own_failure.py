@@ -14,14 +14,13 @@ from __future__ import annotations
 
 import opcode
 import re
-import sys
 from types import TracebackType
 
 from lmres.errors import ConfigError, InternalError, LmresError, ProgramError
 from lmres.system.torch_names import is_of_torch, lack_of_torch, unsupported
 
 _NEVER_OURS = (OSError, MemoryError, StopIteration, Warning, ProgramError)
-_WRONG_CALL = re.compile(r"(\w+)\.\w+\(\) (got an unexpected keyword|got multiple values|takes|missing) ")
+_WRONG_CALL = re.compile(r"(\w+)\.(\w+)\(\) (got an unexpected keyword|got multiple values|takes|missing) ")
 _MAX_CAUSES = 10
 
 
@@ -56,7 +55,9 @@ def _judge(error: BaseException) -> LmresError | None:
         return None
     module = trace.tb_frame.f_globals.get("__name__")
     if is_of_torch(module) and _is_wrong_call_of_ours(error):
-        return ConfigError(unsupported(f"calls lmres in an unknown way ({error})"))
+        failure = ConfigError(unsupported(f"calls lmres in an unknown way ({error})"))
+        failure.__cause__ = error
+        return failure
     if not _is_ours(module):
         return None
     match opcode.opname[trace.tb_frame.f_code.co_code[trace.tb_lasti]]:
@@ -83,8 +84,21 @@ def _is_wrong_call_of_ours(error: BaseException) -> bool:
     call = _WRONG_CALL.match(str(error)) if type(error) is TypeError else None
     if call is None:
         return False
-    kinds = (vars(module).get(call[1]) for name, module in list(sys.modules.items()) if _is_ours(name))
-    return any(isinstance(kind, type) and _is_ours(kind.__module__) for kind in kinds)
+    named = [kind for kind in _all_classes() if kind.__name__ == call[1] and call[2] in vars(kind)]
+    return bool(named) and all(
+        _is_ours(kind.__module__) and any(is_of_torch(base.__module__) for base in kind.__mro__) for kind in named
+    )
+
+
+def _all_classes() -> list[type]:
+    """Return every class. The error has only the name of one, which a class of the program may have too."""
+    found: dict[int, type] = {}
+    waiting: list[type] = [object]
+    while waiting:
+        if id(kind := waiting.pop()) not in found:
+            found[id(kind)] = kind
+            waiting += type.__subclasses__(kind)
+    return list(found.values())
 
 
 def _is_ours(module: object) -> bool:

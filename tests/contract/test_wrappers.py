@@ -47,6 +47,12 @@ exec(sys.argv[1] if sys.argv[1:] else 'time.sleep(600)')
     "count.py": "import torch\nprint(8)",
     "launcher.py": "import subprocess, sys\nsubprocess.run([sys.executable, 'train.py'], check=True)",
     "late.py": "import subprocess, sys\nsubprocess.run([sys.executable, 'helper.py'])\nimport train",
+    "beside.py": """
+import subprocess, sys
+child = subprocess.Popen([sys.executable, 'helper.py', 'print(flush=True); input()'], stdin=-1, stdout=-1)
+child.stdout.readline()
+import train
+""",
     "src/sitecustomize.py": "",
 }
 
@@ -123,6 +129,9 @@ WRAPPERS = [
     "uv run --no-project --offline --python $OURS python train.py",
     "exec python launcher.py",
     "exec python late.py",
+    "exec python beside.py",
+    "python helper.py 'import os; os.kill(os.getpid(), 9)'; python train.py; true",
+    "LMRES_RESUME_STEP=5 LMRES_WORKER_LINK=lmres-$$-gone python helper.py && python train.py",
     "exec $OTHER -c \"import subprocess; subprocess.run(['bash', '-c', 'python train.py'], stdout=-1)\"",
     "exec python -c \"import os, sys; os.execv(sys.executable, [sys.executable, 'train.py'])\"",
     "export PYTHONPATH=/src; python train.py; true",
@@ -181,7 +190,8 @@ def test_an_error_in_the_set_up_counts_if_no_training_follows(script: Script) ->
 @pytest.mark.parametrize(("first", "is_replica"), [("train.py", False), ("helper.py", True)])
 def test_a_process_that_comes_too_late_is_named(script: Script, first: str, is_replica: bool) -> None:
     more = {"LMRES_REPLICA": "builtins:print settings"} if is_replica else {}
-    script.start(f"python {first} pass; python train.py 'second = 1'", **more)
+    end = "; true" if is_replica else ""  # else bash makes the last command the worker itself
+    script.start(f"python {first} pass; python train.py 'second = 1'{end}", **more)
     until(lambda: script.group.succeeded, "the success")
     assert "second = 1" in script.reasons()[0] and first in script.reasons()[0]
     assert len(script.events) == 1
@@ -231,8 +241,8 @@ def test_the_reason_is_given_if_nothing_attaches(
 @pytest.mark.parametrize(
     ("name", "text", "expected"),
     [
-        ("<string>", "import torch, flash_attn; print(torch.cuda.device_count())", True),
-        ("<string>", "from project import main; main()", False),
+        ("<string>", "import torch; print(torch.cuda.device_count())", True),
+        ("<string>", "from project.cli import run; run()", False),
         ("<stdin>", "import torch\ndef f(loss): loss.backward()", False),
         ("get.py", "from transformers import AutoModel\nAutoModel.from_pretrained('m')", True),
         ("get.py", "import datasets\ndatasets.load_dataset('d', split='train')", True),

@@ -85,11 +85,15 @@ def test_a_name_that_torch_lacks_is_named(line: str, name: str) -> None:
 
 def test_torch_calls_our_class_with_a_new_argument(monkeypatch: pytest.MonkeyPatch) -> None:
     module = ModuleType("lmres.planted")
-    exec("class Planted:\n def __init__(self): ...", vars(module))
+    exec("import torch\nclass Planted(torch.nn.Module):\n def __init__(self): ...", vars(module))
     monkeypatch.setitem(sys.modules, module.__name__, module)
     failure = failure_of_lmres(raised_in("torch.distributed", "kind(new=1)", kind=module.Planted))
     assert type(failure) is ConfigError and "'new'" in str(failure)
     assert failure_of_lmres(raised_in("__main__", "kind(new=1)", kind=module.Planted)) is None
+    assert type(failure.__cause__) is TypeError
+    namesake = {"__name__": "__main__"}
+    exec("class Planted:\n def __init__(self): ...", namesake)
+    assert failure_of_lmres(raised_in("torch.nn", "kind(new=1)", kind=namesake["Planted"])) is None
 
 
 @pytest.mark.parametrize(

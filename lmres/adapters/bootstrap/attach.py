@@ -107,6 +107,8 @@ def _claim(
     """Ask to be the attached process. Return its session, or None if another process has that place."""
     try:
         descriptors = ask_agent(link)
+    except ConnectionRefusedError:  # a job that has only inherited the variables, as from sbatch, is not of this run
+        return own
     except OSError:
         if own is None:
             raise

@@ -221,8 +221,6 @@ def _become(
         output.connect(streams)
         for name in ("bootstrap.fork_server", "bootstrap.preimport", "runtime.modules"):
             sys.modules.pop(f"lmres.adapters.{name}", None)
-        if "torch" not in sys.modules:  # a cold worker gets these only with torch
-            del sys.modules["lmres.system.linux"], sys.modules["lmres.system"]
         worker = dict(env)
         for name, value in warmed.changed.items():
             worker.pop(name, None)

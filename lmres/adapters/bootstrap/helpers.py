@@ -1,10 +1,8 @@
 """Recognize a program that imports torch below a wrapper but does not train, such as one that counts the GPUs.
 
 The decision is needed when torch is imported, before the program has done anything. So it is made from the names in the
-code of the main module. A program is a helper if none of them speaks of training, and if:
-
-- it is a file that imports only the standard library and ``LIBRARIES``, so that no other code can train for it;
-- or it is given on the command line or the standard input (``python -c``), and calls no ``main``.
+code of the main module. A program is a helper if none of them speaks of training, and if it imports only the standard
+library and ``LIBRARIES``, so that no other code can train for it.
 
 Any other program may be the training. ``LMRES_ATTACH=0`` or ``1`` overrules this for one process.
 """
@@ -43,8 +41,6 @@ def cannot_train(main: CodeType) -> bool:
     names = {name for code in codes for name in code.co_names}
     if any(_TRAINS.search(name) or name.partition(".")[0] in _RUNS_OTHER_CODE for name in names):
         return False
-    if main.co_filename in ("<string>", "<stdin>"):
-        return "main" not in names
     imports = (op.argval for code in codes for op in dis.get_instructions(code) if op.opname == "IMPORT_NAME")
     return {name.partition(".")[0] for name in imports} <= LIBRARIES | sys.stdlib_module_names
 

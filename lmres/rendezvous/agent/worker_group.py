@@ -73,7 +73,7 @@ class WorkerGroup:
         given_s = given_shutdown_timeout_s()
         self._grace_s = context.policy.workers.stop_grace_s if given_s is None else given_s
         self._is_wrapped = False
-        """Whether a process below a worker has ever been attached."""
+        """Whether a process below a worker has ever made a step."""
         self._unsettled: set[WorkerProcess] = set()
         """Workers of which it is not known yet which process trains."""
         self._forks = forks
@@ -346,7 +346,6 @@ class WorkerGroup:
             case "settled":
                 self._note_started(worker)
             case "wrapped" if worker.attached is not None:
-                self._is_wrapped = True
                 fields = {"pid": worker.training_pid, "wrapper_pid": worker.pid, "command": message.get("command")}
                 self._context.events.emit("worker_attached", worker.place.generation, rank=worker.place.rank, **fields)
             case "modules" if self._forks is not None and not self._is_wrapped:  # a wrapper must not start with torch
@@ -354,6 +353,7 @@ class WorkerGroup:
                     self._forks.refill()
             case "first_step":
                 reported.stepped = True
+                self._is_wrapped |= worker.attached is not None
                 if self._forks is not None and not self._is_wrapped:  # the processor is free for imports now
                     self._forks.refill()
             case "lasting" if isinstance(files := message.get("files"), list):
@@ -419,7 +419,7 @@ class WorkerGroup:
         if status != 0 and not worker.reported.failed:
             why = self.why_killed(worker.training_pid) if may_be_out_of_memory(status) else ""
             finding = classify_exit(status, out_of_memory=why)
-            if not why and worker.attached is not None and worker.attached.is_signal_hidden:
+            if not why and (failed := worker.failed_process()) is not None and failed.is_signal_hidden:
                 finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
             self._add_fault(worker, finding, status, at_ms, last_lines(worker.logs))
         if status == 0 and worker in self._unsettled and not (worker.reported.attached or self._stopping):

@@ -34,7 +34,7 @@ SIGNAL_S = 0.1
 MAX_REQUEST_BYTES = 4096
 WHO_ATTACHES = (
     "A process attaches when it imports torch, if its Python has lmres installed, is started without -I, -E and -S, and"
-    " is not in a container of its own"
+    " is not in a container of its own. If it was taken for a helper, start it with LMRES_ATTACH=1"
 )
 _POLL_S = 0.02
 _MARK = "If it does not train, start it with LMRES_ATTACH=0"
@@ -139,6 +139,9 @@ class Admission:
         self._command = command_of(pid)
         if pid == worker.pid:
             self._is_itself = True
+            if worker.attached is not None:  # a helper that it has started in the background
+                self._unfollow()
+                worker.hand_to(None)
             self._settle()
             return list(worker.worker_fds)
         self._followed = attached = AttachedProcess(process)
@@ -157,6 +160,8 @@ class Admission:
             return request[1:]
         if request != str(pid):
             return "it runs in another process namespace. Start torchrun in the same container"
+        if pid == self._worker.pid and not self._is_itself and (attached is None or not attached.has_trained):
+            return ""
         if attached is not None and attached.has_ended:
             return f"a worker has one training, and that was `{self._command}`"
         if attached is not None or self._is_itself or (self._is_replica and self._command):
@@ -185,9 +190,10 @@ class Admission:
         self._unfollow()
         self._read_reports()
         code = attached.exit_code
-        if code is None and not attached.is_in_doubt and may_wait:
+        counts = attached.has_trained or (code is None and self._is_replica and not attached.is_in_doubt)
+        if code is None and counts and may_wait:
             self._loop.call_later(SIGNAL_S, self._fail)
-        elif (code is None and not attached.is_in_doubt) or (code != 0 and attached.has_trained):
+        elif code != 0 and counts:
             self._fail()
         elif not attached.has_trained:
             self._worker.failed_early = attached if code != 0 and not attached.is_in_doubt else None

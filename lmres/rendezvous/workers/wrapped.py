@@ -4,12 +4,12 @@ The worker that torch has started is then the wrapper, and the *attached process
 do not pass through every wrapper, so a worker has a socket with a name, its ``Entrance``. A Python process asks there
 when it imports torch, and gets the worker's report channel and progress page. Rules:
 
-1. A worker has one attached process at a time.
+1. A worker has one attached process at a time. The worker itself takes the place of one that has not trained.
 2. A process that ends without having trained was a helper, and the next one takes its place. Not so in quorum mode,
    where it has joined the other replicas already.
 3. After a process that has trained, no other is attached: a worker has only one state.
 4. The failure of the attached process is that of the worker, whatever the wrapper does next. But a helper may fail. So
-   an exit code before the training has begun counts only if the wrapper ends and no other process has asked.
+   an exit code or a signal before the training counts only if the wrapper ends and no other process has asked.
 """
 
 from __future__ import annotations
