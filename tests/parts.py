@@ -45,9 +45,11 @@ NEEDS = {
     "e2e/test_install.py": "install",
     "e2e/test_job_controller.py": "kubernetes",
     "e2e/test_matrix.py": "matrix",
+    "e2e/test_padded.py::test_a_small_llama": "frameworks",
     "e2e/test_quorum.py::test_only_one_side_of_a_divided_network_goes_on": "namespaces",
     "e2e/test_recipes.py": "namespaces",
     "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
+    "e2e/test_saving.py::test_save_pretrained_may_work_between_its_files": "frameworks",
     "e2e/test_watching.py": "browser",
 }
 """The part of tests that need root, a large program or the frameworks. A function's entry counts before its file's."""

@@ -45,6 +45,7 @@ class Worker:
     pid: int
     progress: Page
     status: int | None = None
+    attached: None = None
     reported: Reported = field(default_factory=lambda: Reported(attached=True, unwatched=""))
 
     @property
