@@ -77,3 +77,16 @@ def test_the_shutdown_timeout_wins_over_the_policy(tmp_path: Path) -> None:
         os.kill(node.process.pid, signal.SIGTERM)
         node.wait_exit()
         assert (tmp_path / "saved").exists(), node.log
+
+
+def test_a_helper_that_is_taken_for_the_training_is_named(tmp_path: Path) -> None:
+    (tmp_path / "check.py").write_text("import own")
+    (tmp_path / "own.py").write_text("import torch\ntorch.nn.Linear(1, 1)(torch.ones(1))")
+    helper = f'if [ "$LMRES_GENERATION" = 2 ]; then {{python}} {tmp_path}/check.py; fi'
+    with running(tmp_path, "epochs.py", nnodes="1:1", preload=False, env={"HOLD_AT": "7"}) as run:
+        run.cluster.program = (*wrapper(tmp_path, helper), *run.cluster.program)
+        node = run.cluster.start("a")
+        run.wait_held()
+        os.kill(node.worker_pids(1)[0], signal.SIGKILL)
+        run.assert_bitwise()
+        assert any("check.py" in str(each) and "LMRES_ATTACH=0" in str(each) for each in node.events("fault_detected"))

@@ -8,6 +8,7 @@ worker.
 from __future__ import annotations
 
 import os
+import sys
 import time
 
 from lmres.adapters.bootstrap import crash
@@ -52,6 +53,11 @@ def _error_name(error: BaseException) -> str:
 def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter: Reporter) -> None:
     from lmres.adapters.bootstrap.assemble import build
 
+    def on_failure(error: Exception) -> None:
+        may_be_helper = session.may_be_helper and not session.attachment.engine.attempts
+        advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0" if may_be_helper else ""
+        end_worker(session, f"lmres.errors.{type(error).__name__}", f"{error}{advice}")
+
     vault, restored = open_vault(settings, int(os.environ["RANK"]))
     session.attachment = build(
         settings,
@@ -59,7 +65,7 @@ def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter
         restored,
         reporter,
         counter.reached,
-        on_failure=lambda error: end_worker(session, f"lmres.errors.{type(error).__name__}", str(error)),
+        on_failure=on_failure,
         on_aside=(lambda: _stop_protection(counter, reporter)) if settings.hands_off else None,
     )
     counter.follow(settings.resume_step)
