@@ -26,6 +26,7 @@ def test_a_run_that_restarts_posts_each_thing_once(tmp_path: Path) -> None:
             a.wait_event("training_resumed", generation=2)
             a.kill_node()
             assert server.wait("plan_committed", 2)["failure_class"] == "node_lost"
+            server.wait("no_standby")
             tell_to_stop(c, once_resumed=3)
             assert [b.wait_exit(), s.wait_exit()] == [0, 0]
             assert sorted(server.events) == ["no_standby", "plan_committed", "plan_committed", "run_finished"], (
@@ -33,6 +34,21 @@ def test_a_run_that_restarts_posts_each_thing_once(tmp_path: Path) -> None:
             )
             assert server.bodies[-1]["outcome"] == "succeeded"
             assert_secret(c)
+
+
+def test_the_last_standby_is_evicted_and_the_next_one_stays_to_the_end(tmp_path: Path) -> None:
+    with chat() as server:
+        policy = f"observe: {{webhook: '{server.url}'}}"
+        with cluster(tmp_path, env=until_told(tmp_path), policy=policy) as c:
+            a, b, s = c.form("a", "b", "c")
+            a.wait_step(3)
+            s.signal(signal.SIGTERM)
+            server.wait("no_standby")
+            t = c.start("d")
+            t.wait_event("agent_parked")
+            tell_to_stop(c)
+            assert [node.wait_exit() for node in (a, b, t)] == [0, 0, 0]
+            assert server.events == ["no_standby", "run_finished"], server.bodies
 
 
 def test_replicas_post_each_thing_once(tmp_path: Path) -> None:

@@ -18,6 +18,8 @@ EVENTS = frozenset(
 FAULT_HELD_S = 30.0
 STANDBY_HELD_S = 2.0
 """Agents that end together, or a standby that is about to join, look like a lack of standbys for a moment."""
+STANDBY_AGAIN_S = 600.0
+"""A new standby that is lost too leaves the same agents behind."""
 PROTECTION_AGAIN_S = 3600.0
 """Every rank reports a missing protection, after each restart."""
 _OF_ONE_NODE = ("straggler", "node_unhealthy", "silent_corruption")
@@ -57,7 +59,7 @@ class MessageRules:
     _explained: tuple[str, int] = ("", 0)
     """The token and the newest generation whose faults need no message of their own."""
     _armed: set[str] = field(default_factory=set)
-    _usable: int = 0
+    _has_standby: bool = False
     _own_end: Mapping[str, Any] | None = None
     _is_over: bool = False
 
@@ -103,15 +105,15 @@ class MessageRules:
             self._held["wait",] = now_s + STANDBY_HELD_S, message
 
     def add_agents(self, usable: Collection[str], places: int, token: str, now_s: float) -> None:
-        """In quorum mode, note the agents that may train, each by a name that is unique to its process."""
-        before, self._usable = self._usable, len(usable)
-        was_held = self._held.pop(("agents",), None) is not None
-        if len(usable) <= places and (len(usable) < before or was_held) and not self._is_over and not self._own_end:
-            reason = f"{len(usable)} agents are left for {places} slots"
+        """Note the agents that may train, each by a name that is unique to its process. It is news when they are no
+        longer more than the places. ``usable`` is empty while the run may be ending: the news then waits."""
+        had_standby = self._held.pop(("agents",), None) is not None or self._has_standby
+        self._has_standby = len(usable) > places if usable else had_standby
+        if had_standby and not self._has_standby and not self._is_over and not self._own_end:
+            reason = f"{len(usable)} agents are left for {places} slots; start more agents"
             event = self._event("no_standby", now_s, generation=0, reason=reason)
-            message = Message(
-                key=(token, "agents", *sorted(usable)), title="no standby left", detail=reason, event=event
-            )
+            key = (token, "agents", *sorted(usable))
+            message = Message(key=key, title="no standby left", detail=reason, event=event, again_s=STANDBY_AGAIN_S)
             self._held["agents",] = now_s + STANDBY_HELD_S, message
 
     def add_last_agent(self, reason: str, token: str, now_s: float) -> None:
@@ -151,10 +153,6 @@ class MessageRules:
         if self._is_quorum and kind == "user_exception":  # a fault of the program strikes all replicas at one step
             key = (run, kind, action, generation, event["steps_made"])
         self._post(key, _title(event, _ACTIONS[action]), event["reason"], event)
-        if action in ("replace", "shrink") and not event["standby"] and not self._is_quorum:
-            reason = "the next node that is lost cannot be replaced; start more agents"
-            lack = self._event("no_standby", event["time"], generation=generation, reason=reason)
-            self._post((token, "no_standby", generation), "no standby left", reason, lack)
 
     def _protection_off(self, event: Mapping[str, Any], run: str) -> None:
         """Post what the policy asks for or has worked before. A host without GPUs loses no check of GPUs."""

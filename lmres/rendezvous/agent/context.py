@@ -41,7 +41,7 @@ class Notifier(Protocol):
         """In restart mode, after each round: why training has stopped until a node joins, or ""."""
 
     def add_agents(self, usable: Collection[str], places: int, token: str) -> None:
-        """In quorum mode: the incarnations of the agents that may train, and how many are needed."""
+        """The incarnations of the agents that may train, and how many are needed. Empty while the run may be ending."""
 
     def add_last_agent(self, reason: str, token: str) -> None:
         """In quorum mode: this agent has left, and no other is there."""

@@ -62,6 +62,7 @@ from lmres.rendezvous.protocol.rounds import (
     StopWorkers,
 )
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
+from lmres.rendezvous.protocol.view import View
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.warm_fit import Launch
 from lmres.rendezvous.workers.warm_start import ForkServer
@@ -147,6 +148,11 @@ class ControlLoop:
     def live_members(self) -> tuple[Member, ...]:
         """For the control thread."""
         return self._agent.view.live_members()
+
+    @property
+    def view(self) -> View:
+        """For the control thread."""
+        return self._agent.view
 
     @property
     def is_started(self) -> bool:

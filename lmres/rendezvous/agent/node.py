@@ -17,6 +17,7 @@ from lmres.rendezvous.agent.context import Extensions, MetricsSink, ReplicaPart
 from lmres.rendezvous.agent.control_loop import AT_EXIT, CONTINUES, ControlLoop, run_each
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
+from lmres.rendezvous.agent.usable_agents import UsableAgents
 from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
@@ -66,6 +67,7 @@ class AgentNode:
         self.is_closed = False
         self._extensions = extensions
         self._metrics: MetricsSink | None = None
+        self._usable = UsableAgents()
         self._loop = self._new_loop()
         if (notifier := extensions.notifier) is not None:
             self.events.listeners.append(lambda event: notifier.add_event(event, self._loop.run_token))
@@ -134,6 +136,8 @@ class AgentNode:
             notifier.set_peers({each.node_id: (each.address, each.pulse_port) for each in self._loop.live_members})
             generation = outcome.plan.generation if outcome.plan is not None else 0
             notifier.add_wait(outcome.waiting_for if outcome.alert else "", generation, self._loop.run_token)
+            if (usable := self._usable.changed(self._loop.view)) is not None:
+                notifier.add_agents(usable, self.options.min_nodes, self._loop.run_token)
 
     def next_group(self, restarts_left: int | None) -> FormedGroup | End:
         """Block until this node is in a formed group, or must end."""

@@ -60,9 +60,7 @@ def test_a_fault_without_a_plan_is_posted_later() -> None:
     assert posted(made, now_s=FAULT_HELD_S) == ["fault_detected"]
 
 
-def test_the_last_standby_and_the_wait_for_one_are_posted() -> None:
-    assert posted(rules(), plan("node_lost", "replace")) == ["plan_committed"]
-    assert posted(rules(), plan("node_lost", "replace", ())) == ["plan_committed", "no_standby"]
+def test_the_wait_for_a_standby_is_posted() -> None:
     made = rules()
     made.add_wait("waiting for a standby to join", 1, "token", 0)
     made.add_wait("", 1, "token", 0.1)
@@ -102,6 +100,27 @@ def test_standbys_run_out_when_agents_go_not_while_they_come() -> None:
         assert made.take(STANDBY_HELD_S) == []
     made.add_agents("ac", 2, "token", 0)
     assert posted(made) == ["no_standby"]
+
+
+@pytest.mark.parametrize("mode", ["restart", "quorum"])
+@pytest.mark.parametrize(
+    ("seen", "messages"),
+    [
+        (["abs", "ab"], 1),
+        (["abs", "ab", "a"], 1),
+        (["abs", "", "as"], 1),
+        (["abs", "ab", "abt"], 0),
+        (["abs", "ab", ""], 0),
+        (["ab", "a", "", "ac"], 0),
+    ],
+)
+def test_only_the_loss_of_the_last_standby_is_posted(mode: str, seen: list[str], messages: int) -> None:
+    made = rules(mode)
+    for agents in seen:
+        made.add_agents(agents, 2, "token", 0)
+    assert posted(made) == ["no_standby"] * messages
+    made.add_agents(seen[-1], 2, "token", 0)
+    assert posted(made) == []
 
 
 def body(url: str, detail: str = "what") -> dict[str, Any]:

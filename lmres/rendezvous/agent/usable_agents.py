@@ -1,0 +1,31 @@
+"""Which agents of a run in restart mode train or may train. The webhook tells from them when no standby is left."""
+
+from __future__ import annotations
+
+from lmres.rendezvous.protocol.planner.preemption import told_to_leave
+from lmres.rendezvous.protocol.records import Hold, PreemptionNotice
+from lmres.rendezvous.protocol.view import View
+
+
+class UsableAgents:
+    """Counts again only when a record has changed that matters."""
+
+    def __init__(self) -> None:
+        self._records: tuple[object, ...] = ()
+        self._usable: tuple[str, ...] = ()
+
+    def changed(self, view: View) -> tuple[str, ...] | None:
+        """Return the incarnations of the active nodes and the standbys, or None if they are those of the last call.
+
+        Before the start and while the run may be ending there are none, since standbys come and go then. An active
+        node counts until a plan replaces it: it may just have completed the training."""
+        head, is_over = view.head(), view.finished is not None or view.stop_request() is not None
+        records = (head, is_over, view.live_members(), *view.under(Hold), *view.under(PreemptionNotice))
+        if records == self._records:
+            return None
+        self._records, before = records, self._usable
+        if head is None or head.action == "stop" or is_over or told_to_leave(view, head):
+            self._usable = ()
+        else:
+            self._usable = (*(n.incarnation for n in head.active), *(m.incarnation for m in view.standbys()))
+        return None if self._usable == before else self._usable
