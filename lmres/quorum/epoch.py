@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import count
 
+from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import RunConfig
 
@@ -52,7 +53,8 @@ class EpochMember:
 class Epoch:
     """``finished``: the slots whose replicas have completed the training. ``drained``: the nodes that the operator has
     taken out of use, with the reason. ``config``: the settings that all agents share. ``stopped``: why the operator has
-    stopped the run. ``store_ends``: not the operator has stopped it, but the host of its store."""
+    stopped the run. ``store_ends``: not the operator has stopped it, but the host of its store. All agents then end
+    with ``exit_code``."""
 
     number: int
     members: tuple[EpochMember, ...]
@@ -61,6 +63,7 @@ class Epoch:
     config: RunConfig | None = None
     stopped: str = ""
     store_ends: bool = False
+    exit_code: ExitCode = ExitCode.INFRASTRUCTURE_LOST
 
     def __post_init__(self) -> None:
         slots = self.slots

@@ -171,6 +171,17 @@ def test_all_replicas_are_saved_when_the_stores_host_is_evicted(tmp_path: Path, 
         assert run.first_step_again(2) == max(note["step"] for note in notes) + 1
 
 
+@pytest.mark.parametrize(("restarts", "code"), [(0, 1), (9, 76)])
+def test_all_end_with_the_code_of_the_stores_host_if_its_replica_fails_for_good(
+    tmp_path: Path, restarts: int, code: int
+) -> None:
+    with training(tmp_path, env=IN_CONTAINERS, max_restarts=restarts) as run:
+        run.agents.start("a", env={"FAILS_AFTER": "1"}).wait_event("agent_joined")
+        for node in [run.agents.start(name) for name in "bs"]:
+            node.wait_event("agent_joined")
+        assert codes_in_containers(run.agents) == [code] * 3
+
+
 @pytest.mark.parametrize("mode", ["restart", "quorum"])
 def test_only_a_run_that_is_over_for_good_ends_with_code_1(tmp_path: Path, mode: str) -> None:
     """An active agent and a standby leave alone. Then the operator stops the run."""

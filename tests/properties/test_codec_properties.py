@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lmres.errors import RecordError
+from lmres.errors import ExitCode, RecordError
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, encode
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan, Streak
@@ -61,6 +61,7 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
         str: TEXT,
         int: NUMBER,
         bool: st.booleans(),
+        ExitCode: st.sampled_from(ExitCode),
         float: st.floats(allow_nan=False, allow_infinity=False),
         type(None): st.none(),
     }

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from lmres.errors import ConfigError, RecordError, StoreError, StoreLost, StoreRefused
+from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreRefused
 from lmres.quorum.epoch import Epoch, EpochMember, ReplicaLoss, joined, relieved
 from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.membership.membership import Membership
@@ -75,10 +75,15 @@ class AgentList(Membership):
         """Return the newest epoch, also after this agent has left the list. Raises StoreError."""
         return self._read(store)[0]
 
-    def dismiss(self, reason: str) -> None:
+    def dismiss(self, reason: str, exit_code: ExitCode) -> None:
         """End the standbys, because the store ends. Raises StoreError."""
         self._commit(
-            lambda now: now and replace(now, number=now.number + 1, finished=now.slots, stopped=reason, store_ends=True)
+            lambda now: (
+                now
+                and replace(
+                    now, number=now.number + 1, finished=now.slots, stopped=reason, store_ends=True, exit_code=exit_code
+                )
+            )
         )
 
     def remove(self, replica: EpochMember, reason: str) -> None:

@@ -46,7 +46,7 @@ from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions, encode_run_id
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notice, heard
-from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.rendezvous.protocol.records import Keys, RunConfig, after_store_end
 from lmres.rendezvous.protocol.rounds import End
 from lmres.store.api import Compare, DeletePrefix, Get, Txn
 from lmres.system.listen import ANY
@@ -56,6 +56,7 @@ log = logging.getLogger("lmres")
 _REQUEST_MS = 10_000
 _LAST_REQUEST_MS = 2_000
 _LOOK_S = 5.0
+_FOR_GOOD = (ExitCode.TRAINING_FAILED, ExitCode.BAD_CONFIGURATION, ExitCode.NO_PROGRESS)
 
 
 class QuorumHandler(LmresHandler):
@@ -144,15 +145,17 @@ class QuorumHandler(LmresHandler):
             notifier.add_agents(usable, self._places, epoch.config.token)
 
     def _leave_with(self, code: int, reason: str) -> NoReturn:
-        if self._outlast_others(reason) and code != ExitCode.NO_PROGRESS:
+        if self._outlast_others(reason) and not self._has_job_failed:
             code, reason = ExitCode.INFRASTRUCTURE_LOST, f"{reason}; the store ends too, so start the job again"
         self._why_ended = reason
         super()._leave_with(code, reason)
 
     def _end(self, end: End) -> NoReturn:
         if self._store_host is not None and self._node is not None:
+            if end.run_over and not end.by_signal and end.exit_code in _FOR_GOOD:
+                self._store_host.fail(ExitCode(end.exit_code))
             self._node.close(torch_agent.group_state(self._agent))  # the other agents of its replica must not wait
-            if self._outlast_others(end.reason) and end.exit_code != ExitCode.NO_PROGRESS:
+            if self._outlast_others(end.reason) and not self._has_job_failed:
                 self._leave_with(end.exit_code, end.reason)
         super()._end(end)
 
@@ -169,7 +172,14 @@ class QuorumHandler(LmresHandler):
         return super()._on_signal(name)
 
     def _can_continue(self, end: End) -> bool:
+        if self._has_job_failed:
+            return False
         return not self._others.stopped or self._others.store_ends  # the end of one replica is not that of the run
+
+    @property
+    def _has_job_failed(self) -> bool:
+        """Whether the replica of the store's host has failed for good, and the store ends with it."""
+        return (self._store_host or self._others).exit_code != ExitCode.INFRASTRUCTURE_LOST
 
     @property
     def _newest_node(self) -> AgentNode:
@@ -314,9 +324,7 @@ class QuorumHandler(LmresHandler):
             index, drained = epoch.index(self._incarnation), epoch.drained.get(node.node_id)
             if epoch.store_ends:
                 node.events.emit("run_finished", 0, outcome="failed", reason=epoch.stopped)
-                self._leave_with(
-                    int(ExitCode.INFRASTRUCTURE_LOST), f"{epoch.stopped}, so the job must be started again"
-                )
+                self._leave_with(int(epoch.exit_code), after_store_end(epoch.stopped, epoch.exit_code))
             if epoch.is_last:
                 why = f"stopped by the operator: {epoch.stopped}" if epoch.stopped else "the training is complete"
                 node.events.emit("run_finished", 0, outcome="failed" if epoch.stopped else "succeeded", reason=why)

@@ -2,7 +2,8 @@
 
 Each replica is a run of its own, and learns nothing of a signal to another replica's agent. So the store's host does
 what ``lmres stop`` does: it dismisses the standbys, and asks each replica to stop. The replicas write their newest
-states and end with exit code 75. The host ends last, or when its grace period is over.
+states and end with exit code 75, or with the host's code if its replica has failed for good: a new start would only
+repeat that. The host ends last, or when its grace period is over.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ import queue
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
-from lmres.errors import StoreError
+from lmres.errors import ExitCode, StoreError
 from lmres.quorum.agent.agents import AgentList, read_run
 from lmres.quorum.epoch import Epoch
 from lmres.quorum.membership.heartbeat import is_alive
@@ -37,6 +39,8 @@ class StoreHost:
         self._notices: queue.SimpleQueue[Notice] = queue.SimpleQueue()
         self._notice: Notice | None = None
         self._has_ended_job = False
+        self.exit_code = ExitCode.INFRASTRUCTURE_LOST
+        """That of the agents that must end with the store."""
         self._thread = threading.Thread(target=self._run, name="lmres-store-host", daemon=True)
         self._thread.start()
 
@@ -45,6 +49,11 @@ class StoreHost:
         if self._notice is None or notice.end_ms < self._notice.end_ms:
             self._notice = notice
             self._notices.put(notice)
+
+    def fail(self, exit_code: ExitCode) -> None:
+        """Let all agents end with this code, unless the end of the job has already begun."""
+        if self._notice is None:
+            self.exit_code = exit_code
 
     def wait(self, notice: Notice) -> bool:
         """Wait until the other agents have ended. ``notice`` counts unless an earlier one ends sooner. Return whether
@@ -66,7 +75,8 @@ class StoreHost:
                     told |= self._told()
                 elif self._has_ended_job or not (epoch.is_last or others <= told):
                     left_ms = round(notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms)
-                    self._end_job(store_request(self._node_id, notice.reason, max(1, left_ms)))
+                    request = store_request(self._node_id, notice.reason, max(1, left_ms))
+                    self._end_job(replace(request, exit_code=self.exit_code))
             time.sleep(_LOOK_S)
         log.error("no time is left to wait for the other agents: the store ends, and files may be missing")
 
@@ -85,7 +95,7 @@ class StoreHost:
     def _end_job(self, request: StopRequest) -> None:
         """Dismiss the standbys and stop the replicas. It is repeated, because a standby may just have taken a place."""
         if not self._has_ended_job:
-            self._agents.dismiss(request.reason)
+            self._agents.dismiss(request.reason, request.exit_code)
             self._has_ended_job = True
             log.warning("%s: all replicas save their state and end", request.reason)
         for keys in self._runs:
