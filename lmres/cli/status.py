@@ -129,7 +129,8 @@ def _kernel_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
 
 def _warm_lines(nodes: Sequence[NodeStatus], wanted: int | None, width: int) -> list[str]:
     kept = [(n.node_id, n.warm_workers) for n in nodes if n.warm_workers is not None and n.role != "gone"]
-    if not kept or wanted is None:
+    is_wrapped = any(n.role == "active" and n.warm_workers is None for n in nodes)  # a standby cannot know that
+    if not kept or wanted is None or is_wrapped:
         return []
     missing = [f"{node_id} ({ready} of {wanted})" for node_id, ready in kept if ready < wanted]
     if not missing:

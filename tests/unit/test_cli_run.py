@@ -339,6 +339,7 @@ def test_status_says_whether_warm_workers_are_ready() -> None:
         return next((line for line in run.text().splitlines() if "warm" in line), "")
 
     assert told(a=None, b=None, c=None) == ""
+    assert told(a=None, b=None, c=0) == "", "the training runs below a wrapper, which the standby cannot know"
     assert mentions(told(a=1, b=0, c=0), "not ready", "on b (0 of 1)", "c (0 of 1)")
     assert mentions(told(a=1, b=1, c=1), "are ready", "every node")
 

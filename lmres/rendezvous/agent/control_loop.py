@@ -449,6 +449,7 @@ class ControlLoop:
 
     def _inputs(self) -> Inputs:
         workers, vault, detectors = self.workers, self._vault, self._detectors
+        forks = None if workers.is_wrapped else self._forks
         return Inputs(
             now_ms=now_ms(),
             waiting=self._waiting,
@@ -461,7 +462,7 @@ class ControlLoop:
                 incarnation="",
                 counter=0,
                 step=workers.step,
-                warm=self._local_world_size * self._forks.ready if self._forks is not None else None,
+                warm=self._local_world_size * forks.ready if forks is not None else None,
                 keeping=vault.keeping if vault is not None else None,
                 paces=detectors.paces,
                 clock_s=round(time.time(), 3),

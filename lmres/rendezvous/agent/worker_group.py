@@ -45,7 +45,7 @@ MAX_ALIKE = 16
 """Limit of evidence of one kind about one worker in a generation; more is dropped."""
 TRACEBACK_S = 1.0
 """How long a failed worker may take to print its traceback before it is stopped."""
-HIDDEN_SIGNAL = "killed by a signal; its wrapper does not show which"
+HIDDEN_SIGNAL = "killed by a signal (a wrapper hides which)"
 UNKILLABLE_S = 30.0
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
@@ -72,7 +72,7 @@ class WorkerGroup:
         self._context = context
         given_s = given_shutdown_timeout_s()
         self._grace_s = context.policy.workers.stop_grace_s if given_s is None else given_s
-        self._is_wrapped = False
+        self.is_wrapped = False
         """Whether a process below a worker has ever made a step."""
         self._unsettled: set[WorkerProcess] = set()
         """Workers of which it is not known yet which process trains."""
@@ -326,7 +326,7 @@ class WorkerGroup:
             worker.progress.pause(self._pause_coordinator.requested_step)
         if self._stopping:
             self.stop()  # a newer plan arrived while torch was starting this generation
-        if worker.entrance is not None and (self._is_wrapped or not is_from_torchrun(worker.args)):
+        if worker.entrance is not None and (self.is_wrapped or not is_from_torchrun(worker.args)):
             self._unsettled.add(worker)
         self._launched += 1
         self._note_started()
@@ -348,13 +348,13 @@ class WorkerGroup:
             case "wrapped" if worker.attached is not None:
                 fields = {"pid": worker.training_pid, "wrapper_pid": worker.pid, "command": message.get("command")}
                 self._context.events.emit("worker_attached", worker.place.generation, rank=worker.place.rank, **fields)
-            case "modules" if self._forks is not None and not self._is_wrapped:  # a wrapper must not start with torch
+            case "modules" if self._forks is not None and not self.is_wrapped:  # a wrapper must not start with torch
                 if self._forks.learn(unpack(message.get("names"))):
                     self._forks.refill()
             case "first_step":
                 reported.stepped = True
-                self._is_wrapped |= worker.attached is not None
-                if self._forks is not None and not self._is_wrapped:  # the processor is free for imports now
+                self.is_wrapped |= worker.attached is not None
+                if self._forks is not None and not self.is_wrapped:  # the processor is free for imports now
                     self._forks.refill()
             case "lasting" if isinstance(files := message.get("files"), list):
                 reported.lasting = frozenset(number for number in files if isinstance(number, int))
