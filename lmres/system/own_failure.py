@@ -85,9 +85,8 @@ def _is_wrong_call_of_ours(error: BaseException) -> bool:
     if call is None:
         return False
     named = [kind for kind in _all_classes() if kind.__name__ == call[1] and call[2] in vars(kind)]
-    return bool(named) and all(
-        _is_ours(kind.__module__) and any(is_of_torch(base.__module__) for base in kind.__mro__) for kind in named
-    )
+    extends_torch = any(is_of_torch(base.__module__) for kind in named for base in kind.__mro__)
+    return extends_torch and all(_is_ours(kind.__module__) for kind in named)
 
 
 def _all_classes() -> list[type]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 from pathlib import Path
 
@@ -19,6 +20,14 @@ from tests.contract.etcd_members import EtcdMember, answers, client_of, etcd_bin
 from tests.contract.store_servers import LONG_MS
 
 
+def free_ports_of_a_member() -> int:
+    """Return the first of two: a member takes the next port too, which any outgoing connection may hold."""
+    for _ in range(100):
+        with contextlib.suppress(OSError):
+            return free_port(free_port() + 1) - 1
+    raise AssertionError("no two neighbouring ports were free in 100 tries")
+
+
 def upkeep_of(folder: Path, *ports: int, **conf: str) -> tuple[EtcdStore, MemberSupervisor]:
     endpoint = ";".join(f"127.0.0.1:{port}" for port in ports)
     config = {"store_type": "etcd", **conf}
@@ -33,7 +42,7 @@ READ = Txn(success=(Get(key="/lmres/run/n"),))
 def test_a_member_comes_back_with_its_records_when_all_processes_get_sigterm(tmp_path: Path) -> None:
     """The agents get the signal too, and then need the store for their last plan."""
     etcd_binary()
-    store, upkeep = upkeep_of(tmp_path, free_port())
+    store, upkeep = upkeep_of(tmp_path, free_ports_of_a_member())
     others = psutil.Process().children()  # zombies of earlier tests among them
     upkeep.look()
     (keeper,) = set(psutil.Process().children()) - set(others)
@@ -59,7 +68,7 @@ def test_a_member_comes_back_with_its_records_when_all_processes_get_sigterm(tmp
 def test_a_member_is_restarted_at_once_when_the_job_gets_sigterm(tmp_path: Path) -> None:
     """By itself it would take seconds to end. So the process beside it must get the signal, too."""
     etcd_binary()
-    store, upkeep = upkeep_of(tmp_path, free_port())
+    store, upkeep = upkeep_of(tmp_path, free_ports_of_a_member())
     others = psutil.Process().children()
     upkeep.look()
     (keeper,) = set(psutil.Process().children()) - set(others)
@@ -113,7 +122,7 @@ def test_a_member_that_can_not_live_here_is_reported_and_tried_again(
     binary = tmp_path / "etcd"
     binary.write_text('#!/bin/sh\ncase "$*" in *--version*) echo "etcd Version: 3.5.0";; *) exit 2;; esac\n')
     binary.chmod(0o700)
-    _, upkeep = upkeep_of(tmp_path, free_port(), etcd_binary=str(binary))
+    _, upkeep = upkeep_of(tmp_path, free_ports_of_a_member(), etcd_binary=str(binary))
 
     def ends() -> int:
         upkeep.look()

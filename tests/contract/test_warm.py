@@ -79,7 +79,7 @@ class Pair:
 
     def reports(self, worker: WorkerProcess) -> list[str]:
         until(lambda: "holding" in self.watched.order or worker.exit_status() is not None, "the worker's end")
-        return self.watched.order
+        return [kind for kind in self.watched.order if kind != "settled"]  # the monitor adds that one
 
     def warm_up(self) -> None:
         self.server.refill()

@@ -87,6 +87,8 @@ def test_torch_calls_our_class_with_a_new_argument(monkeypatch: pytest.MonkeyPat
     module = ModuleType("lmres.planted")
     exec("import torch\nclass Planted(torch.nn.Module):\n def __init__(self): ...", vars(module))
     monkeypatch.setitem(sys.modules, module.__name__, module)
+    our_namesake = {"__name__": "lmres.other"}
+    exec("class Planted:\n def __init__(self): ...", our_namesake)
     failure = failure_of_lmres(raised_in("torch.distributed", "kind(new=1)", kind=module.Planted))
     assert type(failure) is ConfigError and "'new'" in str(failure)
     assert failure_of_lmres(raised_in("__main__", "kind(new=1)", kind=module.Planted)) is None
