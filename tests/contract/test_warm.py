@@ -75,11 +75,12 @@ class Pair:
         status = worker.wait(BOUND_S)
         until(lambda: "exit" in self.watched.order, "the exit is seen")
         order, self.watched.order[:] = self.watched.order[:-1], []
+        order = [kind for kind in order if kind != "settled"]  # the monitor adds that one, not the worker
         return Ran(status, (self.folder / "out").read_text(), (self.folder / "err").read_text(), order)
 
     def reports(self, worker: WorkerProcess) -> list[str]:
         until(lambda: "holding" in self.watched.order or worker.exit_status() is not None, "the worker's end")
-        return [kind for kind in self.watched.order if kind != "settled"]  # the monitor adds that one
+        return self.watched.order
 
     def warm_up(self) -> None:
         self.server.refill()
