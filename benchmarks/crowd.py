@@ -29,7 +29,7 @@ import psutil
 
 from lmres.cli.text import table
 from lmres.drill.cluster import free_port, wait_until
-from lmres.errors import StoreError
+from lmres.errors import StoreError, StoreLost
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.agent.driver import Driver
 from lmres.rendezvous.agent.store_watch import StoreWatch
@@ -143,7 +143,7 @@ class Crowded:
             agent=self._agent,
             store=Counted(self, self.stores[0]),
             inputs=lambda: Inputs(now_ms=time.monotonic_ns() // 1_000_000, waiting=True, master_port=20_000),
-            sleep=time.sleep,
+            sleep=self._pause,
             endpoint="the store",
             read_timeout_s=FORM_S,
             heartbeat_interval_s=self.beat_s,
@@ -154,6 +154,11 @@ class Crowded:
             self._watch.follow(self._agent)
             self._woken.wait(self.outcome.next_ms / 1000)
             self._woken.clear()
+
+    def _pause(self, seconds: float) -> None:
+        """Wait between two tries. At the end the connection is closed under a round, which must not try on."""
+        if self.over.wait(seconds):
+            raise StoreLost("the measurement is over")
 
     def close(self) -> None:
         self._woken.set()

@@ -149,6 +149,7 @@ def test_the_others_do_not_wait_for_a_newcomer_that_repeats_its_loop() -> None:
 def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
     """Each rank stays away from new epochs by itself, and they come back together."""
     trained, is_back = dict[int, Replicas](), threading.Event()
+    both_ranks = threading.Barrier(2, timeout=30)
 
     def train(here: Replicas) -> None:
         for step in itertools.count(1):
@@ -172,6 +173,7 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
             number = max(each.epoch for each in trained.values())
             members.renew(number)
             wait_until("a newer epoch", lambda: all(each.epoch > number for each in trained.values()))  # noqa: B023
+        both_ranks.wait()  # a rank that catches up waits for the other, which must not wait for the trainers then
         kind, step = "log", 0
         while kind == "log":
             kind, step = here.catch_up(trained[rank].step, 9, needs_step=False)
