@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
@@ -44,6 +43,7 @@ from lmres.adapters.runtime.steps import Rounds
 from lmres.adapters.spi.engine import Hooks, Phase
 from lmres.adapters.spi.registry import managed
 from lmres.errors import ResumeError, StateMismatch
+from lmres.system.file_times import dividing_time
 from lmres.system.torch_names import describe
 
 BLIND_STEPS = 3
@@ -51,7 +51,6 @@ MAX_REAL_STEPS = 16
 ASIDE = 1 << 30  # more than any depth of calls
 _NO_LINE = 0
 _OWN = -1
-_FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which files get their times
 
 
 class Checkpoints(SharedState, Protocol):
@@ -396,7 +395,8 @@ class ResumeEngine:
 
     def _begin(self, arguments: tuple[Any, Any]) -> None:
         """Handle the first training forward, which ends the program's set-up."""
-        self.learned.setdefault(LOOP_BEGAN, time.clock_gettime(_FILE_CLOCK))
+        if LOOP_BEGAN not in self.learned:
+            self.learned[LOOP_BEGAN] = dividing_time()
         self._rounds, self._stepped_by = Rounds(), 0
         if self.checkpointer is not None and self._refused is not None and not self.resume_step:
             self.give_up(self._refused)

@@ -1,0 +1,16 @@
+"""Files that are written within one tick of their clock are told apart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from lmres.system.file_times import dividing_time
+
+
+def test_a_moment_divides_the_files(tmp_path: Path) -> None:
+    before, after = tmp_path / "before", tmp_path / "after"
+    for _ in range(20):
+        before.write_text("x")
+        moment = dividing_time()
+        after.write_text("x")
+        assert before.stat().st_mtime < moment <= after.stat().st_mtime
