@@ -106,8 +106,8 @@ class ReplicaGroup:
             raise no_such_node(node_id, known)
         if self.agents.is_last:
             raise NoSuchRun(f"the run {self.observer.run.run_id!r} is over")
+        views = self.each(lambda observer: observer.read().view)  # first: a drained node may leave its slot at once
         changed = self._change(lambda epoch: held(epoch, node_id, reason if kind == "drain" else None))
-        views = self.each(lambda observer: observer.read().view)
         slots = {member.node_id: slot for slot, view in views.items() for member in view.live_members()}
         slot, policy = slots.get(node_id), next((run_policy(view.config) for view in views.values()), None)
         others = len({*slots.values()} - {slot})
