@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from lmres.drill.cluster import free_port
 from lmres.errors import ConfigError, StoreProtocolError, StoreRefused, StoreUnavailable
 from lmres.store.api import Range, Txn
 from lmres.store.tcp import wire
@@ -31,11 +32,6 @@ NEVER_MS = 3_600_000
 def server(tmp_path: Path) -> Iterator[RunningServer]:
     with running_server(tmp_path) as running:
         yield running
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as sock:
-        return int(sock.getsockname()[1])
 
 
 # -- foreign services
