@@ -15,6 +15,9 @@ def pytest_configure(config: pytest.Config) -> None:
     for name, holds in parts.PARTS.items():
         config.addinivalue_line("markers", f"{name}: {holds}")
     config.addinivalue_line("markers", "alone: a test of detection, beside which no other test may run")
+    config.addinivalue_line(
+        "markers", "gpus(count): a case of the simulated device that also runs on so many real GPUs"
+    )
     leaks.mark_descendants()
     # A shell makes its background jobs ignore SIGINT, and all programs that they start.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
