@@ -4,7 +4,7 @@ Each replay of the graph repeats the recorded step, but not its Python code. So 
 with the graph and made after each replay.
 
 While a graph is being recorded our code must not use the device, because CUDA would abort the recording. The calls in
-``before`` are made before a recording starts.
+``before`` are made before a recording starts, those in ``after`` when it is over.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 MODULE = "torch.cuda.graphs"
 
 before: list[Callable[[], object]] = []
+after: list[Callable[[], object]] = []
 _recording: list[Callable[[], object]] | None = None
 _KEPT = "_lmres_steps"
 
@@ -37,6 +38,11 @@ def with_replays(call: Callable[[], object]) -> bool:
     return True
 
 
+def _ended() -> None:
+    for call in after:
+        call()
+
+
 def install(module: ModuleType) -> None:
     """Wrap the graph class of ``module``, which is ``torch.cuda.graphs``."""
     kind = module.CUDAGraph
@@ -47,7 +53,11 @@ def install(module: ModuleType) -> None:
         global _recording
         for call in before:
             call()
-        result = begin(self, *args, **kwargs)
+        try:
+            result = begin(self, *args, **kwargs)
+        except BaseException:
+            _ended()
+            raise
         _recording = []
         setattr(self, _KEPT, _recording)
         return result
@@ -56,7 +66,10 @@ def install(module: ModuleType) -> None:
     def capture_end(self: Any, *args: Any, **kwargs: Any) -> Any:
         global _recording
         _recording = None
-        return end(self, *args, **kwargs)
+        try:
+            return end(self, *args, **kwargs)
+        finally:
+            _ended()
 
     @functools.wraps(replay)
     def replayed(self: Any, *args: Any, **kwargs: Any) -> Any:

@@ -18,7 +18,10 @@ at        content
 136       1 while the main thread waits for one of the first batches of a data loader's iterator
 144       calls that are saving a checkpoint, in any thread; then the time when the last one ended
 160       once the main module has ended: the completed steps at that time, plus 1
-256       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32
+168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
+176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
+256       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
+          operations that the device has started, plus 1 (0 if the group has none on a device)
 ========= ==========================================================================================================
 
 An operation in a ring has its index in the ring at its beginning and, written last, at its end. If the two differ, the
@@ -51,6 +54,9 @@ PAUSE = struct.Struct("@Q")
 PAUSE_AT = 120
 NOTE = struct.Struct("@Q")
 IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT, RETURNED_AT = 128, 136, 144, 152, 160
+QUEUED_AT = 168
+DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
+DEVICE_AT = 176
 
 MAX_GROUPS = 16
 GROUP_AT = 256
@@ -64,3 +70,4 @@ RING = 32
 OP_BYTES, SHAPE_BYTES = 32, 40
 OP = struct.Struct(f"@QQQ{OP_BYTES}s{SHAPE_BYTES}sQ")
 """Place in the ring from 1, number in the group (0: none), step, op, shape, place again."""
+STARTED_AT = RING_AT + RING * OP.size

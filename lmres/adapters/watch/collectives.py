@@ -3,17 +3,21 @@
 Each operation of the ``c10d`` library passes through torch's dispatcher. Our function is registered there under a
 dispatch key that all these operations pass and that torch does not use for them. It records the operation and passes it
 on. Operations that a program starts directly on a backend, without torch, are not recorded.
+
+An operation on CUDA tensors is only queued, so it also gets a span on the device's timeline, and so does each wait.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from threading import get_ident
 from typing import Any
 
 import torch
 
 from lmres.adapters.runtime.page import OP_BYTES, SHAPE_BYTES
+from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.watch.marks import (
     BACKWARD,
     COLLECTIVE,
@@ -22,6 +26,7 @@ from lmres.adapters.watch.marks import (
     ranks_of,
     ranks_text,
 )
+from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
 
 NOT_COUNTED = ("send", "recv", "recv_any_source")
 """These are not counted, because their number legitimately differs between the ranks of a group."""
@@ -33,6 +38,8 @@ _UNEQUAL = "alltoall"
 """For these operations only the type is recorded, because shapes legitimately differ between ranks."""
 _SECOND = ("gather", "gather_into_tensor")
 """The shape is taken from the second argument, because the first is empty on ranks that receive nothing."""
+_HOST, _ELSEWHERE = -1, -2
+"""Where a tensor is, if not on a CUDA device: on the CPU; on another kind of device, or there is no tensor."""
 
 
 class Collectives:
@@ -45,11 +52,16 @@ class Collectives:
         self._unbox = torch.distributed.ProcessGroup.unbox
         self._key = getattr(torch._C.DispatchKey, _KEY)
         self._modes = getattr(torch._C, "_len_torch_function_stack", lambda: 0)
+        self._backward = -1
         self.libraries: list[Any] = []
 
     def install(self) -> list[str]:
         """Register our functions and return the names of the recorded operations."""
         recorded = []
+        for function in (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch, self._await_backward):
+            untraced(function.__code__, all_below=True)
+        for wrapper in (DeviceTimeline.waiting, self._launch):
+            untraced(wrapper.__code__)
         library = torch.library.Library("c10d", "IMPL")
         self.libraries.append(library)
         for name in _names("c10d"):
@@ -73,12 +85,14 @@ class Collectives:
         library = torch.library.Library("_c10d_functional", "IMPL")
         self.libraries.append(library)
         op = getattr(torch.ops._c10d_functional, name).default
-        watch, key = self._watch, self._key
+        watch, key, device = self._watch, self._key, self._watch.device
 
         def wait(keyset: Any, *args: Any) -> Any:
-            if not watch.on or get_ident() != watch.main:
-                return op.redispatch(keyset.remove(key), *args)
-            return watch.within(COLLECTIVE, op.redispatch, (keyset.remove(key), *args), {})
+            thread = get_ident()
+            call = partial(device.waiting, op.redispatch) if thread in device.waiters else op.redispatch
+            if not watch.on or thread != watch.main:
+                return call(keyset.remove(key), *args)
+            return watch.within(COLLECTIVE, call, (keyset.remove(key), *args), {})
 
         library.impl(name, wait, _KEY, with_keyset=True)
 
@@ -97,12 +111,15 @@ class Collectives:
             keyset = keyset.remove(key)
             if not watch.on:
                 return op.redispatch(keyset, *args, **kwargs)
-            group, number, on_host = note(encoded, args, group_at, tensor_at, counts, typed)
+            group, number, place = note(encoded, args, group_at, tensor_at, counts, typed)
             waits = blocking or (flag_at < len(args) and args[flag_at] is False)
-            if group is None or (codes[-1] == BACKWARD and not waits) or get_ident() != watch.main:
+            if group is None:
                 return op.redispatch(keyset, *args, **kwargs)
-            result = watch.within(COLLECTIVE, op.redispatch, (keyset, *args), kwargs)
-            if waits and number and on_host:  # on a device, a wait may return before the operation has completed
+            call = op.redispatch if place < 0 else partial(self._launch, op, place, group, number, waits)
+            if (codes[-1] == BACKWARD and not waits) or get_ident() != watch.main:
+                return call(keyset, *args, **kwargs)
+            result = watch.within(COLLECTIVE, call, (keyset, *args), kwargs)
+            if waits and number and place == _HOST:  # on a device, a wait may return before the operation has completed
                 if blocking:
                     watch.over(group, number)
                 else:
@@ -111,22 +128,51 @@ class Collectives:
 
         return kernel
 
+    def _launch(
+        self, op: Any, device: int, group: WatchedGroup, number: int, waits: bool, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Queue an operation on a device, inside a span."""
+        timeline = self._watch.device
+        if group.started < 0 and number:
+            self._watch.started(group, number - 1)
+        span = timeline.launch(device, group, number)
+        try:
+            if span is not None and not waits:
+                timeline.waiters.update((self._watch.main, get_ident()))
+                self._await_backward()
+            return op.redispatch(*args, **kwargs)
+        finally:
+            timeline.close(span)
+
+    def _await_backward(self) -> None:
+        """Put a span around the callbacks that end the current backward, if there is one.
+
+        DDP's reducer waits for its collectives there, in C++. It queues its callback after its last collective, so
+        ours runs first. A callback that ours queues runs last.
+        """
+        backward = torch._C._current_graph_task_id()
+        if backward in (-1, self._backward):
+            return
+        self._backward = backward
+        timeline, queue = self._watch.device, torch.autograd.Variable._execution_engine.queue_callback
+        queue(lambda: queue(partial(timeline.close, timeline.open(WAIT, sure=False))))
+
     def _note(
         self, op: bytes, args: Any, group_at: int, tensor_at: int, counts: bool, typed: bool
-    ) -> tuple[WatchedGroup | None, int, bool]:
-        """Record an operation. Return its group (None for one rank), number, and whether its tensor is on the CPU."""
+    ) -> tuple[WatchedGroup | None, int, int]:
+        """Record an operation. Return its group (None for one rank), number, and the place of its tensor."""
         try:
             self._watch.sync = None
             process_group = self._unbox(args[group_at])
             key = (process_group.group_name, process_group.size())
             group = self._groups[key] if key in self._groups else self._new_group(key, process_group)
             if group is None:
-                return None, 0, False
-            shape, on_host = self._describe(args[tensor_at], typed)
-            return group, self._watch.entered(group, op, shape, counts=counts), on_host
+                return None, 0, _ELSEWHERE
+            shape, place = self._describe(args[tensor_at], typed)
+            return group, self._watch.entered(group, op, shape, counts=counts), place
         except Exception as error:
             self._watch.failed(error)
-            return None, 0, False
+            return None, 0, _ELSEWHERE
 
     def _new_group(self, key: tuple[str, int], process_group: Any) -> WatchedGroup | None:
         """Return a new record for this group; None for a group of one."""
@@ -138,16 +184,16 @@ class Collectives:
         self._groups[key] = group
         return group
 
-    def _describe(self, tensors: Any, typed: bool) -> tuple[bytes, bool]:
-        """Return the first tensor's type and shape as text, and whether it is on the CPU."""
+    def _describe(self, tensors: Any, typed: bool) -> tuple[bytes, int]:
+        """Return the first tensor's type and shape as text, and its place."""
         while isinstance(tensors, (list, tuple)):
             if not tensors:
-                return b"", False
+                return b"", _ELSEWHERE
             tensors = tensors[0]
         if self._modes():  # the program intercepts tensor functions; ours must not reach it
             with torch._C.DisableTorchFunction():
-                return self._text(tensors, typed), tensors.is_cpu
-        return self._text(tensors, typed), tensors.is_cpu
+                return self._text(tensors, typed), _place(tensors)
+        return self._text(tensors, typed), _place(tensors)
 
     def _text(self, tensor: Any, typed: bool) -> bytes:
         key = (tensor.dtype, None if typed else tensor.shape)
@@ -160,6 +206,11 @@ class Collectives:
             text = (name if shape is None else f"{name}{list(shape)}").encode()[:SHAPE_BYTES]
             self._shapes[key] = text
         return text
+
+
+def _place(tensor: Any) -> int:
+    """Return the index of the tensor's CUDA device, ``_HOST`` or ``_ELSEWHERE``."""
+    return _HOST if tensor.is_cpu else tensor.device.index if tensor.is_cuda else _ELSEWHERE
 
 
 def _names(library: str) -> list[str]:

@@ -53,9 +53,11 @@ from lmres.adapters.runtime.page import (
     RING_AT,
     SAVED_AT,
     SAVES_AT,
+    STARTED_AT,
     TIMES,
     TIMES_AT,
 )
+from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.scout.hangs.report import PHASES
 
 START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)
@@ -69,12 +71,14 @@ _OURS = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__
 class WatchedGroup:
     """A process group of several ranks. ``slot`` is -1 while the group has no place in the page's table."""
 
-    __slots__ = ("entered", "left", "name", "ranks", "slot", "used", "written")
+    __slots__ = ("entered", "left", "name", "ranks", "slot", "started", "used", "written")
 
     def __init__(self, name: str, ranks: str) -> None:
         self.name = short_name(name)
         self.ranks = ranks.encode() if len(ranks) <= RANKS_BYTES else b""
         self.slot = -1
+        self.started = -1
+        """Operations that the device has started; -1 if the group has none on a device."""
         self.written = self.entered = self.left = self.used = 0
 
 
@@ -92,6 +96,7 @@ class WorkerWatch:
         self.on_detach: list[Callable[[], None]] = []
         self.parts: list[Any] = []
         """Objects that must live as long as the watch."""
+        self.device = DeviceTimeline(session.page, self.started)
         self._page = session.page
         self._events = session.events
         self._on_off = on_off
@@ -127,6 +132,7 @@ class WorkerWatch:
         self.on = False
         self._page = bytearray(PAGE_BYTES)
         self._lock = threading.RLock()
+        self.device.detach()
         for call in self.on_detach:
             call()
 
@@ -249,6 +255,13 @@ class WorkerWatch:
         except Exception as error:
             self.failed(error)
 
+    def started(self, group: WatchedGroup, number: int) -> None:
+        """Record that the device has started the operations up to this one."""
+        with self._lock:
+            group.started = max(group.started, number)
+            if group.slot >= 0:
+                NOTE.pack_into(self._page, GROUP_AT + group.slot * GROUP_BYTES + STARTED_AT, group.started + 1)
+
     def _assign_slot(self, group: WatchedGroup) -> None:
         """Give the group a slot in the table: a free one, or that of the group that was unused for longest."""
         if len(self._table) < MAX_GROUPS:
@@ -263,6 +276,7 @@ class WorkerWatch:
         page = self._page
         page[at : at + GROUP_BYTES] = bytes(GROUP_BYTES)
         GROUP.pack_into(page, at, 0, group.entered, group.left)
+        NOTE.pack_into(page, at + STARTED_AT, group.started + 1)
         GROUP_TEXTS.pack_into(page, at + GROUP_TEXTS_AT, group.name, group.ranks)
         GROUPS.pack_into(page, GROUPS_AT, len(self._table))
 

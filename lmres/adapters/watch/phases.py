@@ -175,13 +175,18 @@ def _waits(watch: WorkerWatch) -> None:
 
 
 def _wait(watch: WorkerWatch, original: Any) -> Any:
-    main = watch.main
+    main, device = watch.main, watch.device
+    on_device = partial(device.waiting, original)
 
     def wait(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if is_compiling() or not watch.on or get_ident() != main:
+        if is_compiling() or not watch.on:
             return original(self, *args, **kwargs)
+        thread = get_ident()
+        call = on_device if thread in device.waiters else original
+        if thread != main:
+            return call(self, *args, **kwargs)
         sync, watch.sync = watch.sync, None
-        result = watch.within(COLLECTIVE, original, (self, *args), kwargs)
+        result = watch.within(COLLECTIVE, call, (self, *args), kwargs)
         if sync is not None:
             watch.over(*sync)
         return result

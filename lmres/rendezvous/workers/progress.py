@@ -18,10 +18,11 @@ import os
 import re
 import struct
 import threading
+import time
 from dataclasses import dataclass
 
 from lmres.adapters.runtime import page
-from lmres.scout.hangs.report import MAX_RECENT, PHASES, GroupObservation, OpMark, Phase
+from lmres.scout.hangs.report import MAX_RECENT, PHASES, DeviceObservation, GroupObservation, OpMark, Phase
 from lmres.system import linux
 
 MAX_RANKS = 65536
@@ -70,6 +71,7 @@ class PageView:
     saves: int = 0
     saved_ns: int = 0
     in_exit_handlers: bool = False
+    device: DeviceObservation | None = None
 
 
 class ProgressPage:
@@ -193,6 +195,20 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         saves=saves,
         saved_ns=saved_ns,
         in_exit_handlers=returned == step + 1 and PHASES[phase] != "end",
+        device=_device(data),
+    )
+
+
+def _device(data: bytes) -> DeviceObservation | None:
+    (queued,) = page.NOTE.unpack_from(data, page.QUEUED_AT)
+    if not queued:
+        return None
+    passed, moved_ns, polled_ns, stall_ns = page.DEVICE.unpack_from(data, page.DEVICE_AT)
+    return DeviceObservation(
+        state="waits" if passed % 2 else "works" if passed < 2 * queued else "idle",
+        quiet_ms=max(0, polled_ns - moved_ns) // 1_000_000,
+        age_ms=max(0, time.monotonic_ns() - polled_ns) // 1_000_000,
+        stall_ms=stall_ns // 1_000_000,
     )
 
 
@@ -211,8 +227,14 @@ def _group(data: bytes, before: bytes, slot: int) -> GroupObservation | None:
         mark = _op(data, before, at + page.RING_AT + (place - 1) % page.RING * page.OP.size, place)
         if mark is not None:
             marks.append(mark)
+    (started,) = page.NOTE.unpack_from(data, at + page.STARTED_AT)
     return GroupObservation(
-        name=name_text, ranks=parse_ranks(_text(ranks)), entered=entered, left=min(left, entered), recent=tuple(marks)
+        name=name_text,
+        ranks=parse_ranks(_text(ranks)),
+        entered=entered,
+        left=min(left, entered),
+        recent=tuple(marks),
+        started=min(started - 1, entered) if started else None,
     )
 
 

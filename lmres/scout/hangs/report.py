@@ -41,13 +41,30 @@ class OpMark:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupObservation:
     """A process group as one rank used it. ``name`` is the same on all members. ``ranks`` are global, empty if unknown.
-    ``entered`` and ``left`` count the operations begun and completed. ``recent`` starts with the oldest."""
+    ``entered`` and ``left`` count the operations begun and completed. ``recent`` starts with the oldest.
+    ``started``: operations that its device is known to have started, None if the group has none on a device."""
 
     name: str
     ranks: tuple[int, ...]
     entered: int
     left: int
     recent: tuple[OpMark, ...] = ()
+    started: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeviceObservation:
+    """A worker's device, as the events around its collectives show it.
+
+    ``state`` is ``waits`` (for other ranks), ``works`` (all earlier waits are over, and it has not come to the next
+    collective that the host has queued), or ``idle`` (it has completed all queued collectives, but may still run
+    kernels). ``quiet_ms``: how long it was seen in that place. ``age_ms``: time since it was last seen. ``stall_ms``:
+    the longest ``quiet_ms`` of its last half minute."""
+
+    state: str
+    quiet_ms: int = 0
+    age_ms: int = 0
+    stall_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +75,8 @@ class WorkerObservation:
     it may be quiet in this phase, 0 if unknown. ``phase``: one of ``PHASES``, or a phase that only a newer version has.
     ``state``: as in ``/proc/PID/stat`` (R, S, D, T, t, Z), empty if unknown. ``stack``: main thread, outermost frame
     first. ``blind``: why its progress page cannot be read; then only ``state`` and ``stack`` are valid.
-    ``on_way_back``: it restores a state, and has not completed a new step yet."""
+    ``on_way_back``: it restores a state, and has not completed a new step yet. ``device``: None until it has queued a
+    collective on one."""
 
     rank: int
     local_rank: int
@@ -73,6 +91,7 @@ class WorkerObservation:
     blind: str = ""
     timeout_ms: int = 0
     on_way_back: bool = False
+    device: DeviceObservation | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -180,6 +180,7 @@ class WatchedWorker:
             blind=blind[:200],
             timeout_ms=self.timeout_ms,
             on_way_back=self.on_way_back,
+            device=view.device if view is not None and not blind else None,
         )
 
     def _wrapped_stack(self) -> tuple[str, ...]:

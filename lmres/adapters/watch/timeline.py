@@ -1,0 +1,306 @@
+"""Follow what the device has started and completed. The host only queues work, and runs ahead of it.
+
+A *span* is a pair of CUDA events on the caller's stream, around a call that launches a collective or waits for one. A
+thread polls the spans in the order in which the host has queued them, and writes to the page how far the device is. So
+the oldest open span says what the device does. If its first event has completed, the device waits for other ranks. If
+not, all earlier waits are over, and the device is in the program's own kernels.
+
+Rules:
+
+1. Events are only recorded and queried: the host never waits for the device.
+2. No stream is added, and no ``Work`` is kept. A stream may share a hardware queue with the program's, and a ``Work``
+   holds device memory.
+3. While a CUDA graph is captured, events are neither recorded nor queried. Either would break the capture.
+4. No lock is held while an event is recorded, because that blocks when the launch queue is full.
+5. After an error the timeline stops and says so once. The agent then knows nothing of this device.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import os
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.page import DEVICE, DEVICE_AT, NOTE, QUEUED_AT
+
+LAUNCH, WAIT, MARK = range(3)
+POLL_S = 0.1
+MAX_SPANS = 4096
+"""Further spans are not recorded until the device catches up. A launch queue holds about a thousand entries."""
+STALL_KEPT_NS = 30_000_000_000
+"""A stall stays on the page for this long after its end. NCCL's watchdog releases the device before it aborts."""
+_POLLER_S = 2.0
+"""The longest wait for the poller, which the driver may block."""
+_THREAD_LOCAL = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
+
+
+class Span:
+    """One call on the device's timeline. A ``MARK`` has one event, which is its beginning and its end.
+
+    ``queued_ns`` and ``returned_ns``: the host's clock before and after the call. ``begin_ns`` and ``end_ns``: the
+    device's clock, from an arbitrary origin; they are set for listeners.
+    """
+
+    def __init__(self, kind: int, device: int, group: Any, number: int, tag: Any) -> None:
+        self.kind, self.device, self.group, self.number, self.tag = kind, device, group, number, tag
+        self.stream: Any = None
+        self.begin: Any = None
+        self.end: Any = None
+        self.is_listed = self.is_void = False
+        self.queued_ns = self.returned_ns = time.monotonic_ns()
+        self.begin_ns = self.end_ns = 0
+
+
+class DeviceTimeline:
+    """The spans of one worker, their events, and the thread that polls them."""
+
+    def __init__(self, page: Any, on_started: Callable[[Any, int], None]) -> None:
+        """``on_started`` is called with a group and the number of the newest operation that the device has started."""
+        self.on = False
+        """True from the first collective on a device."""
+        self.waiters: set[int] = set()
+        """The threads whose waits get spans. Other threads wait for what the host does, such as a checkpoint."""
+        self.listeners: list[Callable[[Span], None]] = []
+        """The poller calls these with each completed span, in the host's order."""
+        self.dropped = 0
+        self._page = page
+        self._on_started = on_started
+        self._device = 0
+        self._spans: deque[Span] = deque()
+        self._free: defaultdict[int, list[Any]] = defaultdict(list)
+        self._queued = 0
+        self._listing = threading.RLock()  # a signal handler of the program may interrupt and call this again
+        self._polling = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._over = threading.Event()
+        self._in_capture = self._graph_waits = False
+        # Only the poller uses these.
+        self._passed = 0
+        self._moved_ns = 0
+        self._stall = (0, 0)
+        self._current = -1
+        self._clock: tuple[Any, int] = (None, 0)
+
+    # -- the program's threads ----------------------------------------------------------------------------------------
+
+    def launch(self, device: int, group: Any, number: int) -> Span | None:
+        """Open the span of a collective. The first one starts the timeline."""
+        self._device = device
+        if self._thread is None:
+            self._start()
+        if not self.on:
+            self._count()  # the page must not say that the device has completed everything
+            return None
+        if self._in_capture and not self._graph_waits:
+            # A replay launches the collective without us. This span shows at least that the device is not done.
+            self._graph_waits = graphs.with_replays(lambda: self.close(self.open(WAIT)))
+        return self.open(LAUNCH, group=group, number=number)
+
+    def mark(self, tag: Any) -> None:
+        """Record one event on the current stream."""
+        self.open(MARK, tag=tag)
+
+    def open(self, kind: int, *, group: Any = None, number: int = 0, tag: Any = None, sure: bool = True) -> Span | None:
+        """Record the first event of a span. Unless it is ``sure`` to be closed, the poller sees it only after that."""
+        if not self.on or self._in_capture:
+            return None
+        if len(self._spans) >= MAX_SPANS:
+            self.dropped += 1
+            return None
+        span = Span(kind, self._device, group, number, tag)
+        try:
+            if torch.cuda.is_current_stream_capturing():
+                return None
+            span.stream = torch.cuda.current_stream(span.device)
+            if sure:
+                self._list(span)
+            span.begin = self._record(span)
+            if kind == MARK:
+                span.end = span.begin
+        except BaseException as error:
+            self._interrupted(span, error)
+            return None
+        return span
+
+    def close(self, span: Span | None) -> None:
+        """Record the second event of a span."""
+        if span is None or not self.on:
+            return
+        try:
+            if not span.is_listed:
+                self._list(span)
+            span.returned_ns = time.monotonic_ns()
+            span.end = self._record(span)
+        except BaseException as error:
+            self._interrupted(span, error)
+
+    def waiting(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a function that makes the current stream wait for collectives."""
+        span = self.open(WAIT)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            self.close(span)
+
+    def detach(self) -> None:
+        """Stop in a forked child, which has neither the device nor the poller."""
+        self.on = False
+        self._over, self._polling = threading.Event(), threading.Lock()
+
+    def stop(self) -> None:
+        """End the poller. A thread that is inside torch when the interpreter exits would abort the process."""
+        self.on = False
+        self._over.set()
+        if self._thread is not None and self._thread.is_alive():
+            self._thread.join(_POLLER_S)
+
+    def _start(self) -> None:
+        with self._listing:
+            if self._thread is not None:
+                return
+            self._thread = threading.Thread(target=self._run, name="lmres-device", daemon=True)
+        self._in_capture = graphs.is_recording()
+        graphs.before.append(self._capture_begins)
+        graphs.after.append(self._capture_ends)
+        atexit.register(self.stop)
+        self.on = True
+        try:
+            self._thread.start()
+        except RuntimeError as error:  # no more threads
+            self._fail(error)
+
+    def _capture_begins(self) -> None:
+        self._in_capture = True
+        if self._polling.acquire(timeout=_POLLER_S):
+            self._polling.release()
+
+    def _capture_ends(self) -> None:
+        self._in_capture = self._graph_waits = False
+
+    def _list(self, span: Span) -> None:
+        with self._listing:
+            span.is_listed = True
+            self._count()
+            self._spans.append(span)
+
+    def _count(self) -> None:
+        with self._listing:
+            self._queued += 1
+            NOTE.pack_into(self._page, QUEUED_AT, self._queued)
+
+    def _record(self, span: Span) -> Any:
+        try:
+            event = self._free[span.device].pop()
+        except IndexError:
+            event = torch.cuda.Event(enable_timing=True)
+        event.record(span.stream)
+        return event
+
+    def _interrupted(self, span: Span, error: BaseException) -> None:
+        span.is_void = True
+        if not isinstance(error, Exception):
+            raise error
+        pass_on(error)
+        self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        """Stop. After an error of the device, the program's next call raises it too."""
+        if self.on:
+            self.on = False
+            self._over.set()
+            cause = f"{type(error).__name__}: {error}".splitlines()[0]
+            say(f"lmres: the GPU is no longer watched in this worker ({cause}); if it hangs, it will not be named")
+
+    # -- the poller ---------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        try:
+            while not self._over.wait(POLL_S):
+                self.poll()
+        except Exception as error:
+            self._fail(error)
+
+    def poll(self) -> None:
+        """Pass the events that have completed, and write the result to the page."""
+        with self._polling:
+            passed, now = self._passed, time.monotonic_ns()
+            for _ in range(len(self._spans)):
+                if not self.on or self._in_capture:
+                    return
+                if not self._pass_oldest():
+                    break
+            if self._passed != passed or not self._moved_ns:
+                self._moved_ns = now
+            stall_ns, stall_at = self._stall
+            if now - self._moved_ns >= stall_ns or now - stall_at > STALL_KEPT_NS:
+                self._stall = (now - self._moved_ns, now)
+            DEVICE.pack_into(self._page, DEVICE_AT, self._passed, self._moved_ns, now, self._stall[0])
+            if not self._spans:  # a device without work does not stall
+                self._moved_ns = 0
+
+    def _pass_oldest(self) -> bool:
+        """Return whether the oldest span has completed. ``_passed`` counts events, so it is odd inside a span."""
+        span = self._spans[0]
+        if span.is_void:
+            self._passed = (self._passed | 1) + 1
+            self._spans.popleft()
+            return True
+        if span.device != self._current:
+            self._use(span.device)
+        end = span.end
+        has_ended = end is not None and end.query()
+        if self._passed % 2 == 0:
+            if not has_ended and (span.begin is None or span.kind == MARK or not span.begin.query()):
+                return False
+            if span.number:
+                self._on_started(span.group, span.number)
+            self._passed += 1
+        if not has_ended:
+            return False
+        self._passed += 1
+        self._spans.popleft()
+        self._completed(span)
+        return True
+
+    def _completed(self, span: Span) -> None:
+        """Call the listeners. The span's last event is kept, because the next time is measured from it."""
+        last, last_ns = self._clock
+        if self.listeners:
+            span.begin_ns = last_ns + (_between_ns(last, span.begin) if last is not None else 0)
+            span.end_ns = span.begin_ns + (_between_ns(span.begin, span.end) if span.kind != MARK else 0)
+            for listener in self.listeners:
+                listener(span)
+        self._clock = (span.end, span.end_ns)
+        free = self._free[span.device]
+        if last is not None:
+            free.append(last)
+        if span.kind != MARK:
+            free.append(span.begin)
+
+    def _use(self, device: int) -> None:
+        """Make this the poller's device. Otherwise its first call would create a context on device 0."""
+        torch.cuda.set_device(device)
+        self._current, self._clock = device, (None, self._clock[1])
+        _ignore_captures_of_other_threads()
+
+
+def _between_ns(first: Any, second: Any) -> int:
+    return round(float(first.elapsed_time(second)) * 1e6)
+
+
+def _ignore_captures_of_other_threads() -> None:
+    """Keep this thread's queries from breaking a capture that was not begun through ``torch.cuda.CUDAGraph``."""
+    with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
+        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+        driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
