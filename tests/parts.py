@@ -18,7 +18,7 @@ QUICK_SEEDS = 100
 
 PARTS = {
     "quick": "unit, golden and property tests, and the first seeds of the simulator",
-    "contracts": "contract suites, and the bugs that are planted in the simulator",
+    "contracts": "contract suites, tests on the simulated device, and the bugs that are planted in the simulator",
     "guarantees": "the end-to-end tests that guarantees.md names, unless they are in one of the parts below",
     "agents": "the other end-to-end tests on one host",
     "namespaces": "hosts made of network namespaces; needs root",
@@ -84,7 +84,7 @@ def part_of(test: str, seed: int = 0) -> str:
         return NEEDS[entry]
     if test.startswith("e2e/"):
         return "guarantees" if test in guaranteed() else "agents"
-    if test.startswith(("contract/", "sim/test_mutants.py")):
+    if test.startswith(("contract/", "device/", "sim/test_mutants.py")):
         return "contracts"
     return "seeds" if test.startswith("sim/test_seeds.py") and seed >= QUICK_SEEDS else "quick"
 

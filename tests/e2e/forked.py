@@ -35,7 +35,7 @@ from lmres.adapters.bootstrap import ONPATH
 from lmres.adapters.bootstrap.fork_server import MARK_VARIABLE
 from lmres.rendezvous.workers.fork_server_link import adopting
 from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
-from tests.e2e.forked_workers import TOKEN_LENGTH, begin, end_with_parent, split_off
+from tests.e2e.forked_workers import DEVICE_PACKAGES, TOKEN_LENGTH, begin, end_with_parent, split_off
 
 PROGRAM = "exec(__import__('tests.e2e.forked', fromlist=['serve']).serve({}))"
 """That of the helper. Its module ``__main__`` has no other names, so it can become that of a worker."""
@@ -137,7 +137,8 @@ def start_python(
 def _import_settings(env: Mapping[str, str]) -> dict[str, Any]:
     """Return what a program must have in common with the helper."""
     read = {k: v for k, v in env.items() if k.startswith(READ_BY_IMPORTS) and k not in NOT_READ}
-    path = [folder for folder in read.pop("PYTHONPATH", "").split(os.pathsep) if folder not in ("", ONPATH)]
+    folders = read.pop("PYTHONPATH", "").split(os.pathsep)
+    path = [folder for folder in folders if folder not in ("", ONPATH, DEVICE_PACKAGES)]
     return {"folder": os.getcwd(), "path": path, **read}  # noqa: PTH109
 
 

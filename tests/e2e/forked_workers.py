@@ -31,6 +31,9 @@ from lmres.system.oom_score import FORK_SERVER, set_score
 
 TOKEN_LENGTH = 32
 """That of the workers' token, which must fit into the environment of the process that all are forked from."""
+DEVICE_PACKAGES = str(Path(__file__).parents[1] / "device" / "site-packages")
+"""The folder with the simulated device. It changes no import of torch, so it may be in PYTHONPATH of a forked process.
+Its name makes lmres take the device for an installed package, and not for a part of the program."""
 ANSWER_S = 30.0
 _PR_SET_PDEATHSIG = 1
 
@@ -118,6 +121,7 @@ def _become_server(args: list[str], env: dict[str, str], agent: int, channel: in
     os.environ.clear()
     os.environ.update(env, **{FD_VARIABLE: str(channel)})
     sys.orig_argv = args
+    find_device()
     with socket.socket(fileno=reply) as answer:
         answer.sendall(struct.pack("!I", os.getpid()))
 
@@ -141,6 +145,7 @@ def begin(arguments: list[str]) -> CodeType | str:
     """Do what the interpreter does between its start and the program, and return the program. ``arguments``: as after
     ``python``."""
     _hide_tests()
+    find_device()
     if arguments[0] == "-m":
         sys.argv[1:] = arguments[2:]
         return f"import runpy; runpy.run_module({arguments[1]!r}, run_name='__main__', alter_sys=True)"
@@ -149,6 +154,12 @@ def begin(arguments: list[str]) -> CodeType | str:
     sys.path[0] = str(script.parent)
     vars(sys.modules["__main__"])["__file__"] = str(script)
     return compile(script.read_bytes(), str(script), "exec")
+
+
+def find_device() -> None:
+    """Follow PYTHONPATH, in the one folder in which it may differ from that of the helper."""
+    if DEVICE_PACKAGES in os.environ.get("PYTHONPATH", "").split(os.pathsep) and DEVICE_PACKAGES not in sys.path:
+        sys.path.append(DEVICE_PACKAGES)
 
 
 def _hide_tests() -> None:

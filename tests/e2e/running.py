@@ -21,6 +21,7 @@ from typing import Any
 
 from tests.e2e.cluster import Cluster, Node, cluster, wait_until
 from tests.e2e.forked import ForkedProcess, start_python
+from tests.e2e.forked_workers import DEVICE_PACKAGES
 
 PROGRAMS = Path(__file__).parent / "programs"
 STEP_S = "0.08"
@@ -45,6 +46,7 @@ def clean_end(program: tuple[str, ...], ranks: int, python: str = sys.executable
         def start(command: list[str], log: str, **more: str) -> ForkedProcess | subprocess.Popen[bytes]:
             with Path(folder, log).open("ab") as file:
                 env = {**os.environ, **AS_WORKER, "FINAL_DIR": folder, **more}
+                env["PYTHONPATH"] = os.pathsep.join(filter(None, [env.get("PYTHONPATH"), DEVICE_PACKAGES]))
                 process = start_python(command, env, file.fileno(), file.fileno(), python=python)
             started.callback(process.wait, 10)
             started.callback(process.kill)

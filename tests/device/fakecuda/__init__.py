@@ -1,0 +1,23 @@
+"""A simulated CUDA device for torch's CPU wheel. Importing this package installs it; its first use initializes it.
+
+``tests/device/README.md`` says what it models, and has the map of these modules.
+"""
+
+import torch._dynamo  # noqa: F401 (its import must see the CPU wheel as it is)
+
+from . import api, kernels, nccl, pinned, tables
+from .counters import host_syncs, registrations, stats, syncs
+from .faults import busy, device_assert, hang, limit_memory, slow_down
+from .streams import Event, Stream, current_stream, default, launch, stream
+from .tensors import host
+
+__all__ = [
+    "Event", "Stream", "busy", "current_stream", "default", "device_assert", "hang", "host", "host_syncs", "launch",
+    "limit_memory", "registrations", "slow_down", "stats", "stream", "syncs",
+]  # fmt: skip
+
+tables.install()
+kernels.install()
+pinned.install()
+api.install()
+nccl.install()

@@ -1,0 +1,62 @@
+"""Copies, and when they make the host wait.
+
+| | ``non_blocking`` | otherwise |
+| --- | --- | --- |
+| device to device | returns | returns |
+| pinned memory, both ways | returns; the memory is read or written later | waits for the stream |
+| pageable memory to the device | returns; the memory was read | waits for the stream |
+| device to pageable memory | waits for the stream | waits for the stream |
+
+Between host and device only plain bytes move. Another type or layout needs a temporary tensor on that side.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from . import context, streams
+from .counters import stats
+from .pinned import pinned_bytes
+from .tensors import host
+
+
+def copy_(into: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
+    if source.shape != into.shape:
+        source = source.expand(into.shape)
+    if not into.numel():
+        return into
+    if into.is_cuda and source.is_cuda:
+        _launch(into, source)
+        return into
+    on_device, on_host = (into, source) if into.is_cuda else (source, into)
+    is_plain = into.dtype == source.dtype and _have_one_layout(into, source)
+    if not is_plain and not (on_device.is_contiguous() and into.dtype == source.dtype):
+        torch.empty(into.shape, dtype=on_host.dtype, device=context.DEVICE)  # the temporary: only its size matters
+    pinned = pinned_bytes(on_host.data_ptr()) if is_plain or on_host.is_contiguous() else 0
+    if 0 < pinned < on_host.nbytes:
+        raise context.error(context.INVALID_VALUE)
+    if not pinned:
+        stats["pageable_bytes"] += on_host.nbytes
+    _launch(into, source.clone() if into.is_cuda and not pinned else source)
+    if not non_blocking or not (pinned or into.is_cuda):
+        streams.current_stream().synchronize("copy to the device" if into.is_cuda else "copy to the host")
+    return into
+
+
+def _launch(into: torch.Tensor, source: torch.Tensor) -> None:
+    to, of = _alias(into), _alias(source)
+    streams.launch(lambda: to.copy_(of))
+
+
+def _alias(tensor: torch.Tensor) -> torch.Tensor:
+    if not tensor.is_cuda:
+        return tensor.detach()
+    alias = host(tensor).conj() if tensor.is_conj() else host(tensor)
+    return alias._neg_view() if tensor.is_neg() else alias
+
+
+def _have_one_layout(one: torch.Tensor, other: torch.Tensor) -> bool:
+    if one.is_contiguous() and other.is_contiguous():
+        return True
+    order = sorted(range(one.dim()), key=one.stride, reverse=True)
+    return one.permute(order).is_contiguous() and other.permute(order).is_contiguous()

@@ -1,0 +1,226 @@
+"""Streams and events. A stream is a thread that runs functions in order, later than the host has launched them."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import itertools
+import os
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from queue import SimpleQueue
+from typing import Any
+
+import torch
+
+from . import context
+from .counters import count_sync
+
+LAG_S = float(os.environ.get("FAKECUDA_LAG_S", "0"))
+"""Each kernel and copy on a side stream starts this late."""
+DEPTH = int(os.environ.get("FAKECUDA_DEPTH", "1024"))
+"""The length of a launch queue. The host blocks when it is full."""
+_EXIT_S = 1.0
+
+sync_debug_mode = 0
+_used: list[Stream] = []
+_local = threading.local()
+_ids = itertools.count()
+
+
+class Stream:
+    """``launched`` and ``completed`` count its operations. ``lag_s`` may be changed at any time."""
+
+    device = context.DEVICE
+    device_index = 0
+
+    def __init__(self, device: Any = None, priority: int = 0, lag_s: float = LAG_S) -> None:
+        self.stream_id = self.cuda_stream = next(_ids)
+        if self.stream_id:  # the default stream exists before CUDA is initialized
+            context.enter()
+        self.priority, self.lag_s = priority, lag_s
+        self.launched = self.completed = 0
+        self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._room: SimpleQueue[None] = SimpleQueue()  # one item for each free place in the queue
+        self._launching = threading.RLock()
+        self._outer: list[Stream] = []
+
+    def launch(self, kernel: Callable[[], object]) -> None:
+        """Queue a function. If it raises, the device has a sticky error."""
+
+        def run() -> None:
+            if self.lag_s:
+                time.sleep(self.lag_s)
+            if not context.sticky:
+                kernel()
+
+        self.enqueue(run)
+
+    def enqueue(self, operation: Callable[[], object]) -> None:
+        """Queue a function that has no lag, and that runs also after a sticky error."""
+        context.enter()
+        with self._launching:
+            if not self.launched:
+                self._start()
+            self._room.get()
+            self.launched += 1
+            self._queue.put(operation)
+
+    def _start(self) -> None:
+        for _ in range(DEPTH):
+            self._room.put(None)
+        _used.append(self)
+        threading.Thread(target=self._run, name=f"fakecuda-stream-{self.stream_id}", daemon=True).start()
+
+    def _run(self) -> None:
+        with torch.no_grad(), torch._C._AutoDispatchBelowADInplaceOrView():
+            while True:
+                try:
+                    self._queue.get()()
+                except Exception as error:  # such as an index out of range; CUDA prints the assertion too
+                    sys.stderr.write(f"fakecuda: a kernel has failed: {error!r}\n")
+                    context.break_device(context.ASSERT)
+                self.completed += 1
+                self._room.put(None)
+
+    def record_event(self, event: Event | None = None) -> Event:
+        event = event or Event()
+        event.record(self)
+        return event
+
+    def wait_event(self, event: Event) -> None:
+        if event.mark is not None:
+            self.enqueue(event.mark.wait)
+
+    def wait_stream(self, other: Stream) -> None:
+        self.wait_event(other.record_event())
+
+    def query(self) -> bool:
+        context.enter()
+        return self.completed == self.launched
+
+    def synchronize(self, what: str = "Stream.synchronize") -> None:
+        """Only this kind of wait is seen by ``torch.cuda.set_sync_debug_mode``, as in torch."""
+        if sync_debug_mode == 2:
+            raise RuntimeError("called a synchronizing CUDA operation")
+        if sync_debug_mode == 1:
+            warnings.warn("called a synchronizing CUDA operation", stacklevel=2)
+        count_sync(what, waits=not self.query())
+        self.drain()
+
+    def drain(self) -> None:
+        """Wait for all that was launched. This is not counted: it is for the simulator's own needs."""
+        if not self.query():
+            self.record_event().mark.wait()
+        context.enter()
+
+    def is_capturing(self) -> bool:
+        return False
+
+    def __enter__(self) -> Stream:
+        self._outer.append(current_stream())
+        set_stream(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        set_stream(self._outer.pop())
+
+
+class Mark(threading.Event):
+    """One recording of an event. It is set when its stream has reached it."""
+
+    reached_s = 0.0
+
+    def reach(self) -> None:
+        self.reached_s = time.perf_counter()
+        self.set()
+
+
+class Event:
+    """An event that was never recorded counts as complete. A wait is for the newest recording before the wait."""
+
+    def __init__(
+        self, enable_timing: bool = False, blocking: bool = False, interprocess: bool = False, external: bool = False
+    ) -> None:
+        self.enable_timing = enable_timing
+        self.mark: Mark | None = None
+
+    @property
+    def device(self) -> torch.device | None:
+        return None if self.mark is None else context.DEVICE
+
+    def record(self, stream: Stream | None = None) -> None:
+        mark = Mark()
+        (stream or current_stream()).enqueue(mark.reach)
+        self.mark = mark
+
+    def wait(self, stream: Stream | None = None) -> None:
+        (stream or current_stream()).wait_event(self)
+
+    def query(self) -> bool:
+        if self.mark is None:
+            return True
+        is_reached = self.mark.is_set()
+        context.enter()  # after the look: a failed kernel before the mark must not pass for a completed one
+        return is_reached
+
+    def synchronize(self) -> None:
+        if self.mark is not None:
+            count_sync("Event.synchronize", waits=not self.query())
+            self.mark.wait()
+            context.enter()
+
+    def elapsed_time(self, end_event: Event) -> float:
+        """Return milliseconds."""
+        if not (self.enable_timing and end_event.enable_timing):
+            raise ValueError("Both events must be created with argument 'enable_timing=True'.")
+        if self.mark is None or end_event.mark is None:
+            raise ValueError("Both events must be recorded before calculating elapsed time.")
+        if not (self.query() and end_event.query()):
+            raise RuntimeError("Both events must be completed before calculating elapsed time.")
+        return (end_event.mark.reached_s - self.mark.reached_s) * 1000
+
+
+default = Stream(lag_s=0)
+
+
+def current_stream(device: Any = None) -> Stream:
+    return getattr(_local, "stream", default)
+
+
+def set_stream(chosen: Stream | None) -> None:
+    _local.stream = chosen or current_stream()
+
+
+@contextlib.contextmanager
+def stream(chosen: Stream | None) -> Iterator[None]:
+    before = current_stream()
+    set_stream(chosen)
+    try:
+        yield
+    finally:
+        set_stream(before)
+
+
+def launch(kernel: Callable[[], object]) -> None:
+    """Queue a function on the current stream."""
+    current_stream().launch(kernel)
+
+
+def synchronize(what: str = "torch.cuda.synchronize") -> None:
+    """Wait for all streams."""
+    context.enter()
+    count_sync(what, waits=not all(each.query() for each in _used))
+    for each in list(_used):
+        each.drain()
+
+
+@atexit.register
+def _settle() -> None:
+    """Let queued kernels end: a thread that is inside torch when the interpreter ends aborts the process."""
+    end = time.monotonic() + _EXIT_S
+    while not context.is_bad_fork and any(each.completed < each.launched for each in _used) and time.monotonic() < end:
+        time.sleep(0.005)

@@ -1,0 +1,108 @@
+"""The changes inside torch's C++ libraries, made with ctypes. No other module but ``tensors`` depends on their layout.
+
+- The registry of device guards gets an entry for CUDA. Without one, no CUDA tensor can exist.
+- The virtual table of the CUDA hooks says that there is a device, and names the allocator of pinned memory.
+
+A wrong place would crash the process, so ``check`` comes first. To accept another version of torch, compare
+``AcceleratorHooksInterface.h``, ``Allocator.h``, ``StorageImpl.h`` and ``DeviceType.h`` with the numbers here.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import platform
+from collections.abc import Callable
+from ctypes import CFUNCTYPE, c_bool, c_int64, c_size_t, c_void_p
+from pathlib import Path
+from typing import Any
+
+import torch
+
+KNOWN_TORCH = ("2.13",)
+GUARDS, CUDA_GUARD, PRIVATE_GUARD = 21, 1, 20
+IS_BUILT, IS_AVAILABLE, HAS_PRIMARY_CONTEXT, INIT, PINNED_ALLOCATOR = 2, 3, 4, 5, 12
+"""Places in the virtual table of ``AcceleratorHooksInterface``. The destructor has the first two."""
+ALLOCATE = 2
+"""The same for ``c10::Allocator``."""
+STORAGE_ADDRESS, STORAGE_SIZE = 16, 48
+"""Offsets in ``c10::StorageImpl``."""
+_HEADER, _COPIED = 2, 97
+"""A virtual table has two words before its functions. None of these two tables is longer than the copy."""
+
+
+def check(version: str = torch.__version__) -> None:
+    found = f"torch {version} on {platform.system()} {platform.machine()}"
+    release = ".".join(version.split(".")[:2])
+    if release not in KNOWN_TORCH or torch.backends.cuda.is_built() or not found.endswith("Linux x86_64"):
+        raise ImportError(
+            f"fakecuda changes C++ tables of torch, and does not know those of {found}. It needs the CPU wheel of "
+            f"torch {' or '.join(KNOWN_TORCH)} on Linux x86_64. Install that, or extend {__file__}."
+        )
+    probe = torch.UntypedStorage(123)
+    words = [c_int64.from_address(probe._cdata + offset).value for offset in (STORAGE_ADDRESS, STORAGE_SIZE)]
+    if words != [probe.data_ptr(), 123]:
+        raise ImportError(f"fakecuda does not know the layout of storages in {found}. Extend {__file__}.")
+
+
+def install() -> None:
+    check()
+    _add_guard()
+    yes = CFUNCTYPE(c_bool)(lambda: True)
+    _override(
+        _hooks(), {IS_BUILT: yes, IS_AVAILABLE: yes, HAS_PRIMARY_CONTEXT: yes, INIT: CFUNCTYPE(None)(lambda: None)}
+    )
+
+
+def set_pinned_allocator(allocate: Callable[[int], tuple[int, int, int]]) -> None:
+    """``allocate`` takes a size. It returns an address, the C function that frees it, and that function's argument."""
+
+    def fill(result: int, _this: int, nbytes: int) -> int:
+        device = 0xFF00  # type CPU, index -1
+        (c_void_p * 4).from_address(result)[:] = [*allocate(nbytes), device]  # a c10::DataPtr
+        return result
+
+    of_cpu = _function("libc10.so", "_ZN3c1022GetDefaultCPUAllocatorEv")()
+    allocator = _forever(c_void_p(c_void_p.from_address(of_cpu).value))  # an object is the address of its table
+    address = ctypes.addressof(allocator)
+    _override(address, {ALLOCATE: CFUNCTYPE(c_void_p, c_void_p, c_void_p, c_size_t)(fill)})
+    _override(_hooks(), {PINNED_ALLOCATOR: CFUNCTYPE(c_void_p)(lambda: address)})
+
+
+def _add_guard() -> None:
+    """torch takes a guard from Python only for the device type PrivateUse1. Move it from there."""
+
+    class Guard(torch._C._acc.DeviceGuard):
+        def type_(self) -> Any:
+            return torch._C._autograd.DeviceType.CUDA
+
+    torch._C._acc.register_python_privateuseone_device_guard(_forever(Guard()))
+    guards = (c_void_p * GUARDS).in_dll(_library("libc10.so"), "_ZN3c104impl26device_guard_impl_registryE")
+    guards[CUDA_GUARD], guards[PRIVATE_GUARD] = guards[PRIVATE_GUARD], None
+
+
+def _override(instance: int, functions: dict[int, Any]) -> None:
+    """Give the C++ object at this address a copy of its virtual table, with other functions in some places."""
+    pointer, word = c_void_p.from_address(instance), ctypes.sizeof(c_void_p)
+    original = ctypes.string_at(pointer.value - _HEADER * word, (_HEADER + _COPIED) * word)
+    table = _forever((c_void_p * (_HEADER + _COPIED)).from_buffer_copy(original))
+    for place, function in functions.items():
+        table[_HEADER + place] = ctypes.cast(_forever(function), c_void_p)
+    pointer.value = ctypes.addressof(table) + _HEADER * word
+
+
+def _hooks() -> int:
+    return _function("libtorch_cpu.so", "_ZN2at6detail12getCUDAHooksEv")()
+
+
+def _function(library: str, symbol: str) -> Callable[[], int]:
+    return CFUNCTYPE(c_void_p)((symbol, _library(library)))
+
+
+def _library(name: str) -> ctypes.CDLL:
+    return ctypes.CDLL(str(Path(torch.__path__[0], "lib", name)))
+
+
+def _forever(value: Any) -> Any:
+    """Keep an object that C++ points to, also while the interpreter ends."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+    return value
