@@ -37,7 +37,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import classify_exception, classify_exit
-from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
+from lmres.scout.hangs.report import DeviceObservation, GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.store.api import StoreEntry
 
 
@@ -273,8 +273,12 @@ class Story:
         state: str = "S",
         quiet_ms: int = 4000,
         step: int = 7,
+        gpu: tuple[str, int] | None = None,
     ) -> Story:
-        """The node tells what its worker is doing: it has entered so many operations, the last is ``op``."""
+        """The node tells what its worker is doing: it has entered so many operations, the last is ``op``.
+
+        ``gpu``: the state of its device, and the operations that this has started.
+        """
         head = self.head()
         slot = next(n.slot for n in head.active if n.node_id == node)
         said = self.view.by_node(HangReport, head.generation).get(node)
@@ -284,7 +288,15 @@ class Story:
         )
         last = OpMark(number=entered, op=op, shape=shape, step=step - (entered < 10))
         ranks = tuple(n.slot for n in head.active)
-        group = GroupObservation(name="0", ranks=ranks, entered=entered, left=entered - 1, recent=(*recent, last))
+        group = GroupObservation(
+            name="0",
+            ranks=ranks,
+            entered=entered,
+            left=entered - 1,
+            recent=(*recent, last),
+            started=gpu[1] if gpu else None,
+        )
+        stood_ms = quiet_ms if gpu and gpu[0] != "idle" else 0
         worker = WorkerObservation(
             rank=slot,
             local_rank=0,
@@ -296,6 +308,7 @@ class Story:
             state=state,
             groups=(group,),
             timeout_ms=3000,
+            device=DeviceObservation(state=gpu[0], quiet_ms=stood_ms, stall_ms=stood_ms) if gpu else None,
         )
         hang_report = HangReport(
             generation=head.generation,
@@ -310,6 +323,7 @@ class Story:
         kind = "alarm" if alarm else "withdrawn" if said is not None and said.alarm else "look"
         self.lines.append(
             f"{kind}: {node}: rank {slot} in {phase} for {quiet_ms} ms, state {state}, {op} number {entered} {shape}"
+            + (f", its GPU {gpu[0]} after it has started {gpu[1]}" if gpu else "")
         )
         return self
 

@@ -33,6 +33,39 @@ def hang_again_moves_the_slot() -> Story:
     return story
 
 
+def hang_of_a_gpu_while_another_rank_logs() -> Story:
+    story = watched(standbys="d")
+    for step in (7, 12):
+        story.looks("a", alarm=True, phase="user", step=step, gpu=("waits", 10))
+        story.looks("b", entered=30, step=step, gpu=("works", 9)).commits()
+        story.forms()
+    return story
+
+
+def hang_of_a_gpu_ends_with_the_watchdog_of_another_rank() -> Story:
+    story = watched(standbys="d")
+    story.exits("a", -6, step=7).waits()
+    story.looks("a", state="Z", quiet_ms=2500, gpu=("waits", 10))
+    story.looks("b", entered=30, quiet_ms=2400, gpu=("works", 9)).commits()
+    return story
+
+
+def hang_of_the_network_ends_with_a_watchdog() -> Story:
+    story = watched(standbys="d")
+    story.exits("a", -6, step=7)
+    story.looks("a", state="Z", quiet_ms=2500, gpu=("waits", 10))
+    story.looks("b", entered=30, quiet_ms=2400, gpu=("waits", 10)).commits()
+    return story
+
+
+def exit_while_a_gpu_waits_is_no_hang() -> Story:
+    story = watched(standbys="d")
+    story.exits("a", 1, step=7)
+    story.looks("a", state="Z", quiet_ms=2500, gpu=("waits", 10))
+    story.looks("b", entered=9, phase="checkpoint_io", quiet_ms=2400, gpu=("idle", 9)).commits()
+    return story
+
+
 def hang_of_everybody_blames_nobody() -> Story:
     story = watched(nodes="abc", standbys="d")
     story.looks("a", alarm=True).looks("b", alarm=True).looks("c").commits()

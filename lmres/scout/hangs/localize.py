@@ -17,8 +17,8 @@ the ranks involved. The first rule that applies decides:
     timeout *excuses* the waiting ranks: rank 0 may evaluate or write a long checkpoint. The excuse ends after
     ``MAX_EXCUSES`` times the timeout of the waiting ranks. If the user set the timeout, a root that still makes
     progress is then at fault. With ``auto`` the excuse lasts at least half an hour and such a root is named but never
-    at fault, because no limit was set. On an accelerator programs run ahead of the device, so no rank seems to wait.
-    Ranks that are behind are still found.
+    at fault, because no limit was set. While a device has unfinished collectives, what it has started counts instead
+    of what its host has entered (``devices.py``). If that shows no root, the verdict is inconclusive.
 (d) **Uneven steps.** All ranks entered the same operations, but one number at different optimizer steps. The deviating
     ranks are named. The verdict is inconclusive, because uneven inputs and local steps look the same. Steps are
     compared only between ranks that agreed at the previous number: some ranks may have no optimizer.
@@ -44,10 +44,11 @@ among peers as in arXiv 2608.11034.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from lmres.scout.hangs.devices import DeviceGraph, device_state
 from lmres.scout.hangs.report import HangReport, OpMark
 from lmres.scout.hangs.timeout import SLOW_LEAST_MS
 from lmres.scout.hangs.wait_graph import (
@@ -65,6 +66,7 @@ from lmres.scout.hangs.wait_graph import (
     quiet_text,
     rank_names,
     rank_ranges,
+    seconds,
     silent_nodes_text,
     state_text,
 )
@@ -75,6 +77,10 @@ AUTO_EXCUSE_MS = 1_800_000
 _MAY_WAIT = frozenset({"start", "user", "collective", "end"})
 _MOVING_MS = 5_000
 """A rank whose last event is younger than this does not wait."""
+LEAST_STALL_MS = 2_000
+"""A worker that aborts while its device has stood still for this long has met the timeout of its backend."""
+LONG_STALL_MS = 60_000
+"""So has one whose device was released from such a stall just before."""
 MAX_DETAIL = 1200
 _FREE_SHAPES = frozenset({"gather", "scatter", "alltoall", "alltoall_base", "allgather", "reduce_scatter"})
 """Operations on lists of tensors, whose sizes may differ; not the single-tensor variants (``_allgather_base``)."""
@@ -106,6 +112,8 @@ def localize(hang_reports: Iterable[HangReport], *, unheard: Mapping[str, Sequen
     certain = _only_rank(graph) or _stopped(graph, direct=True) or _desync(graph)
     if certain is not None:
         return _with_excuses(graph, certain)
+    if _has_busy_device(graph):
+        return _with_excuses(graph, _on_devices(graph))
     found = (
         _blocking_ranks(graph)
         or _stopped(graph, direct=False)
@@ -116,6 +124,29 @@ def localize(hang_reports: Iterable[HangReport], *, unheard: Mapping[str, Sequen
         or _quiet_ranks(graph)
     )
     return replace(found, excused=True) if _wait_may_be_over(graph, found) else _with_excuses(graph, found)
+
+
+def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int]) -> Localized | None:
+    """Find the ranks that caused the backend's own timeout, which has ended the ``aborted`` ranks. Mostly these are
+    healthy ranks that waited. None if their devices show no such timeout.
+
+    The program's timeout is over, so nothing is excused. A root is at fault if it was quiet for half of the wait.
+    """
+    reports = list(hang_reports)
+    devices = {w.rank: w.device for s in reports for w in s.workers if w.rank in aborted and w.device is not None}
+    stall_ms, rank = max(((d.stall_ms, n) for n, d in devices.items()), default=(0, 0))
+    if stall_ms < LEAST_STALL_MS:
+        return None
+    shorter = (
+        replace(s, auto=True, workers=tuple(replace(w, timeout_ms=stall_ms // 2) for w in s.workers)) for s in reports
+    )
+    graph = WaitGraph(shorter, {})
+    found = _stopped(graph, direct=True) or _on_devices(graph)
+    is_stalled = stall_ms >= LONG_STALL_MS or any(d.quiet_ms >= LEAST_STALL_MS for d in devices.values())
+    if found.verdict != "attributed" and not is_stalled:
+        return None
+    ended = f"{graph.ranks[rank].named} was aborted after its GPU had stood still for {seconds(stall_ms)}"
+    return replace(found, excused=False, detail=_bounded(f"{found.detail}; {ended}"))
 
 
 # -- reports from different moments -----------------------------------------------------------------------------------
@@ -397,6 +428,46 @@ def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
                 path.append(following)
                 stack.append(iter(sorted(waits[following])))
     return ()
+
+
+# -- (c) on devices ---------------------------------------------------------------------------------------------------
+
+
+def _has_busy_device(graph: WaitGraph) -> bool:
+    """Return whether a device has unfinished collectives. Otherwise all have started what their hosts have entered."""
+    return any(device_state(r) != "idle" for r in graph.ranks.values())
+
+
+def _on_devices(graph: WaitGraph) -> Localized:
+    devices = DeviceGraph(graph)
+    return (
+        _blocking_devices(graph, devices)
+        or _stopped(graph, direct=False)
+        or _uneven_steps(graph)
+        or _silent_nodes(graph)
+        or _no_device_blocks(graph, devices)
+    )
+
+
+def _blocking_devices(graph: WaitGraph, devices: DeviceGraph) -> Localized | None:
+    roots = devices.roots()
+    if not roots:
+        return None
+    named = [r for r in roots if r.is_quiet] or roots
+    words = "; ".join(devices.root_text(r) for r in named[:MAX_NAMED]) + silent_nodes_text(graph)
+    verdict: Literal["attributed", "inconclusive"] = "attributed" if devices.is_certain(named) else "inconclusive"
+    return _hang(verdict, named, words, excused=_excused(graph, roots))
+
+
+def _no_device_blocks(graph: WaitGraph, devices: DeviceGraph) -> Localized:
+    quiet = [r for r in graph.ranks.values() if r.is_quiet]
+    free = {r.number for r in devices.free if devices.states[r.number] == "idle"}
+    if quiet and all(r.number in free for r in quiet):  # none of them waits for its device
+        return _quiet_ranks(graph)
+    moving = [r for r in devices.ranks.values() if r.makes_progress and 2 * r.observation.quiet_ms < r.timeout_ms]
+    cause = _NO_SUSPECT if set(devices.states.values()) == {"waits"} else "no rank is known to block the others"
+    words = f"{devices.states_text()}: {cause}; {quiet_text(graph)}"
+    return _hang("inconclusive", [], words, excused=_excused(graph, moving))
 
 
 # -- the rest ---------------------------------------------------------------------------------------------------------

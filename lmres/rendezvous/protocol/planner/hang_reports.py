@@ -3,21 +3,26 @@
 An agent sees only its own workers. If one of them makes no progress, the agent raises an alarm. Every active agent then
 reports once what its workers are doing, and ``lmres.scout.hangs.localize`` finds the suspects in these records. An
 alarm that ends before the plan is committed is withdrawn and does not count. The same reports are collected when
-workers fail as if a peer had gone, because ranks that call different collectives also end like that.
+workers fail as if a peer had gone, because ranks that call different collectives also end like that. So does
+a hang if NCCL's watchdog is quicker than the alarm.
 
 Agents have ``LOOK_MS`` to report. The ranks of an agent that does not report count as unheard.
 """
 
 from __future__ import annotations
 
+import signal
+from collections.abc import Iterable
+
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.records import Done, Evidence
 from lmres.rendezvous.protocol.view import View
-from lmres.scout.hangs.localize import Localized, localize
+from lmres.scout.hangs.localize import Localized, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport, WorkerObservation
 
 LOOK_MS = 2_000
+_ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
 
 
 def alarmed(view: View, head: Plan) -> int | None:
@@ -56,15 +61,34 @@ def unseen(view: View, head: Plan, done: frozenset[str]) -> tuple[str, ...]:
 
 def localized(view: View, head: Plan) -> Localized:
     """Find the suspects in the reports received so far."""
-    reports, done = reported_workers(view, head), view.by_node(Done, head.generation)
-    config = view.config
+    reports = reported_workers(view, head)
+    return localize(reports.values(), unheard=_unheard(view, head, reports))
+
+
+def behind_failures(view: View, head: Plan, failures: Iterable[FaultWitness]) -> Localized | None:
+    """Return the desync or the hang of which these vague failures are a consequence, if the reports show one.
+
+    A node without a report may be lost, which its heartbeat will show. So a hang needs the reports of all.
+    """
+    found = localized(view, head)
+    if found.failure_class == "collective_desync" and not found.excused:
+        return found
+    reports = reported_workers(view, head)
+    if _unheard(view, head, reports):
+        return None
+    timed_out = (w.cause.rank for w in failures if w.weight == "secondary" or w.cause.exit_status in _ABORTED)
+    return localize_timeout(reports.values(), {rank for rank in timed_out if rank is not None})
+
+
+def _unheard(view: View, head: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
+    """Return the ranks of the nodes that still train and have not reported."""
+    config, done = view.config, view.by_node(Done, head.generation)
     size = config.local_world_size if config is not None else 1
-    unheard = {
+    return {
         n.node_id: tuple(range(n.slot * size, (n.slot + 1) * size))
         for n in head.active
         if n.node_id not in reports and n.node_id not in done
     }
-    return localize(reports.values(), unheard=unheard)
 
 
 def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
