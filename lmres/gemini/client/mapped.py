@@ -17,12 +17,18 @@ from lmres.gemini.client.populate import forget, populate, remove
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Grant:
-    """A slot to write. ``shared`` and ``own`` are writable and at least as long as requested."""
+    """A slot to write. ``shared`` and ``own`` are writable and at least as long as requested.
+
+    If not ``stores_shared``, a replica on this host stores the shared part, and ``shared`` is empty.
+    ``wants_checksum``: the seal must have a checksum of the shared part, by which such replicas are compared.
+    """
 
     slot: int
     number: int
     shared: memoryview
     own: memoryview
+    stores_shared: bool = True
+    wants_checksum: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -44,11 +50,11 @@ class Restored:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Slot:
-    """The memory of a slot. The worker may write to it while the slot is granted."""
+class MappedPart:
+    """The memory of one part of a slot. The worker may write to it while the slot is granted."""
 
-    shared: memoryview
-    own: memoryview
+    view: memoryview
+    file: tuple[int, int]
 
 
 class Descriptor:
@@ -72,6 +78,12 @@ class Descriptor:
     def close(self) -> None:
         if self.is_ours:
             os.close(self.fd)
+
+
+def map_part(fd: int, length: int, before: MappedPart | None) -> MappedPart:
+    """Map a part. If it is the same memory as ``before``, keep that mapping, since it may be pinned."""
+    file = _file_of(fd)
+    return before if before is not None and before.file == file else MappedPart(map_writable(fd, length), file)
 
 
 def map_writable(fd: int, length: int, *, touch: bool = True) -> memoryview:

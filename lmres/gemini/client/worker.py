@@ -29,10 +29,11 @@ from lmres.errors import RecordError, StateError, VaultAway, VaultError
 from lmres.gemini.client.mapped import (
     Descriptor,
     Grant,
+    MappedPart,
     Restored,
-    Slot,
     give_back,
     has_ended,
+    map_part,
     map_readonly,
     map_writable,
 )
@@ -46,6 +47,7 @@ _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
 _CALM_S = 5.0
 _LEFT_S = 30.0
+_NO_MEMORY = memoryview(bytearray())
 
 
 class WorkerVault:
@@ -70,8 +72,8 @@ class WorkerVault:
         self.replay_interval = 0
         """Steps between two replays, likewise."""
         self._paced: messages.Pace | None = None
-        self._wanted: tuple[int, int] | None = None
-        self._slots: dict[int, Slot] = {}
+        self._wanted: messages.Reserve | None = None
+        self._slots: dict[tuple[int, str], MappedPart] = {}  # replaced as a whole, since two threads read it
         self._log: memoryview | None = None
         self._log_file: Descriptor | None = None
         self._restored: Restored | None = None
@@ -94,10 +96,19 @@ class WorkerVault:
             raise
         return vault
 
-    def reserve(self, *, shared_bytes: int, own_bytes: int) -> None:
-        """Ask this vault and later ones for slots of this size. Call it again if a part has grown."""
-        self._wanted = (shared_bytes, own_bytes)
-        self._send_or_skip(messages.Reserve(shared_bytes=shared_bytes, own_bytes=own_bytes))
+    def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str = "") -> None:
+        """Ask this vault and later ones for slots of this size. Call it again if a part has grown.
+
+        ``layout``: as in ``seal``. A worker that names it agrees to compute checksums, so that replicas on this host
+        can store their shared part once (``Grant``).
+        """
+        self._wanted = messages.Reserve(shared_bytes=shared_bytes, own_bytes=own_bytes, layout=layout)
+        self._send_or_skip(self._wanted)
+
+    @property
+    def memories(self) -> tuple[memoryview, ...]:
+        """All memory that grants may name now. The vault has freed any other, so views of it should be dropped."""
+        return tuple(part.view for part in self._slots.values())
 
     def poll_grant(self, step: int | None = None) -> Grant | None:
         """Return the slot to write now, or None to skip this capture. The same slot is returned until it is used.
@@ -110,7 +121,8 @@ class WorkerVault:
         grant = self._grant
         if grant is None or self._wanted is None or (step is not None and step < self._gate):
             return None
-        if len(grant.shared) < self._wanted[0] or len(grant.own) < self._wanted[1]:
+        lacks_shared = grant.stores_shared and len(grant.shared) < self._wanted.shared_bytes
+        if lacks_shared or len(grant.own) < self._wanted.own_bytes:
             self.discard(grant)  # it was granted before a larger size was requested
             return None
         self._writing = grant
@@ -139,12 +151,13 @@ class WorkerVault:
         layout: str = "",
         topology: str = "",
         blocking_ms: float = 0.0,
+        checksum: str = "",
     ) -> None:
         """Hand over a slot that is completely written. The vault computes the digests and makes the snapshot readable.
 
         ``finite``: of the parameters; ``all_finite``: of the whole shared part. ``layout``: only ranks with the same
-        text can be replicas, whose shared parts are compared. Raises VaultAway if the vault that granted the slot is
-        gone.
+        text can be replicas, whose shared parts are compared. ``checksum``: of the shared part, if the grant wants it.
+        Raises VaultAway if the vault that granted the slot is gone.
         """
         self._use_up(grant)
         self._send(
@@ -160,6 +173,7 @@ class WorkerVault:
                 layout=layout,
                 topology=topology,
                 blocking_ms=blocking_ms,
+                checksum=checksum,
             )
         )
 
@@ -224,7 +238,7 @@ class WorkerVault:
         if self._thread.is_alive():
             self._thread.join(5.0)
         self._grant = None
-        self._slots.clear()
+        self._slots = {}
         self._restored = None
         if self._log_file is not None:
             self._log_file.close()
@@ -334,9 +348,8 @@ class WorkerVault:
             if self._writing is None and has_ended(self._pid):
                 break
             self._ending.wait(_FIRST_PAUSE_S)
-        for slot in left.values() if self._writing is None else ():
-            give_back(slot.shared, self._pid)
-            give_back(slot.own, self._pid)
+        for part in left.values() if self._writing is None else ():
+            give_back(part.view, self._pid)
 
     def _handle(self, message: messages.Message, fds: list[int]) -> None:
         match message:
@@ -344,12 +357,16 @@ class WorkerVault:
                 self._pid = message.pid
                 self._take_log(fds[0], message.log_bytes)
             case messages.SlotMemory():
-                shared = map_writable(fds[0], message.shared_bytes)
-                own = map_writable(fds[1], message.own_bytes)
-                self._slots[message.slot] = Slot(shared, own)
+                self._map_slot(message, fds)
             case messages.GrantSlot():
-                slot = self._slots[message.slot]
-                self._grant = Grant(slot=message.slot, number=message.number, shared=slot.shared, own=slot.own)
+                self._grant = Grant(
+                    slot=message.slot,
+                    number=message.number,
+                    shared=self._slots[message.slot, "shared"].view if message.stores_shared else _NO_MEMORY,
+                    own=self._slots[message.slot, "own"].view,
+                    stores_shared=message.stores_shared,
+                    wants_checksum=message.wants_checksum,
+                )
             case messages.Gate():
                 self._gate = message.step
                 self.interval = message.interval or self.interval  # a new vault sends 0 until it knows
@@ -373,6 +390,13 @@ class WorkerVault:
             case _:
                 raise RecordError(f"the vault sent {message!r:.100} to a worker")
 
+    def _map_slot(self, message: messages.SlotMemory, fds: list[int]) -> None:
+        slots = {place: part for place, part in self._slots.items() if place[0] != message.slot}
+        lengths = {"shared": message.shared_bytes, "own": message.own_bytes}
+        for name, fd in zip([name for name in lengths if lengths[name]], fds, strict=True):
+            slots[message.slot, name] = map_part(fd, lengths[name], self._slots.get((message.slot, name)))
+        self._slots = slots
+
     def _answer(self, answer: str) -> None:
         with self._changed:
             self._awaits = False
@@ -391,7 +415,7 @@ class WorkerVault:
             self._disconnected = ""
             self._changed.notify_all()
         if self._wanted is not None:
-            self.reserve(shared_bytes=self._wanted[0], own_bytes=self._wanted[1])
+            self._send_or_skip(self._wanted)
         if self._paced is not None:
             self._send_or_skip(self._paced)
         if self._awaits:

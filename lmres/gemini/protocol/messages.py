@@ -122,8 +122,11 @@ class WorkerHello(_Message):
 
 
 class Reserve(_Message):
+    """See ``WorkerVault.reserve``."""
+
     shared_bytes: Count
     own_bytes: Count
+    layout: str = ""
 
 
 class Seal(_Message):
@@ -140,6 +143,7 @@ class Seal(_Message):
     layout: str
     topology: str
     blocking_ms: Number
+    checksum: str = ""
 
 
 class Discard(_Message):
@@ -194,7 +198,10 @@ class WorkerWelcome(_Message):
 
 
 class SlotMemory(_Message):
-    """Sent with the descriptors of the shared and the own part."""
+    """The memory of a slot from now on. Sent with the descriptors of the shared and the own part.
+
+    A part of 0 bytes has no memory and no descriptor.
+    """
 
     slot: Count
     shared_bytes: Count
@@ -202,8 +209,12 @@ class SlotMemory(_Message):
 
 
 class GrantSlot(_Message):
+    """See ``mapped.Grant``."""
+
     slot: Count
     number: Count
+    stores_shared: bool = True
+    wants_checksum: bool = False
 
 
 class Gate(_Message):

@@ -1,0 +1,55 @@
+"""Compute a checksum of the shared part where its tensors are, so that a replica can be compared without a copy.
+
+Replicas on one host may store their shared part once (``lmres/gemini/README.md``). The checksum then decides whether a
+rank is restored from another rank's bytes. So it must depend on the position of each value, which a sum does not.
+
+* On the host it is the vault's own digest, xxh3_128 of the bytes.
+* On a device each tensor is a table of integers. The sums of its rows and of its columns are hashed with their
+  positions. Any change of up to three values changes a sum. The sums wrap around, so their order does not matter, and
+  they keep the type of the values, so the tensor is not copied. Only a tensor with gaps in its memory is.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+import xxhash
+
+from lmres.adapters.capture.tensors import as_bytes, bits, bytes_of, memory_of
+
+_ODD = (0x2545F4914F6CDD1D, 0x5851F42D4C957F2D, 0x369DEA0F31A53F85)
+_LOW_HALF = 0xFFFFFFFF
+
+
+def on_host(tensors: Sequence[torch.Tensor]) -> str:
+    """Return the digest of the bytes of tensors on the CPU, one after the other."""
+    hasher = xxhash.xxh3_128()
+    for tensor in tensors:
+        if tensor.numel():
+            hasher.update(memory_of(bytes_of(tensor)))
+    return hasher.hexdigest()
+
+
+def on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return one int64 for each of these tensors of one device, at least one. The work is only queued."""
+    return torch.stack([_number(tensor) for tensor in tensors])
+
+
+def text(host: str, fetched: Sequence[torch.Tensor]) -> str:
+    """Return the checksum of a whole part, from ``on_host`` and the fetched results of ``on_device``."""
+    return xxhash.xxh3_128_hexdigest(b"".join([host.encode(), *map(as_bytes, fetched)])) if fetched else host
+
+
+def _number(tensor: torch.Tensor) -> torch.Tensor:
+    values = bits(tensor)
+    values = values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).reshape(-1)
+    width = 1 << math.isqrt(values.numel()).bit_length()
+    rows = values.numel() // width
+    table, rest = values[: rows * width].view(rows, width), values[rows * width :]
+    sums = torch.cat([table.sum(0, dtype=values.dtype), table.sum(1, dtype=values.dtype), rest]).long()
+    sums.add_(torch.arange(1, len(sums) + 1, device=sums.device), alpha=_ODD[0])
+    for factor in _ODD[1:]:
+        sums.bitwise_xor_((sums >> 32).bitwise_and_(_LOW_HALF)).mul_(factor)
+    return sums.bitwise_xor_((sums >> 32).bitwise_and_(_LOW_HALF)).sum()
