@@ -29,6 +29,21 @@ def test_the_parts_run_without_a_gpu() -> None:
     assert "all parts worked" in done.stdout
 
 
+def test_parts_for_cuda_run_on_the_simulated_device_and_print_a_table() -> None:
+    done = subprocess.run(
+        ["bash", str(ROOT / "tests" / "gpu.sh"), "--simulated", "state", "replay", "cases"],
+        env={**os.environ, "PYTHON": sys.executable, "PYTEST_ADDOPTS": "-k 'recovery and ddp'"},
+        capture_output=True,
+        text=True,
+        timeout=500,
+        check=False,
+    )
+    assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
+    rows = [line.strip("| ").split(" | ") for line in done.stdout.splitlines() if line.startswith("|")]
+    assert {len(row) for row in rows} == {3}
+    assert {part for part, _, result in rows if result == "yes"} == {"state of 0.004 GB", "replay", "cases"}
+
+
 def test_a_part_that_fails_is_named_and_the_others_run() -> None:
     """Health needs NVML."""
     done = subprocess.run(

@@ -34,7 +34,8 @@ def main() -> None:
     row("first use of the GPU", seconds(lambda: torch.ones(1, device="cuda").item()), "s")
     about = torch.cuda.get_device_properties(0)
     row("GPU", about.name)
-    row("its memory", about.total_memory / 1e9, "GB")
+    row("GPUs", torch.cuda.device_count())
+    row("memory of one", about.total_memory / 1e9, "GB")
     row("CUDA", torch.version.cuda)
     row("NCCL", ".".join(map(str, torch.cuda.nccl.version())))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import sys
 import time
@@ -9,12 +10,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.gpu.run import ROW
+
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
     """``folder``: for files, removed at the end."""
 
     cpu: bool
+    simulated: bool
     folder: Path
     gb: float = 0.0
 
@@ -28,10 +32,17 @@ def options() -> Options:
     return Options(**{**given, "folder": Path(given["folder"])})
 
 
+def device_of(given: Options) -> str:
+    """Return the device for a part that computes in its own process."""
+    if given.simulated:
+        importlib.import_module("tests.device.fakecuda")
+    return given.device
+
+
 def row(what: str, value: object, unit: str = "") -> None:
     """One line of the table."""
     text = f"{value:,.2f}" if isinstance(value, float) else str(value)
-    print(f"{what:58}{text:>12} {unit}".rstrip(), flush=True)
+    print(f"{ROW}{what}\t{text} {unit}".rstrip(), flush=True)
 
 
 def seconds(act: Callable[[], object]) -> float:

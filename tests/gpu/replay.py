@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from lmres.adapters.replay.player import Player
-from tests.gpu.part import options, row
+from tests.gpu.part import device_of, options, row
 
 STEPS = 10
 WIDTH = 256
@@ -47,7 +47,7 @@ def digests(net: nn.Module, device: str) -> tuple[dict[tuple[int, int], str], li
 
 
 def main() -> None:
-    device = options().device
+    device = device_of(options())
     net = model(device)
     first, covered = digests(net, device)
     row("layers that can be", f"{covered[-1][0]} of {covered[-1][1]}")

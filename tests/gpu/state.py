@@ -23,7 +23,7 @@ from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import bits
 from tests.contract.vault_kit import Node, until
 from tests.contract.vault_kit import restore as assign_restored
-from tests.gpu.part import Options, options, row, seconds
+from tests.gpu.part import Options, device_of, options, row, seconds
 
 LAYERS = 24
 STEPS = 12
@@ -105,8 +105,9 @@ class Capturing:
 
 def main() -> None:
     given = options()
+    device = device_of(given)
     gb = fitting(given)
-    training = Training(gb, given.device)
+    training = Training(gb, device)
     capturing = Capturing(given, training)
     try:
         size = capturing.layout.total_bytes
@@ -198,7 +199,7 @@ def put_back(capturing: Capturing, size: int) -> None:
     wait()
     took_s = seconds(lambda: (restore.apply(training.state, loaded), wait()))
     row("put back", took_s, "s")
-    row("", size / 1e9 / took_s, "GB/s")
+    row("... that is", size / 1e9 / took_s, "GB/s")
     assert training.sums() == expected, "what was put back is not what was captured"
     row("what was put back is bit for bit what was captured", "yes")
 

@@ -1,0 +1,73 @@
+"""A program for GPUs comes back bit for bit while its side streams run late, and its protection costs the device
+nothing: no memory, no wait of the host, no pinning after the first captures."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.device import kit
+from tests.e2e.running import PROGRAMS, Run, clean_end, ends
+
+pytestmark = pytest.mark.e2e
+
+PROGRAM = PROGRAMS / "device" / "language_model.py"
+STEPS, HOLD_AT, HOLD_AGAIN_AT = 36, 8, 14
+SETTLED = 10
+"""After so many steps of a worker, its first captures are over."""
+MAX_PEAK = 1.02
+ENV = {"FAKECUDA_LAG_S": "0.002", "HOLD_AT": str(HOLD_AT), "HOLD_AGAIN_AT": str(HOLD_AGAIN_AT)}
+REPLAY_OFTEN = "detection: {corruption: {interval_steps: 3}}"
+
+
+def costs(run: Run) -> dict[tuple[int, int], list[dict[str, Any]]]:
+    """Return what each worker has printed after its steps, by its start and rank."""
+    found = defaultdict(list)
+    for node in run.cluster.nodes.values():
+        for line in node.log_lines():
+            if line.startswith("costs "):
+                note = json.loads(line.removeprefix("costs "))
+                found[note["start"], note["rank"]].append(note)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("kind", "nproc"),
+    [
+        pytest.param("ddp", 1, id="ddp", marks=pytest.mark.gpus(2)),
+        pytest.param("fsdp2", 1, id="fsdp2", marks=pytest.mark.gpus(2)),
+        pytest.param("hsdp", 2, id="hsdp", marks=pytest.mark.gpus(4)),
+    ],
+)
+def test_exact_after_a_worker_and_a_node_are_killed(tmp_path: Path, kind: str, nproc: int) -> None:
+    chance = random.Random(kind)
+    with kit.running(
+        tmp_path, PROGRAM, kind, str(STEPS), nnodes="2:3", nproc=nproc, env=ENV, policy=REPLAY_OFTEN
+    ) as run:
+        run.cluster.form("a", "b", "s")
+        run.wait_step(HOLD_AT)
+        run.kill_worker(chance)
+        run.wait_generation(2)
+        run.wait_step(HOLD_AGAIN_AT)
+        chance.choice(run.active()).kill_node()
+        assert sorted(node.wait_exit() for node in run.cluster.nodes.values()) == [-9, 0, 0], run.logs()
+
+        clean, ours = clean_end(run.reference, run.ranks), ends(run.folder)
+        assert {r: end.split()[0] for r, end in ours.items()} == {r: end.split()[0] for r, end in clean.items()}
+        recoveries = run.cluster.all_events("recovery_completed")
+        assert {event["generation"] for event in recoveries if event["exact"]} == {2, 3}, run.logs()
+        assert all(e["recovery_step"] for e in run.cluster.all_events("plan_committed") if e["to_generation"] > 1)
+        assert run.cluster.all_events("resume_degraded") == []
+
+        for (start, rank), notes in costs(run).items():
+            assert notes[-1]["peak"] <= MAX_PEAK * int(clean[rank].split()[1]), (start, rank)
+        for rank in range(run.ranks) if "REAL_GPUS" not in os.environ else ():  # only the simulated device counts these
+            settled, last = costs(run)[3, rank][SETTLED], costs(run)[3, rank][-1]
+            logged = last["step"] - settled["step"] if rank == 0 else 0
+            assert (last["syncs"] - settled["syncs"], last["registered"]) == (logged, settled["registered"]), rank
