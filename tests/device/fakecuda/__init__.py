@@ -5,7 +5,7 @@
 
 import torch._dynamo  # noqa: F401 (its import must see the CPU wheel as it is)
 
-from . import api, kernels, nccl, pinned, tables
+from . import api, guard, kernels, nccl, pinned, tables
 from .counters import host_syncs, registrations, stats, syncs
 from .faults import busy, device_assert, hang, limit_memory, slow_down
 from .streams import Event, Stream, current_stream, default, launch, stream
@@ -17,6 +17,7 @@ __all__ = [
 ]  # fmt: skip
 
 tables.install()
+guard.install()
 kernels.install()
 pinned.install()
 api.install()

@@ -15,6 +15,7 @@ import os
 import threading
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 import torch
 
@@ -27,7 +28,7 @@ FIRST_ADDRESS = 1 << 56
 DEFAULT_BYTES = 80 << 30
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(eq=False)
 class Block:
     """``memory``: its bytes on the host. ``users``: the streams from ``record_stream``."""
 
@@ -46,6 +47,7 @@ class Allocator:
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self.allocated = self.reserved = self.peak_allocated = self.peak_reserved = self.retries = self.refusals = 0
+        self.blocks: WeakValueDictionary[int, Block] = WeakValueDictionary()  # by address
         self._pools: defaultdict[tuple[Stream, int], list[Block]] = defaultdict(list)
         self._in_use_elsewhere: deque[tuple[Block, list[tuple[Stream, int]]]] = deque()
         self._address = FIRST_ADDRESS
@@ -76,6 +78,7 @@ class Allocator:
                 block = pool.pop()
             elif self.reserved + size <= self.capacity:
                 block = Block(self._address, size, stream, torch.full((size,), 255, dtype=torch.uint8, device="cpu"))
+                self.blocks[block.address] = block
                 self._address += size
                 self.reserved += size
                 self.peak_reserved = max(self.peak_reserved, self.reserved)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -26,6 +26,7 @@ CONVERTING = (aten.sum, aten.nansum, aten.prod, aten.mean, aten.cumsum, aten.cum
 INDEXING = (aten.index, aten._index_put_impl_)
 """These take indices from the host too, and wait for the device if an index is a mask."""
 _HALVES = (torch.float16, torch.bfloat16)
+_NUMBERS = (int, float, complex)
 _libraries = [torch.library.Library(name, "IMPL") for name in ("_", "aten")]
 
 
@@ -35,13 +36,22 @@ class Layout(NamedTuple):
     dtype: torch.dtype
 
 
+class Number(NamedTuple):
+    """Keeps 1, 1.0 and True apart in the key of a cache."""
+
+    kind: type
+    value: float
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operator:
-    """``returned``: for each result the position or name of the argument that it is, or None for a new one."""
+    """``returned``: for each result the position or name of the argument that it is, or None for a new one.
+    ``tensors_only``: the positions of arguments at which a call from Python takes no number."""
 
     is_view: bool
     is_random: bool
     needs_values: bool
+    tensors_only: tuple[int, ...]
     outs: tuple[str, ...]
     returned: tuple[int | str | None, ...]
 
@@ -51,7 +61,9 @@ def _describe(op: OpOverload) -> Operator:
     arguments = op._schema.arguments
     written = {min(a.alias_info.before_set, default=""): a.name if a.kwarg_only else i
                for i, a in enumerate(arguments) if a.is_write}  # fmt: skip
+    takes_numbers = torch._C._should_allow_numbers_as_tensors(op.overloadpacket.__name__)
     return Operator(
+        tensors_only=tuple(i for i, a in enumerate(arguments) if str(a.type) == "Tensor" and not takes_numbers),
         is_view=op.is_view or torch.Tag.inplace_view in op.tags or op.overloadpacket is aten.is_set_to,
         is_random=any(a.name == "generator" and a.kwarg_only for a in arguments),
         needs_values=bool({torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape} & set(op.tags))
@@ -69,6 +81,8 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
         return op.redispatch(CPU, *args, **kwargs)
     context.check_launch()
     stats["kernels"] += 1
+    if numbers := [i for i in operator.tensors_only if i < len(args) and isinstance(args[i], _NUMBERS)]:
+        args = _with_tensors(args, numbers)
     if operator.is_random:
         kwargs["generator"] = generators.for_kernel(kwargs.get("generator"))
     if op.overloadpacket in INDEXING:
@@ -78,7 +92,7 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
         return _run_now(op, args, kwargs)
     layouts: Sequence[Any] = ()
     if None in operator.returned or not all(_is_sized(kwargs[name]) for name in operator.outs):
-        layouts = _layouts(op, _map(_signature, args), tuple((k, _map(_signature, v)) for k, v in kwargs.items()))
+        layouts = _layouts(op, _map(_key, args), tuple((k, _map(_key, v)) for k, v in kwargs.items()))
         if layouts is None:
             streams.current_stream().drain()
             return _run_now(op, args, kwargs)
@@ -89,6 +103,17 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
     args, kwargs = _map(_argument, args), {name: _map(_argument, value) for name, value in kwargs.items()}
     streams.launch(lambda: _fill(new, _listed(op, op(*args, **kwargs))))
     return _unlisted(results)
+
+
+def _with_tensors(args: Sequence[Any], numbers: Sequence[int]) -> tuple[Any, ...]:
+    """torch wraps numbers as tensors, and unwraps them for a kernel in Python. Wrap them again."""
+    other = next((each for each in args if isinstance(each, torch.Tensor)), None)
+    return tuple(
+        torch.full((), each, dtype=None if other is None else torch.result_type(other, each), device="cpu")
+        if i in numbers
+        else each
+        for i, each in enumerate(args)
+    )
 
 
 def _run_now(op: OpOverload, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -133,10 +158,18 @@ def _layouts(op: OpOverload, args: tuple[Any, ...], kwargs: tuple[tuple[str, Any
 def _signature(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         return Layout(tuple(value.shape), value.stride(), value.dtype)
-    return None if isinstance(value, generators.HostGenerator) else value
+    return value
+
+
+def _key(value: Any) -> Any:
+    if isinstance(value, (bool, float)):
+        return Number(type(value), value)
+    return None if isinstance(value, generators.HostGenerator) else _signature(value)
 
 
 def _meta(value: Any) -> Any:
+    if isinstance(value, Number):
+        return value.value
     if isinstance(value, Layout):
         return torch.empty_strided(value.size, value.stride, dtype=value.dtype, device="meta")
     return torch.device("meta") if isinstance(value, torch.device) else value
@@ -217,7 +250,8 @@ def install() -> None:
     everything, named = _libraries
     everything.fallback(run, "CUDA")
     own = {"empty.memory_format": empty, "empty_strided": empty_strided, "resize_": resize_, "copy_": copy_,
-           "native_dropout": native_dropout}  # fmt: skip
+           "native_dropout": native_dropout,
+           "index.Tensor": partial(run, aten.index.Tensor)}  # fmt: skip
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about kernels that are replaced
         for name, kernel in own.items():

@@ -24,21 +24,23 @@ LAG_S = float(os.environ.get("FAKECUDA_LAG_S", "0"))
 DEPTH = int(os.environ.get("FAKECUDA_DEPTH", "1024"))
 """The length of a launch queue. The host blocks when it is full."""
 _EXIT_S = 1.0
+_CUDA = 1
 
 sync_debug_mode = 0
+by_id: dict[int, Stream] = {}
 _used: list[Stream] = []
 _local = threading.local()
 _ids = itertools.count()
 
 
-class Stream:
+class Stream(torch.Stream):
     """``launched`` and ``completed`` count its operations. ``lag_s`` may be changed at any time."""
 
-    device = context.DEVICE
-    device_index = 0
+    def __new__(cls, *_: Any, **__: Any) -> Stream:
+        return super().__new__(cls, stream_id=next(_ids), device_index=0, device_type=_CUDA)
 
     def __init__(self, device: Any = None, priority: int = 0, lag_s: float = LAG_S) -> None:
-        self.stream_id = self.cuda_stream = next(_ids)
+        self.cuda_stream = self.stream_id
         if self.stream_id:  # the default stream exists before CUDA is initialized
             context.enter()
         self.priority, self.lag_s = priority, lag_s
@@ -47,6 +49,7 @@ class Stream:
         self._room: SimpleQueue[None] = SimpleQueue()  # one item for each free place in the queue
         self._launching = threading.RLock()
         self._outer: list[Stream] = []
+        by_id[self.stream_id] = self
 
     def launch(self, kernel: Callable[[], object]) -> None:
         """Queue a function. If it raises, the device has a sticky error."""
@@ -92,11 +95,10 @@ class Stream:
         return event
 
     def wait_event(self, event: Event) -> None:
-        if event.mark is not None:
-            self.enqueue(event.mark.wait)
+        event.wait(self)
 
     def wait_stream(self, other: Stream) -> None:
-        self.wait_event(other.record_event())
+        self.wait_event(_chosen(other).record_event())
 
     def query(self) -> bool:
         context.enter()
@@ -108,6 +110,9 @@ class Stream:
             raise RuntimeError("called a synchronizing CUDA operation")
         if sync_debug_mode == 1:
             warnings.warn("called a synchronizing CUDA operation", stacklevel=2)
+        self.wait_on_host(what)
+
+    def wait_on_host(self, what: str = "Stream.synchronize") -> None:
         count_sync(what, waits=not self.query())
         self.drain()
 
@@ -154,11 +159,12 @@ class Event:
 
     def record(self, stream: Stream | None = None) -> None:
         mark = Mark()
-        (stream or current_stream()).enqueue(mark.reach)
+        _chosen(stream).enqueue(mark.reach)
         self.mark = mark
 
     def wait(self, stream: Stream | None = None) -> None:
-        (stream or current_stream()).wait_event(self)
+        if self.mark is not None:
+            _chosen(stream).enqueue(self.mark.wait)
 
     def query(self) -> bool:
         if self.mark is None:
@@ -192,7 +198,11 @@ def current_stream(device: Any = None) -> Stream:
 
 
 def set_stream(chosen: Stream | None) -> None:
-    _local.stream = chosen or current_stream()
+    _local.stream = _chosen(chosen)
+
+
+def _chosen(stream: torch.Stream | None) -> Stream:
+    return current_stream() if stream is None else by_id[stream.stream_id]
 
 
 @contextlib.contextmanager

@@ -1,15 +1,18 @@
 """The changes inside torch's C++ libraries, made with ctypes. No other module but ``tensors`` depends on their layout.
 
-- The registry of device guards gets an entry for CUDA. Without one, no CUDA tensor can exist.
+- The registry of device guards gets an entry for CUDA. Without one, no CUDA tensor can exist. Its virtual table gets
+  the functions of ``guard``.
 - The virtual table of the CUDA hooks says that there is a device, and names the allocator of pinned memory.
 
 A wrong place would crash the process, so ``check`` comes first. To accept another version of torch, compare
-``AcceleratorHooksInterface.h``, ``Allocator.h``, ``StorageImpl.h`` and ``DeviceType.h`` with the numbers here.
+``AcceleratorHooksInterface.h``, ``Allocator.h``, ``DeviceGuardImplInterface.h``, ``StorageImpl.h`` and
+``DeviceType.h`` with the numbers here.
 """
 
 from __future__ import annotations
 
 import ctypes
+import mmap
 import platform
 from collections.abc import Callable
 from ctypes import CFUNCTYPE, c_bool, c_int64, c_size_t, c_void_p
@@ -22,12 +25,19 @@ KNOWN_TORCH = ("2.13",)
 GUARDS, CUDA_GUARD, PRIVATE_GUARD = 21, 1, 20
 IS_BUILT, IS_AVAILABLE, HAS_PRIMARY_CONTEXT, INIT, PINNED_ALLOCATOR = 2, 3, 4, 5, 12
 """Places in the virtual table of ``AcceleratorHooksInterface``. The destructor has the first two."""
+GUARD_METHODS = (
+    "type", "exchangeDevice", "getDevice", "setDevice", "uncheckedSetDevice", "getStream", "getDefaultStream",
+    "getStreamFromGlobalPool", "getNewStream", "exchangeStream", "getStreamNativeHandle", "destroyEvent", "record",
+    "block", "queryEvent", "deviceCount", "getDeviceCapability", "queryStream", "synchronizeStream",
+    "isStreamCapturing", "synchronizeEvent", "synchronizeDevice", "recordDataPtrOnStream", "elapsedTime",
+)  # fmt: skip
+"""The virtual table of ``DeviceGuardImplInterface``."""
 ALLOCATE = 2
-"""The same for ``c10::Allocator``."""
+"""A place in that of ``c10::Allocator``."""
 STORAGE_ADDRESS, STORAGE_SIZE = 16, 48
 """Offsets in ``c10::StorageImpl``."""
 _HEADER, _COPIED = 2, 97
-"""A virtual table has two words before its functions. None of these two tables is longer than the copy."""
+"""A virtual table has two words before its functions. None of these tables is longer than the copy."""
 
 
 def check(version: str = torch.__version__) -> None:
@@ -68,6 +78,35 @@ def set_pinned_allocator(allocate: Callable[[int], tuple[int, int, int]]) -> Non
     _override(_hooks(), {PINNED_ALLOCATOR: CFUNCTYPE(c_void_p)(lambda: address)})
 
 
+def override_guard(**methods: Any) -> None:
+    _override(_guards()[CUDA_GUARD], {GUARD_METHODS.index(name): method for name, method in methods.items()})
+
+
+def returning_stream(function: Any) -> int:
+    """Wrap a C function that returns the id of a stream into one that returns a ``c10::Stream``. That is two registers,
+    which a callback of ctypes cannot fill."""
+    address = ctypes.cast(_forever(function), c_void_p).value
+    return _machine_code(
+        "50",  # push rax, to align the stack
+        "48 b8" + address.to_bytes(8, "little").hex(),  # mov rax, address
+        "ff d0",  # call rax
+        "48 89 c2",  # mov rdx, rax: the id
+        "b8 01 00 00 00",  # mov eax, 1: the device, cuda:0
+        "59",  # pop rcx
+        "c3",  # ret
+    )
+
+
+def _machine_code(*instructions: str) -> int:
+    page = _forever(mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE, mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC))
+    page.write(bytes.fromhex(" ".join(instructions)))
+    return ctypes.addressof(ctypes.c_char.from_buffer(page))
+
+
+def _guards() -> Any:
+    return (c_void_p * GUARDS).in_dll(_library("libc10.so"), "_ZN3c104impl26device_guard_impl_registryE")
+
+
 def _add_guard() -> None:
     """torch takes a guard from Python only for the device type PrivateUse1. Move it from there."""
 
@@ -76,8 +115,9 @@ def _add_guard() -> None:
             return torch._C._autograd.DeviceType.CUDA
 
     torch._C._acc.register_python_privateuseone_device_guard(_forever(Guard()))
-    guards = (c_void_p * GUARDS).in_dll(_library("libc10.so"), "_ZN3c104impl26device_guard_impl_registryE")
+    guards = _guards()
     guards[CUDA_GUARD], guards[PRIVATE_GUARD] = guards[PRIVATE_GUARD], None
+    override_guard(type=_machine_code("b8 01 00 00 00", "c3"))  # return CUDA; each operator asks, and Python is slow
 
 
 def _override(instance: int, functions: dict[int, Any]) -> None:

@@ -109,4 +109,4 @@ def record_stream(tensor: torch.Tensor, stream: Stream) -> None:
     if not tensor.is_cuda:
         raise NotImplementedError("Could not run 'aten::record_stream' with arguments from the 'CPU' backend.")
     if (lease := tensor.untyped_storage().lease) is not None:
-        lease.block.users.add(stream)
+        lease.block.users.add(streams.by_id[stream.stream_id])
