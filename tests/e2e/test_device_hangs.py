@@ -1,4 +1,4 @@
-"""A rank whose GPU or host hangs is named, whatever the other hosts have queued, and the run ends with the same result."""
+"""A rank whose GPU or host hangs is named, whatever the other hosts have queued, and the result is the same."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A program for CUDA and NCCL whose ranks hang in turn: ``hangs.py ddp|fsdp|hsdp STEPS``.
 
-``FAULTS`` has one word for each generation, ``RANK:gpu|host:PLACE:LOGGING``. That rank hangs at PLACE (forward, backward
-or optimizer), a few steps into the generation. LOGGING says which ranks read their loss: none, first or all.
+``FAULTS`` has one word for each generation, ``RANK:gpu|host:PLACE:LOGGING``. That rank hangs at PLACE (forward,
+backward or optimizer), a few steps into the generation. LOGGING says which ranks read their loss: none, first or all.
 ``NCCL_TIMEOUT_S`` is the timeout of the process group.
 """
 
