@@ -23,6 +23,9 @@ class Cases:
     def __init__(self, gpus: int) -> None:
         self._gpus = gpus
 
+    def pytest_configure(self, config: pytest.Config) -> None:
+        config.option.tbstyle = "short"
+
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
         (needed,) = next(item.iter_markers("gpus")).args
         if not 0 < needed <= self._gpus:
@@ -51,7 +54,7 @@ def main() -> int:
     if not given.simulated:
         assert gpus, "PyTorch sees no GPU"
         os.environ["REAL_GPUS"] = str(gpus)
-    quiet = ["-p", "no:terminal", "-p", "no:cacheprovider", "-o", "addopts=", "--capture=no", "--tb=short"]
+    quiet = ["-p", "no:terminal", "-p", "no:cacheprovider", "-o", "addopts=", "--capture=no"]
     files = sorted(map(str, E2E.glob("test_device_*.py")))
     return pytest.main([*quiet, f"--basetemp={given.folder / 'cases'}", "-m", "gpus", *files], [Cases(gpus)])
 
