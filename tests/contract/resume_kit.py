@@ -448,13 +448,15 @@ class FileVault:
         self._sizes: tuple[int, int] | None = None
         self.pid = os.getppid()
         self._grants: list[Any] = []
+        self.memories: tuple[memoryview, ...] = ()
         self._turn = 0
 
-    def reserve(self, *, shared_bytes: int, own_bytes: int) -> None:
+    def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)
+        self.memories = tuple(memoryview(bytearray(size)) for size in self._sizes * 2)
         self._grants = [
-            SimpleNamespace(shared=memoryview(bytearray(shared_bytes)), own=memoryview(bytearray(own_bytes)))
-            for _ in range(2)
+            SimpleNamespace(shared=shared, own=own, stores_shared=True, wants_checksum=False)
+            for shared, own in (self.memories[:2], self.memories[2:])
         ]
 
     def poll_grant(self, step: int | None = None) -> Any:

@@ -5,7 +5,8 @@
 * Names are built from positions (``r0.p.layer.weight``: root 0, parameter; ``o0.g1.3.exp_avg``: optimizer 0, group 1,
   parameter 3). So names and order are the same after a restart, and on every replica.
 * Parameters come first, in the order of the roots, then those that only optimizers have, then the optimizer state.
-* A gradient is missing, all zero, or a tensor. Only a tensor becomes an item; a sparse one becomes two.
+* A gradient is missing, all zero, or a tensor. Only a tensor becomes an item; a sparse one becomes two. The
+  gradients on a device count as zero only if all of them are, and that is guessed, so that the host does not wait.
 * Fully sharded modules may have their gathered parameters registered at this moment. The shards are captured instead.
 * Functions in a scheduler's state or an optimizer's settings are code of the program and are not captured.
 """
@@ -20,8 +21,10 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.capture import reductions
+from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, without_code
-from lmres.adapters.capture.rng import get_rng, pack
+from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
 from lmres.adapters.capture.state import FORMAT, Item, ProgramSnapshot, State
 from lmres.adapters.capture.tensors import core, is_zero, local, quiet, spec_of
 from lmres.adapters.capture.values import Path, encode, spelled
@@ -37,33 +40,59 @@ class Collector:
     addresses. If a check confirms that, their items are reused. Everything else is collected each time.
 
     The items keep the tensors alive, but not the models and optimizers. So the program can drop these, and then
-    ``forget`` must be called, since the program may need the memory at once.
+    ``forget`` must be called, since the program may need the memory at once. For the same reason, items on
+    a device are kept only once they were found twice: some optimizers replace their tensors in each step.
     """
 
     def __init__(self) -> None:
         self._fixed: _Fixed | None = None
+        self._found: list[weakref.ref[Any]] = []
+        self._expects_zeros = True
 
     def forget(self) -> None:
         self._fixed = None
 
-    def collect(self, state: State) -> ProgramSnapshot:
+    def collect(self, state: State, guesses: list[Guess] | None = None) -> ProgramSnapshot:
         """Return a training state as items and meta data.
 
         Call it between two steps: after the optimizer step and what follows it, before the next forward. Raises
         CaptureError, which names the place, when something cannot be captured exactly.
+
+        With ``guesses`` it never waits for a device, and adds to that list what it assumes instead.
         """
         try:
             with quiet():
                 fixed = self._fixed  # ``forget`` may be called at any moment
                 if fixed is None or not fixed.holds(state):
                     fixed = self._fixed = None
-                    fixed = self._fixed = _Fixed(state)
-                return _Changing(state, fixed).snapshot()
+                    fixed = _Fixed(state)
+                    self._fixed = fixed if self._may_keep(fixed) else None
+                return _Changing(state, fixed, lambda gradients: self._are_zero(gradients, guesses)).snapshot()
         except CaptureError:
             raise
         except Exception as problem:
             text = f"the training state cannot be captured: {type(problem).__name__}: {problem}"
             raise CaptureError(text) from problem
+
+    def _may_keep(self, fixed: _Fixed) -> bool:
+        # A weak reference to a parameter would keep ``Module.to`` from swapping it.
+        tensors = [t for t, source in fixed.sources if source.is_cuda and not isinstance(t, torch.nn.Parameter)]
+        before, self._found = self._found, list(map(weakref.ref, tensors))
+        return not tensors or _are(before, tensors)
+
+    def _are_zero(self, gradients: list[torch.Tensor], guesses: list[Guess] | None) -> bool:
+        """Return whether these gradients on a device are all zero. A program leaves them so at each boundary or at
+        none, as a rule. So after one wrong guess they are always copied."""
+        if not self._expects_zeros:
+            return False
+        guess = Guess(evidence=reductions.any_bits(gradients), confirms=is_zero, on_wrong=self._expect_values)
+        if guesses is None:
+            return guess.settle()
+        guesses.append(guess)
+        return True
+
+    def _expect_values(self) -> None:
+        self._expects_zeros = False
 
 
 def collect(state: State) -> ProgramSnapshot:
@@ -154,9 +183,9 @@ class _Fixed:
         self.notes = self.shared.notes | self.buffers.notes
         self._kept = self._held()
         self._ids = list(map(id, self._kept))
-        self._sources = [*self.shared.sources, *self.buffers.sources]
-        self._locals = [source for _, source in self._sources]
-        self._sharded = [(tensor, source) for tensor, source in self._sources if tensor is not source]
+        self.sources = [*self.shared.sources, *self.buffers.sources]
+        self._locals = [source for _, source in self.sources]
+        self._sharded = [(tensor, source) for tensor, source in self.sources if tensor is not source]
         self._places = self._memory()
 
     def holds(self, state: State) -> bool:
@@ -271,7 +300,8 @@ def _is_steady(value: object) -> bool:
 class _Changing:
     """Builds one snapshot: the fixed items, and everything else as it is now."""
 
-    def __init__(self, state: State, fixed: _Fixed) -> None:
+    def __init__(self, state: State, fixed: _Fixed, are_zero: Callable[[list[torch.Tensor]], bool]) -> None:
+        self._are_zero = are_zero
         self._state = state
         self._fixed = fixed
         self._shared = _Items(fixed.shared)
@@ -330,6 +360,7 @@ class _Changing:
 
     def _gradients(self) -> dict[str, Any]:
         gradients: dict[str, Any] = {}
+        on_device: list[tuple[str, torch.Tensor, str]] = []
         for item, tensor in self._fixed.parameters:
             if not tensor.is_leaf:
                 continue
@@ -341,8 +372,14 @@ class _Changing:
                 gradients[item] = self._sparse(f"grad.{item}", gradient, where)
                 continue
             # None means a zero gradient with the same layout as its parameter.
-            zero = spec_of(gradient) == spec_of(tensor) and is_zero(local(gradient, where))
-            gradients[item] = None if zero else self._own.put(f"grad.{item}", gradient, where)
+            gradients[item] = None
+            is_alike, part = spec_of(gradient) == spec_of(tensor), local(gradient, where)
+            if is_alike and part.is_cuda:
+                on_device.append((item, gradient, where))
+            elif not is_alike or not is_zero(part):
+                gradients[item] = self._own.put(f"grad.{item}", gradient, where)
+        if on_device and not self._are_zero([local(gradient, where) for _, gradient, where in on_device]):
+            gradients |= {item: self._own.put(f"grad.{item}", gradient, where) for item, gradient, where in on_device}
         return gradients
 
     def _sparse(self, name: str, gradient: torch.Tensor, where: str) -> list[Any]:
@@ -385,10 +422,8 @@ class _Changing:
         if isinstance(state[2], dict):
             raise CaptureError("NumPy's global generator cannot be captured: only the type MT19937 is supported")
         packed = torch.frombuffer(bytearray(pack(state)), dtype=torch.uint8)
-        devices = {item.tensor.device.index for item in self._fixed.items if item.tensor.is_cuda}
-        if torch.cuda.is_initialized():
-            devices.add(torch.cuda.current_device())
-        cuda = [(index, torch.cuda.default_generators[index].get_state()) for index in sorted(devices)]
+        devices = devices_in_use(item.tensor for item in self._fixed.items)
+        cuda = [(index, torch.cuda.default_generators[index].get_state()) for index in devices]
         return {
             "cpu": self._own.put("rng.cpu", packed, "rng"),
             "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda],

@@ -11,34 +11,36 @@
   copies are made at once.
 * When the interpreter ends, it waits for the thread, since a thread that is stopped inside torch aborts the process.
 
-The thread also checks in the copy whether the parameters, and the rest of the shared part, are finite.
+The thread also checks in the copy whether the parameters, and the rest of the shared part, are finite. If a replica on
+this host stores the shared part, that part is only read, for these checks and its ``checksum``.
 """
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from operator import is_
+from typing import Any, TypeAlias
 
 import torch
 
+from lmres.adapters.capture import checksum
+from lmres.adapters.capture.copy_cuda import DeviceCopy
 from lmres.adapters.capture.image import Layout
-from lmres.adapters.capture.state import Item, ItemCopy, ProgramSnapshot
-from lmres.adapters.capture.tensors import bits, quiet, scalar
+from lmres.adapters.capture.pins import Pins, Place, place_of
+from lmres.adapters.capture.state import Duties, Item, ItemCopy, ProgramSnapshot
+from lmres.adapters.capture.tensors import bits, is_finite, quiet
 from lmres.adapters.runtime import graphs
 from lmres.errors import CaptureError
-
-if TYPE_CHECKING:
-    from lmres.adapters.capture.copy_cuda import Lane, Pins
 
 FULL_CHECKS_FIRST = 1
 FULL_CHECK_EVERY = 64
 MAX_MEMORIES = 8
+"""Of so many memories the tensors are kept."""
 UNTRACKED = "changed during the copy, in a way that torch does not track (such as '.data'), before the optimizer step"
-_Views: TypeAlias = dict[tuple[int, int], tuple[object, list[torch.Tensor]]]
+_Views: TypeAlias = dict[Place, tuple[object, list[torch.Tensor]]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +49,7 @@ class Copied:
 
     ``torn``: why it must not be used, empty if it is valid. ``finite``: all parameters are finite. ``all_finite``: the
     optimizer state is finite too. ``blocking_ms``: how long the program waited. ``beside_s``: processor time of the
-    copying thread.
+    copying thread. ``checksum``: of the shared part, if it was requested.
     """
 
     torn: str
@@ -55,6 +57,7 @@ class Copied:
     all_finite: bool
     blocking_ms: float
     beside_s: float = 0.0
+    checksum: str = ""
 
 
 class Copier:
@@ -64,72 +67,100 @@ class Copier:
         self.blocking = blocking
         self._copies = 0
         self._views: _Views = {}
-        self._lanes: dict[torch.device, Lane] = {}
+        self._streams: dict[torch.device, Any] = {}
         self._pins: Pins | None = None
-        self._pinning: Future[None] | None = None
-        self._device: torch.device | None = None
+        self._kept: Sequence[memoryview] = ()
         self._pending: Pending | None = None
         self.thread = ThreadPoolExecutor(1, thread_name_prefix="lmres-capture")
 
-    def start(self, snapshot: ProgramSnapshot, layout: Layout, *, shared: memoryview, own: memoryview) -> Pending:
-        """Start a copy into two writable memories of at least the layout's lengths. The previous copy must be finished.
-        Raises CaptureError."""
+    def start(
+        self,
+        snapshot: ProgramSnapshot,
+        layout: Layout,
+        *,
+        shared: memoryview,
+        own: memoryview,
+        stores_shared: bool = True,
+        wants_checksum: bool = False,
+    ) -> Pending:
+        """Start a copy into two writable memories of at least the layout's lengths. ``shared`` is not used unless
+        ``stores_shared``. The previous copy must be finished. Raises CaptureError."""
         began = time.perf_counter()
         if self._pending is not None and not self._pending.finished:
             raise CaptureError("the previous copy is not finished")
-        if len(shared) < layout.shared_bytes or len(own) < layout.own_bytes:
+        if (stores_shared and len(shared) < layout.shared_bytes) or len(own) < layout.own_bytes:
             raise CaptureError(
                 f"the vault's memory has {len(shared)} and {len(own)} bytes, but the state needs"
                 f" {layout.shared_bytes} and {layout.own_bytes}"
             )
+        full_check = not self.blocking and (self._copies < FULL_CHECKS_FIRST or self._copies % FULL_CHECK_EVERY == 0)
+        self._copies += 1
+        duties = Duties(
+            stores_shared=stores_shared, checksum=wants_checksum or not stores_shared, full_check=full_check
+        )
         try:
             with quiet():
-                return self._start(snapshot, layout, shared, own, began)
+                pending = self._start(snapshot, layout, shared, own, duties)
         except (RuntimeError, TypeError, ValueError, BufferError, MemoryError) as problem:
             raise CaptureError(f"the state could not be copied: {problem}") from problem
-
-    def _start(
-        self, snapshot: ProgramSnapshot, layout: Layout, shared: memoryview, own: memoryview, began: float
-    ) -> Pending:
-        own[: len(layout.header)] = layout.header
-        own_views = self._views_of(own, snapshot.own, layout.own_offsets)
-        views = self._views_of(shared, snapshot.shared, layout.shared_offsets)
-        sources = [item.tensor for item in snapshot.own]
-        ordered = {item.tensor.device for item in snapshot.shared}
-        _copy(own_views, sources, at_once=any(on_device(t) and t.device not in ordered for t in sources))
-        full_check = self._copies < FULL_CHECKS_FIRST or self._copies % FULL_CHECK_EVERY == 0
-        self._copies += 1
-        self._pending = pending = Pending(self, snapshot.shared, views, full_check and not self.blocking)
-        pending.launch(blocking=self.blocking)
         pending.blocking_s = time.perf_counter() - began
         return pending
 
-    def prepare_for(self, snapshot: ProgramSnapshot, *memories: memoryview) -> bool:
-        """Prepare these memories for a copy, and return whether they are ready. For a device, the thread pins them."""
-        self._device = next((item.tensor.device for item in snapshot.shared if on_device(item.tensor)), None)
-        return self.prepare(*memories)
+    def _start(
+        self, snapshot: ProgramSnapshot, layout: Layout, shared: memoryview, own: memoryview, duties: Duties
+    ) -> Pending:
+        own[: len(layout.header)] = layout.header
+        own_views = self._views_of(own, snapshot.own, layout.own_offsets)
+        own_here, own_there = _by_device(zip(snapshot.own, own_views, strict=True))
+        items, offsets = snapshot.shared, layout.shared_offsets
+        views = self._views_of(shared, items, offsets) if duties.stores_shared else [item.tensor for item in items]
+        order = sorted(range(len(items)), key=offsets.__getitem__) if duties.checksum else range(len(items))
+        here, there = _by_device((items[index], views[index]) for index in order)
+        devices = [
+            DeviceCopy(self._stream(at), own=own_there.get(at, ()), shared=there.get(at, ()), duties=duties)
+            for at in there | own_there
+        ]
+        _copy([view for _, view in own_here], [item.tensor for item, _ in own_here])
+        self._pending = pending = Pending(self, items, here, devices, duties)
+        pending.launch(blocking=self.blocking)
+        return pending
 
-    def prepare(self, *memories: memoryview) -> bool:
-        """Prepare memories for a state on the same device as the last one. Return whether they are ready."""
-        if self._device is None:
-            return True
-        from lmres.adapters.capture.copy_cuda import Pins
+    def _stream(self, device: torch.device) -> Any:
+        if device not in self._streams:
+            self._streams[device] = torch.cuda.Stream(device)
+        return self._streams[device]
 
+    def prepare_for(self, snapshot: ProgramSnapshot, *memories: memoryview, waits: bool = False) -> bool:
+        """Prepare these memories for a copy, and return whether they are ready. For a device, a thread pins them."""
         if self._pins is None:
-            self._pins = Pins(self._device)
-            graphs.before.append(lambda: self.thread.submit(_copy, [], []).result())
-        pins = self._pins
-        missing = [memory for memory in memories if not pins.has(memory)]
-        if missing and (self._pinning is None or self._pinning.done()):
-            self._pinning = self.thread.submit(pins.add, missing)
-        return not missing
+            items = (*snapshot.shared, *snapshot.own)
+            device = next((item.tensor.device for item in items if item.tensor.is_cuda), None)
+            if device is None:
+                return True
+            self._pins, self._kept = Pins(device), ()
+            graphs.before.append(self._wait_for_threads)
+        if not self._pins.add(memories) and waits:
+            self._pins.wait()
+        return self._pins.add(memories)
 
-    def lane(self, device: torch.device) -> Lane:
-        if device not in self._lanes:
-            from lmres.adapters.capture.copy_cuda import Lane
+    def keeps(self, memories: Sequence[memoryview]) -> bool:
+        """Return whether ``keep`` has nothing to do."""
+        return len(memories) == len(self._kept) and all(map(is_, memories, self._kept))
 
-            self._lanes[device] = Lane(device)
-        return self._lanes[device]
+    def keep(self, memories: Sequence[memoryview]) -> None:
+        """Note that these are all memories that later copies will use: pin them now, and release the others. No copy
+        may be in progress."""
+        self._kept = memories
+        places = [place_of(memory) for memory in memories if memory.nbytes]
+        self._views = {place: views for place, views in self._views.items() if place in places}
+        if self._pins is not None:
+            self._pins.keep(places)
+            self._pins.add(memories)
+
+    def _wait_for_threads(self) -> None:
+        self.thread.submit(int).result()
+        if self._pins is not None:
+            self._pins.wait()
 
     def _views_of(self, memory: memoryview, items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tensor]:
         """Return a tensor over the memory for each item. They are kept, since there are few memories, and creating them
@@ -151,34 +182,31 @@ class Copier:
             if dtype not in typed:
                 typed[dtype] = flat[: flat.numel() // size * size].view(dtype)
             views.append(typed[dtype].as_strided(tensor.shape, contiguous(tensor.shape), at // size))
-        if len(self._views) >= MAX_MEMORIES:
-            self.forget()
+        if known is None and len(self._views) >= MAX_MEMORIES:
+            del self._views[next(iter(self._views))]
         self._views[place] = (wanted, views)
         return views
 
     def forget(self) -> None:
         """Drop all references to the memories, which is needed before they can be unmapped."""
-        self._release(self._pending, self._views)
+        self.forget_soon()
+        self._wait_for_threads()
 
     def forget_soon(self) -> None:
-        """Do the same as ``forget``, but in the thread, which may still be copying."""
-        pending, views = self._pending, self._views
-        self._pending, self._views = None, {}
-        self.thread.submit(self._release, pending, views)
-
-    def _release(self, pending: Pending | None, views: _Views) -> None:
-        if pending is not None:
-            pending.let_go()
-        views.clear()
+        """Do the same as ``forget``, but in the threads, which may still be copying."""
+        pending, self._pending, self._views, self._kept = self._pending, None, {}, ()
+        released = self.thread.submit(pending.let_go) if pending is not None else None
         if self._pins is not None:
-            for lane in self._lanes.values():
-                lane.finish()
-            self._pins.release()
+            self._pins.keep((), after=released)
 
 
-def on_device(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor is on a device, and so is copied through ``copy_cuda``."""
-    return bool(tensor.is_cuda)
+def _by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.device, list[ItemCopy]]]:
+    """Return the copies from the host, and those from each device."""
+    here: list[ItemCopy] = []
+    there: dict[torch.device, list[ItemCopy]] = {}
+    for item, view in copies:
+        (there.setdefault(item.tensor.device, []) if item.tensor.is_cuda else here).append((item, view))
+    return here, there
 
 
 def contiguous(shape: Sequence[int]) -> tuple[int, ...]:
@@ -189,10 +217,9 @@ def contiguous(shape: Sequence[int]) -> tuple[int, ...]:
     return tuple(reversed(strides))
 
 
-def _copy(into: list[torch.Tensor], tensors: list[torch.Tensor], *, at_once: bool = True) -> None:
-    """Copy tensors. If not ``at_once``, copies from a device end later, but before any work queued after them."""
+def _copy(into: list[torch.Tensor], tensors: list[torch.Tensor]) -> None:
     if into:
-        torch._foreach_copy_(into, tensors, non_blocking=not at_once)
+        torch._foreach_copy_(into, tensors)
 
 
 class Pending:
@@ -202,20 +229,17 @@ class Pending:
         self,
         copier: Copier,
         items: Sequence[Item],
-        views: list[torch.Tensor],
-        full_check: bool,
+        here: list[ItemCopy],
+        devices: list[DeviceCopy],
+        duties: Duties,
     ) -> None:
         self._copier = copier
         self._items = items
-        self._full_check = full_check
-        self._here: list[ItemCopy] = []
-        self._lanes: dict[Lane, list[ItemCopy]] = {}
-        for item, view in zip(items, views, strict=True):
-            if on_device(item.tensor):
-                self._lanes.setdefault(copier.lane(item.tensor.device), []).append((item, view))
-            else:
-                self._here.append((item, view))
-        self._versions: list[int] = []
+        self._duties = duties
+        self._checksum = ""
+        self._here = here
+        self._devices = devices
+        self._versions: list[object] = []
         self._thread: Future[None] | None = None
         self._error: BaseException | None = None
         self._finite = self._all_finite = True
@@ -225,35 +249,37 @@ class Pending:
 
     def launch(self, *, blocking: bool) -> None:
         self._versions = _versions([item.tensor for item in self._items])
-        for lane in self._lanes:
-            lane.begin()
         if blocking:
             self._copy_here()
         self._thread = self._copier.thread.submit(self._run, copies=not blocking)
         if blocking:
-            self._join()
-            for lane in self._lanes:
-                lane.synchronize()
+            self.before_step()
 
     def _copy_here(self) -> None:
-        _copy([view for _, view in self._here], [item.tensor for item, _ in self._here])
+        if self._duties.stores_shared:
+            _copy([view for _, view in self._here], [item.tensor for item, _ in self._here])
 
     def _run(self, *, copies: bool) -> None:
         """Copy in the thread. ``copies``: also the tensors that are not on a device."""
         began = time.thread_time()
         with quiet():
-            for lane, copied in self._lanes.items():
-                lane.queue(copied, with_sums=self._full_check)
+            for device in self._devices:
+                device.queue()
             if copies:
                 self._copy_here()
+            if self._duties.checksum:
+                self._checksum = self._host_checksum()
             self._finite = all(is_finite(view) for item, view in self._here if item.parameter)
             self._all_finite = self._finite and all(is_finite(view) for item, view in self._here if not item.parameter)
         self._beside_s = time.thread_time() - began
 
+    def _host_checksum(self) -> str:
+        return checksum.on_host([view for _, view in self._here])
+
     @property
     def done(self) -> bool:
         """Return whether ``finish`` would return without waiting."""
-        return (self._thread is None or self._thread.done()) and all(lane.done for lane in self._lanes)
+        return (self._thread is None or self._thread.done()) and all(device.done for device in self._devices)
 
     def before_step(self) -> None:
         """Check the copy, and return when the parameters may change. On CUDA the stream waits, not this thread."""
@@ -263,12 +289,13 @@ class Pending:
         self._join()
         try:
             with quiet():
-                for lane in self._lanes:
-                    lane.hold_back()
+                for device in self._devices:
+                    device.hold_back()
                 self._torn = self._check()
         except RuntimeError as problem:
             self._error = problem
             self._torn = str(problem)
+        self._items = ()  # the step may replace these tensors, and need their memory
         self.blocking_s += time.perf_counter() - began
 
     def finish(self) -> Copied:
@@ -276,13 +303,15 @@ class Pending:
         self.before_step()
         self.finished = True
         finite, others_finite, torn = self._finite, self._all_finite, self._torn or ""
+        checksums: list[torch.Tensor] = []
         try:
             with quiet():
-                for lane in self._lanes:
-                    answers = lane.finish()
+                for device in self._devices:
+                    answers = device.finish()
                     finite = finite and answers.parameters_finite
                     others_finite = others_finite and answers.others_finite
                     self.blocking_s += answers.waited_ms / 1000
+                    checksums += answers.checksums
                     if not answers.same:
                         torn = torn or f"a tensor on a device {UNTRACKED}"
         except RuntimeError as problem:
@@ -298,13 +327,19 @@ class Pending:
             all_finite=finite and others_finite,
             blocking_ms=self.blocking_s * 1000,
             beside_s=self._beside_s,
+            checksum=checksum.text(self._checksum, checksums) if self._duties.checksum else "",
         )
 
     def let_go(self) -> None:
-        """Wait for the thread, and drop all references to the tensors."""
+        """Wait for the thread and the devices, and drop all references to the tensors."""
         self._join()
         self.finished = True
-        self._items, self._here, self._lanes = (), [], {}
+        devices, self._items, self._here, self._devices = self._devices, (), [], []
+        try:
+            for device in devices:
+                device.wait()
+        except RuntimeError as problem:  # the device has failed, and so writes no more
+            self._error = self._error or problem
 
     def _join(self) -> None:
         if self._thread is not None:
@@ -315,25 +350,18 @@ class Pending:
         if versions != self._versions:
             moved = next(index for index, version in enumerate(versions) if version != self._versions[index])
             return f"'{self._items[moved].name}' changed during the copy, before the optimizer step"
-        if self._full_check and self._error is None:
+        if self._duties.full_check and self._error is None:
+            if not self._duties.stores_shared:
+                return "" if self._host_checksum() == self._checksum else f"a tensor {UNTRACKED}"
             for item, view in self._here:
                 if not torch.equal(bits(item.tensor), bits(view)):
                     return f"'{item.name}' {UNTRACKED}"
         return ""
 
 
-def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
+def _versions(tensors: Sequence[torch.Tensor]) -> list[object]:
+    """Return what changes with each tensor. On a device that includes the address: the memory may have been freed."""
     try:
-        return [tensor._version for tensor in tensors]
+        return [(tensor._version, tensor.data_ptr()) if tensor.is_cuda else tensor._version for tensor in tensors]
     except RuntimeError:  # tensors of inference mode have no version counter
         return [-1 if tensor.is_inference() else tensor._version for tensor in tensors]
-
-
-def is_finite(tensor: torch.Tensor) -> bool:
-    """Return whether no value is infinite or NaN. A finite sum is the fastest proof. A sum that is not finite may have
-    overflowed, and then the smallest and largest value decide."""
-    if not tensor.numel() or not (tensor.is_floating_point() or tensor.is_complex()):
-        return True
-    wide = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    wide = wide.float() if wide.element_size() == 1 else wide
-    return math.isfinite(scalar(wide.sum())) or all(math.isfinite(scalar(extreme)) for extreme in torch.aminmax(wide))

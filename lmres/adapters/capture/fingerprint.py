@@ -6,19 +6,16 @@ parameters, which nearly every optimizer step changes. It is not a digest, and p
 
 from __future__ import annotations
 
+import functools
 import zlib
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 import xxhash
 
-from lmres.adapters.capture.copy import on_device
+from lmres.adapters.capture.arriving import Arriving, Guess
 from lmres.adapters.capture.program import sharded_parameters, walk
 from lmres.adapters.capture.tensors import as_bytes, core, local, quiet
-
-if TYPE_CHECKING:
-    from lmres.adapters.capture.copy_cuda import Arriving
 
 MAX_TENSORS = 16
 MAX_ELEMENTS = 16
@@ -53,12 +50,15 @@ class Sample:
             self._memory = [part.data_ptr() for part in parts]
             self._parts, self._count = parts, len(parameters)
             self._seed = zlib.crc32(repr([len(parameters), *(part.numel() for part in parts)]).encode())
-            self._device = parts[0].device if parts else torch.device("cpu")
-            self._gathered = torch.zeros(sum(map(_aligned_size, self._sources)), dtype=torch.uint8, device=self._device)
+            # Each device gathers its own elements, and has zeros in the places of the others.
+            total = sum(map(_aligned_size, self._sources))
+            devices = dict.fromkeys(part.device for part in parts) or [torch.device("cpu")]
+            self._gathered = {device: torch.zeros(total, dtype=torch.uint8, device=device) for device in devices}
+            self._is_late = any(device.type == "cuda" for device in devices)
             self._into, at = [], 0
             for source in self._sources:
                 size = source.numel() * source.element_size()
-                self._into.append(self._gathered[at : at + size].view(source.dtype))
+                self._into.append(self._gathered[source.device][at : at + size].view(source.dtype))
                 at += _aligned_size(source)
 
     def holds(self) -> bool:
@@ -83,27 +83,27 @@ class Sample:
         with quiet():
             if self._into:
                 torch._foreach_copy_(self._into, self._sources)
-            if on_device(self._gathered):
-                from lmres.adapters.capture.copy_cuda import Arriving
-
-                return Late(Arriving(self._gathered), self._seed)
-            return _number(self._gathered, self._seed)
+            gathered = list(self._gathered.values())
+            return Late(gathered, self._seed) if self._is_late else _number(gathered[0], self._seed)
 
 
 class Late:
     """A number whose elements have not arrived from a device yet."""
 
-    def __init__(self, elements: Arriving, seed: int) -> None:
-        self._elements = elements
+    def __init__(self, gathered: Sequence[torch.Tensor], seed: int) -> None:
+        self._here = [part.clone() for part in gathered if not part.is_cuda]
+        self._arriving = [Arriving(part) for part in gathered if part.is_cuda]
         self._seed = seed
 
     @property
     def is_there(self) -> bool:
-        return self._elements.is_there
+        return all(part.is_there for part in self._arriving)
 
     def number(self) -> int:
         """Wait for the elements and return the number."""
-        return _number(self._elements.wait(), self._seed)
+        parts = [*self._here, *(part.wait() for part in self._arriving)]
+        with quiet():
+            return _number(functools.reduce(torch.bitwise_or, parts), self._seed)
 
 
 def _number(gathered: torch.Tensor, seed: int) -> int:
@@ -113,7 +113,18 @@ def _number(gathered: torch.Tensor, seed: int) -> int:
 def trace(tensor: torch.Tensor) -> bytes:
     """Return some elements of one tensor as bytes. Raises CaptureError if it cannot be captured."""
     with quiet():
-        return as_bytes(_sample_of(core(local(tensor, "a tensor")), MAX_TRACE_ELEMENTS).contiguous().cpu())
+        return as_bytes(_traced(tensor).cpu())
+
+
+def guess_trace(tensor: torch.Tensor, expected: bytes, on_wrong: Callable[[], object]) -> Guess:
+    """Guess the ``trace`` of a tensor on a device. Raises CaptureError if it cannot be captured."""
+    with quiet():
+        evidence = [Arriving(_traced(tensor))]
+    return Guess(evidence=evidence, confirms=lambda found: as_bytes(found) == expected, on_wrong=on_wrong)
+
+
+def _traced(tensor: torch.Tensor) -> torch.Tensor:
+    return _sample_of(core(local(tensor, "a tensor")), MAX_TRACE_ELEMENTS).contiguous()
 
 
 def _aligned_size(source: torch.Tensor) -> int:

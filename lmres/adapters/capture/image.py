@@ -26,6 +26,7 @@ import torch
 
 from lmres.adapters.capture.state import Item, ProgramSnapshot
 from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, NAMES, bytes_of, quiet
+from lmres.adapters.capture.transfer import to_host
 from lmres.adapters.capture.upgrade import check_format, upgrade
 from lmres.errors import CaptureError
 
@@ -109,7 +110,8 @@ def in_pieces(snapshot: ProgramSnapshot, layout: Layout) -> tuple[list[torch.Ten
 
 
 def _in_order(items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tensor]:
-    return [bytes_of(items[index].tensor) for index in sorted(range(len(items)), key=offsets.__getitem__)]
+    tensors = (items[index].tensor for index in sorted(range(len(items)), key=offsets.__getitem__))
+    return [bytes_of(tensor if tensor.is_contiguous() else to_host(tensor)) for tensor in tensors]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

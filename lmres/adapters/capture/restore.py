@@ -5,6 +5,9 @@ and groups of the optimizers. Then the values are copied into the existing tenso
 graph may hold references to them. Missing objects are created, such as the state that an optimizer creates in its first
 step. The random generators are restored last, since any other action could draw from them.
 
+The host waits for all streams of a device before the restore and after it. Otherwise work that a side stream has queued
+could overwrite a restored value, or read one that has not arrived.
+
 If an optimizer has a setting that was not captured (from a newer torch), it keeps its value, and a note reports it.
 """
 
@@ -22,9 +25,10 @@ from lmres.adapters.capture.collect import SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous
 from lmres.adapters.capture.image import Loaded, read
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk
-from lmres.adapters.capture.rng import set_rng, unpack
+from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, local, quiet, spec_of, without_replica
+from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.registry import framework_of
@@ -60,7 +64,7 @@ def apply(state: State, loaded: Loaded, left_out: list[str] | None = None) -> tu
             )
         work.copy()
     # These are methods of the program and of torch, so they do not run in ``quiet``.
-    for act in (*work.then, work.set_rng):
+    for act in (*work.then, work.set_rng, work.wait_for_devices):
         try:
             with torch.no_grad():
                 act()
@@ -135,8 +139,19 @@ class _Restore:
         self._match("extra tensors", "extra tensor", dict(meta["extra_tensors"]), state.extra_tensors)
         self._states()
         devices = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        if any(index >= devices for index, _ in meta["rng"]["cuda"]):
+        if any(index >= devices for index, _ in self._cuda_generators()):
             self._differs(f"generators of more CUDA devices were captured than the {devices} here")
+
+    def _cuda_generators(self) -> list[tuple[int, str]]:
+        """Return the item for the generator of each device. This rank may have another device than it had before."""
+        captured = self._meta["rng"]["cuda"]
+        here = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors)
+        indices = here if len(here) == len(captured) else [index for index, _ in captured]
+        return [(index, item) for index, (_, item) in zip(indices, captured, strict=True)]
+
+    def wait_for_devices(self) -> None:
+        for index in devices_in_use(self._into):
+            torch.cuda.synchronize(index)
 
     @contextlib.contextmanager
     def _optional(self) -> Iterator[None]:
@@ -152,13 +167,11 @@ class _Restore:
         (self.differences if self._left_out is None else self._left_out).append(text)
 
     def copy(self) -> None:
-        inference = [index for index, into in enumerate(self._into) if into.is_inference()]
-        if inference:
-            with torch.inference_mode():
-                for index in reversed(inference):
-                    self._into.pop(index).copy_(self._from.pop(index))
-        if self._into:
-            torch._foreach_copy_(self._into, self._from)
+        self.wait_for_devices()
+        for is_inference in (True, False):
+            chosen = [index for index, into in enumerate(self._into) if into.is_inference() is is_inference]
+            with torch.inference_mode() if is_inference else contextlib.nullcontext():
+                copy_all([self._into[index] for index in chosen], [self._from[index] for index in chosen])
         for root in self._state.roots:
             for _, module in walk(root):
                 # Gathered parameters would be used instead of the restored shards.
@@ -168,7 +181,8 @@ class _Restore:
         """Restore the random generators of the process."""
         tensors, captured = self._loaded.tensors, self._meta["rng"]
         set_rng(unpack(as_bytes(tensors[captured["cpu"]])))
-        for index, item in captured["cuda"]:
+        for index, item in self._cuda_generators():
+            torch.cuda.init()  # the generators do not exist before
             torch.cuda.default_generators[index].set_state(tensors[item].clone())
 
     # ---- tensors
@@ -231,7 +245,7 @@ class _Restore:
         if not torch.ops.aten.is_non_overlapping_and_dense(torch.empty_strided(source.shape, stride, device="meta")):
             stride = contiguous(source.shape)
         made = torch.empty_strided(source.shape, stride, dtype=source.dtype, device=device)
-        made.copy_(source)
+        copy_all([made], [source])
         shard = note.get("shard")
         return made if shard is None else self._shard(made, shard, near, item)
 
@@ -425,6 +439,9 @@ class _Restore:
             self._pair(value["tensor"], added, f"state '{name}'")
         elif isinstance(added, torch.Tensor) or not callable(getattr(added, "load_state_dict", None)):
             self.differences.append(f"state '{name}' was captured from another kind of object: {class_name(added)}")
+        elif isinstance(added, torch.nn.Module) and any(parameter.is_cuda for parameter in added.parameters()):
+            # In place, as its ``load_state_dict`` works: the device may have no room for a second copy.
+            self.then.append(partial(added.load_state_dict, decode(value, self._getter(None), added.state_dict())))
         else:
             self.then.append(partial(added.load_state_dict, decode(value, self._getter(None, in_place=False))))
 

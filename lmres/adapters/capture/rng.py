@@ -9,7 +9,7 @@ import contextlib
 import random
 import sys
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -34,6 +34,12 @@ def set_rng(state: State) -> None:
     random.setstate(state[1])
     if state[2] is not None:
         sys.modules["numpy"].random.set_state(state[2])
+
+
+def devices_in_use(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Return the CUDA devices whose generators belong to a state with these tensors."""
+    devices = {tensor.device.index for tensor in tensors if tensor.is_cuda}
+    return sorted(devices | {torch.cuda.current_device()} if torch.cuda.is_initialized() else devices)
 
 
 @contextlib.contextmanager

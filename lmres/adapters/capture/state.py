@@ -41,7 +41,16 @@ class Item:
 
 
 ItemCopy: TypeAlias = tuple[Item, torch.Tensor]
-"""An item, and the tensor in the vault's memory that it is copied to."""
+"""An item, and the tensor in the vault's memory that it is copied to; its own tensor if it is not stored."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Duties:
+    """What one copy does with the shared part: store it, compute its checksum, look for changes through ``.data``."""
+
+    stores_shared: bool
+    checksum: bool
+    full_check: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

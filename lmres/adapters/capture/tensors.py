@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -49,6 +50,11 @@ SAME_SIZE_INTEGER = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.in
 
 _PLAIN_FUNCTION = (torch.Tensor.__torch_function__.__func__, torch._C._disabled_torch_function_impl)
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
+# ``ctypes.string_at`` takes its length as an int of 32 bits.
+_memory_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
+    ("PyMemoryView_FromMemory", ctypes.pythonapi)
+)
+_READ_ONLY = 0x100
 
 
 @contextlib.contextmanager
@@ -68,15 +74,27 @@ def scalar(tensor: torch.Tensor) -> Any:
 
 
 def as_bytes(tensor: torch.Tensor) -> bytes:
-    """Return the memory of a contiguous tensor on the CPU. Works without NumPy."""
-    return ctypes.string_at(tensor.data_ptr(), tensor.numel() * tensor.element_size()) if tensor.numel() else b""
+    """Return a copy of ``borrowed(tensor)``."""
+    return borrowed(tensor).tobytes()
+
+
+def borrowed(tensor: torch.Tensor) -> memoryview:
+    """Return the memory of a contiguous tensor on the CPU, to read while the tensor lives. Works without NumPy."""
+    view: memoryview = _memory_at(_address(tensor), tensor.nbytes, _READ_ONLY) if tensor.numel() else memoryview(b"")
+    return view
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """Return the memory of a contiguous tensor of bytes on the CPU, as a view that keeps it. Works without NumPy."""
-    memory = (ctypes.c_ubyte * tensor.numel()).from_address(tensor.data_ptr())
+    """Return the memory of a contiguous tensor on the CPU, as a writable view that keeps it. Works without NumPy."""
+    memory = (ctypes.c_ubyte * tensor.nbytes).from_address(_address(tensor))
     memory.tensor = tensor
     return memoryview(memory).cast("B")
+
+
+def _address(tensor: torch.Tensor) -> int:
+    if not tensor.is_cpu or not tensor.is_contiguous():  # to read it would crash, or give other bytes
+        raise ValueError(f"expected a contiguous tensor on the CPU, found strides {tensor.stride()} on {tensor.device}")
+    return int(tensor.data_ptr())
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -126,7 +144,16 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
         raise CaptureError(f"{where} has the type {tensor.dtype}, which cannot be captured")
     if tensor.device.type not in ("cpu", "cuda"):
         raise CaptureError(f"{where} is on the device '{tensor.device}'; only tensors on cpu and cuda can be captured")
+    if is_freed(tensor):
+        raise CaptureError(f"{where} has no memory at the moment: its storage was resized to 0")
     return tensor
+
+
+def is_freed(tensor: torch.Tensor) -> bool:
+    """Return whether this is a tensor on a device whose storage was freed, as FSDP does with gathered parameters. A
+    kernel that reads it would end all work on the device."""
+    is_dense = tensor.is_cuda and type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
+    return is_dense and tensor.numel() > 0 and not tensor.untyped_storage().nbytes()
 
 
 def core(tensor: torch.Tensor) -> torch.Tensor:
@@ -145,6 +172,32 @@ def bits(tensor: torch.Tensor) -> torch.Tensor:
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
     return tensor.view(SAME_SIZE_INTEGER[tensor.element_size()])
+
+
+def stored(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the real numbers in a tensor's memory, without a copy. Those of a lazy negation have the other sign."""
+    tensor = tensor.conj() if tensor.is_conj() else tensor
+    tensor = torch._neg_view(tensor) if tensor.is_neg() else tensor
+    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+
+
+def extremes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return three values of a float8 tensor, as float32. If any of its values is not finite, one of these is not.
+
+    torch cannot reduce these types. But each spells infinity and NaN with the highest bits of a sign, or with 0x80."""
+    signed = tensor.view(torch.int8)
+    found = torch.stack([signed.amax(), signed.amin(), tensor.view(torch.uint8).amax().view(torch.int8)])
+    return found.view(tensor.dtype).float()
+
+
+def is_finite(tensor: torch.Tensor) -> bool:
+    """Return whether no value is infinite or NaN. A finite sum is the fastest proof. A sum that is not finite may have
+    overflowed, and then the smallest and largest value decide."""
+    if not tensor.numel() or not (tensor.is_floating_point() or tensor.is_complex()):
+        return True
+    wide = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    wide = extremes(wide) if wide.element_size() == 1 else wide
+    return math.isfinite(scalar(wide.sum())) or all(math.isfinite(scalar(extreme)) for extreme in torch.aminmax(wide))
 
 
 def is_zero(tensor: torch.Tensor) -> bool:

@@ -224,9 +224,9 @@ class EnabledSession(Session):
             self._copier.forget()
             self._files.check_room(sum(lengths.values()))
         memory = self._files.memory(**lengths)
-        if not self._copier.prepare_for(snapshot, *memory.values()):
+        if not self._copier.prepare_for(snapshot, *memory.values(), waits=self._capture_now):
             return
-        self._pending = self._copier.start(snapshot, layout, **memory)
+        self._pending = self._copier.start(snapshot, layout, shared=memory["shared"], own=memory["own"])
         self._last = (self._step, time.monotonic())
         if self._capture_now:  # the program may end its loop now
             self._capture_now = False

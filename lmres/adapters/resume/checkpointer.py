@@ -1,4 +1,9 @@
-"""Capture the program's state at boundaries and restore it: the link between the engine, the capture and the vault."""
+"""Capture the program's state at boundaries and restore it: the link between the engine, the capture and the vault.
+
+The host never waits for a device in a step. A capture is sealed at the first boundary or optimizer step at which the
+device has finished it, and no other capture begins until then. What a snapshot would have to read from a device is
+guessed, and a capture with a wrong guess is discarded.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +12,13 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 
 from lmres.adapters.capture import rng
+from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.equals import equals
@@ -44,8 +50,8 @@ RESERVE_ROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
 MAX_SEALED = 16
 """Sealed steps that a later backward may still show to be not restorable."""
-MAX_LATE = 8
-"""Steps that the program may be ahead of its device before a log mark waits for the device."""
+MAX_LATE = 4096
+"""Log marks that may wait for a device. CUDA's launch queue stops the host long before."""
 UNKNOWN = -1
 """What rank 0 tells if it does not know where the program begins."""
 GROWS_AFTER = 3
@@ -54,7 +60,8 @@ GROWS_AFTER = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Capture:
-    """A capture in progress. ``blocked_s``: how long the program waited before the copy began."""
+    """A capture in progress. ``blocked_s``: how long the program waited before the copy began. ``is_void``: the step
+    has turned out not to be restorable."""
 
     grant: Any
     step: int
@@ -63,6 +70,8 @@ class _Capture:
     log_length: int
     copy: Any
     blocked_s: float
+    guesses: Sequence[Guess]
+    is_void: bool = False
 
 
 class Checkpointer:
@@ -111,6 +120,7 @@ class Checkpointer:
         self._reserved: tuple[int, int] | None = None
         self._reservations = 0
         self._pending: _Capture | None = None
+        self._first_guesses: list[Guess] | None = None
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
         self._late: deque[tuple[ResumeJournal, int, Late]] = deque()
         self._armed = False
@@ -240,9 +250,10 @@ class Checkpointer:
             self._verdict.compare(step, fingerprint)
         self.log_late(MAX_LATE)
 
-    def log_late(self, most: int) -> None:
-        """Log the fingerprints that have arrived from a device. Wait until at most ``most`` are missing."""
-        while self._late and (len(self._late) > most or self._late[0][2].is_there):
+    def log_late(self, most: int, before: int = 0) -> None:
+        """Log the fingerprints that have arrived from a device. Wait until at most ``most`` are missing, and none
+        ``before`` this offset of the log."""
+        while self._late and (len(self._late) > most or self._late[0][1] < before or self._late[0][2].is_there):
             journal, at, fingerprint = self._late.popleft()
             journal.correct(at, fingerprint.number())
 
@@ -310,17 +321,23 @@ class Checkpointer:
         """Do what is due at this boundary. Between two captures that is next to nothing."""
         self._steps += 1
         if self._pending is not None:  # copies from a device were not finished at the step
-            self._guarded(self._seal)
+            self._meter.copy_steps = step - self._pending.step
+            self._guarded(self._seal_if_done)
+        if self._first_guesses is None or self._first_guesses:
+            self._guarded(lambda: self._try_guesses(arguments))
+        if self._pending is None and not self._copier.keeps(self._vault.memories):
+            self._guarded(lambda: self._copier.keep(self._vault.memories))
+        if self._engine.checkpointer is None:  # one of these has ended protection
+            return
         pace, player = self._pace, self._player
         if pace.is_measured:
             self._apply_intervals()
         if player is not None and player.is_looking:
             self._guarded_replay(player.end_looking)
-        if pace.is_due(step) or self.capture_next or self._reserved is None:  # request memory at the first boundary
+        is_due = pace.is_due(step) or self.capture_next or self._reserved is None  # request memory at the first one
+        if is_due and self._pending is None and not (self._first_guesses and self._reserved is None):
             self.capture_next = False
             self._guarded(lambda: self._capture(step, arguments))
-        elif pace.is_due(2 * step):
-            self._guarded(self._prepare)
         elif pace.is_late(steps=self._steps, since_s=self._meter.since_s):
             self._guarded(self._send_pace)
         if player is not None and player.is_due(step):
@@ -328,11 +345,15 @@ class Checkpointer:
         if self._pause.is_asked(step):
             self._guarded(lambda: self._pause.pause(step, lambda: self._save(step, arguments)))
 
-    def _prepare(self) -> None:
-        """Prepare the vault's memory half-way to the next capture, which would otherwise miss its step."""
-        grant = self._vault.poll_grant()
-        if grant is not None:
-            self._copier.prepare(grant.shared, grant.own)
+    def _try_guesses(self, arguments: tuple[Any, Any]) -> None:
+        """Try the guesses once before memory is requested: a wrong one would cost a capture, and larger memory."""
+        if self._first_guesses is None:
+            self._first_guesses = []
+            if torch.cuda.is_initialized():
+                self._copier.prepare_for(self.snapshot(arguments, self._first_guesses))
+        if all(guess.is_there for guess in self._first_guesses):
+            _settle(self._first_guesses)
+            self._first_guesses = []
 
     def _apply_intervals(self) -> None:
         """Apply the intervals that the vaults agreed on: all ranks capture and replay at the same steps."""
@@ -387,21 +408,20 @@ class Checkpointer:
         if void:
             self._guarded(lambda: self._withdraw(void))
         if self._pending is not None:
-            self._guarded(self._finish_or_wait)
+            self._guarded(self._seal_if_done)
 
     def _withdraw(self, steps: Sequence[int]) -> None:
         pending = self._pending
         if pending is not None and pending.step in steps:
-            self._pending = None
-            pending.copy.finish()
-            self._vault.discard(pending.grant)
+            self._pending = replace(pending, is_void=True)
         for step in set(steps).intersection(self._sealed):
             self._vault.withdraw(step)
 
-    def _finish_or_wait(self) -> None:
+    def _seal_if_done(self) -> None:
+        """Return when the parameters may change. Seal the capture, unless a device still works on it."""
         assert self._pending is not None
         self._pending.copy.before_step()
-        if self._pending.copy.done:
+        if self._pending.copy.done and all(guess.is_there for guess in self._pending.guesses):
             self._seal()
 
     def _guarded(self, work: Callable[[], None]) -> None:
@@ -436,14 +456,19 @@ class Checkpointer:
         grant = self._vault.poll_grant(step)
         if grant is None and self._reserved is not None:
             return
-        snapshot = self.snapshot(arguments)
+        guesses: list[Guess] = []
+        snapshot = self.snapshot(arguments, guesses)
         layout = plan_layout(snapshot)
         if not self._fits(layout):
             if grant is not None:
                 self._vault.discard(grant)
-            self._reserve(layout.shared_bytes, layout.own_bytes)
+            self._copier.prepare_for(snapshot)
+            kind = equals(snapshot, machine.kind())
+            self._reserve(layout.shared_bytes, layout.own_bytes, kind, varying_bytes=_varying_bytes(snapshot))
             return
-        if grant is None or len(grant.own) < layout.own_bytes or len(grant.shared) < layout.shared_bytes:
+        if grant is None or len(grant.own) < layout.own_bytes:
+            return
+        if grant.stores_shared and len(grant.shared) < layout.shared_bytes:
             return
         if not self._copier.prepare_for(snapshot, grant.shared, grant.own):
             return
@@ -458,41 +483,50 @@ class Checkpointer:
             layout=layout,
             equals=equals(snapshot, machine.kind()),
             log_length=journal.length if journal is not None else 0,
-            copy=self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own),
+            copy=self._copier.start(
+                snapshot,
+                layout,
+                shared=grant.shared,
+                own=grant.own,
+                stores_shared=grant.stores_shared,
+                wants_checksum=grant.wants_checksum,
+            ),
             blocked_s=blocked_s,
+            guesses=guesses,
         )
         self._engine.after_next_step(self._verdict.log_result)
         if self._copier.blocking:  # the program changes parameters before its optimizer steps
-            self._seal()
+            self._seal_if_done()
 
-    def _reserve(self, shared_bytes: int, own_bytes: int) -> None:
-        """Request memory with some reserve, or twice the size if the state keeps growing (LBFGS collects a history)."""
+    def _reserve(self, shared_bytes: int, own_bytes: int, layout: str, *, varying_bytes: int = 0) -> None:
+        """Request memory with some reserve, or twice the size if the state keeps growing (LBFGS collects a history).
+        ``varying_bytes`` of the own part get more room, since new memory would have to be pinned again."""
         self._reservations += 1
         grows = self._reservations > GROWS_AFTER
         shared_bytes *= 2 if grows else 1
-        own = int(own_bytes * (2 if grows else RESERVE_ROOM)) + RESERVE_EXTRA_BYTES
+        own = int(own_bytes * (2 if grows else RESERVE_ROOM)) + varying_bytes + RESERVE_EXTRA_BYTES
         self._reserved = (shared_bytes, own)
-        self._vault.reserve(shared_bytes=shared_bytes, own_bytes=own)
+        self._vault.reserve(shared_bytes=shared_bytes, own_bytes=own, layout=layout)
 
     def _fits(self, layout: Any) -> bool:
         reserved = self._reserved
         return reserved is not None and layout.shared_bytes <= reserved[0] and layout.own_bytes <= reserved[1]
 
     def _seal(self) -> None:
-        """Finish the copy and hand it to the vault. Discard it if it is torn or not finite."""
+        """Finish the copy and hand it to the vault. Discard it if it is torn, not finite or wrongly guessed."""
         pending, self._pending = self._pending, None
         assert pending is not None
         copied = pending.copy.finish()
-        if copied.torn or not copied.finite:
+        if not _settle(pending.guesses) or pending.is_void or copied.torn or not copied.finite:
             self._vault.discard(pending.grant)
-            if not copied.finite:
+            if not copied.finite and not pending.is_void:
                 self._nonfinite_step = pending.step
                 if self._engine.journal is not None:
                     self._engine.journal.result(0)
                 self._vault.spoilt(pending.step, layout=pending.equals)
                 self._report.nonfinite(pending.step)
             return
-        self.log_late(0)
+        self.log_late(MAX_LATE, before=pending.log_length)
         blocking_ms = pending.blocked_s * 1000 + copied.blocking_ms
         self._vault.seal(
             pending.grant,
@@ -505,6 +539,7 @@ class Checkpointer:
             layout=pending.equals,
             topology=self._settings.topology,
             blocking_ms=blocking_ms,
+            checksum=copied.checksum,
         )
         self._saved_step = pending.step
         self._sealed.append(pending.step)
@@ -534,9 +569,10 @@ class Checkpointer:
         """Return the counters in the state to restore, None if there is none."""
         return self._restorer.captured.counted if self._restored is not None else None
 
-    def snapshot(self, arguments: tuple[Any, Any] = ((), {})) -> ProgramSnapshot:
-        """Return the present state, without a copy. ``arguments``: those of the forward that begins."""
-        return self._collector.collect(self._contents.state(self._contents.walk(), arguments))
+    def snapshot(self, arguments: tuple[Any, Any] = ((), {}), guesses: list[Guess] | None = None) -> ProgramSnapshot:
+        """Return the present state, without a copy. ``arguments``: those of the forward that begins. ``guesses``: see
+        ``Collector.collect``."""
+        return self._collector.collect(self._contents.state(self._contents.walk(), arguments, guesses), guesses)
 
     # -- restore -------------------------------------------------------------------------------------------------------
 
@@ -563,8 +599,19 @@ class Checkpointer:
         self._engine.record_in(ResumeJournal(self._vault.log, restored.log_length, start))
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
             if not self._lacks_tensors:  # early, so that the next step can be captured
-                self._reserve(len(restored.shared), len(restored.own))
+                self._reserve(len(restored.shared), len(restored.own), "restored")
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)
         self._findings.differences += misfits(self._engine.roots, "exactness", "position")
         self._verdict.restored(step)
         self._engine.after_next_step(self._verdict.log_result)
+
+
+def _settle(guesses: Sequence[Guess]) -> bool:
+    """Settle each guess, also after a wrong one. Return whether all were right."""
+    return sum(not guess.settle() for guess in guesses) == 0
+
+
+def _varying_bytes(snapshot: ProgramSnapshot) -> int:
+    """Return the size of the batch and of the program's variables on a device, whose shapes may vary."""
+    names = {item for _, item in snapshot.meta["extra_tensors"]}
+    return sum(item.tensor.nbytes for item in snapshot.own if item.tensor.is_cuda and item.name in names)

@@ -23,9 +23,12 @@ import torch
 from torch.nn.parameter import is_lazy
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample
 from lmres.adapters.capture.rng import state_of
 from lmres.adapters.capture.state import State
+from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.resume import generators, tuning
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.registry import WeakRegistry
@@ -153,13 +156,15 @@ class ProgramContents:
         memories = [value for value in held_by_added if isinstance(value, bytearray)]
         known = set(map(id, [*tensors, *states, *memories]))
         held = frames.walk(known, set(map(id, modules)), scratch, restores=restores)
+        wait_for_streams(held.streams)
         held.bundled, samples = self._bundles.collect(held.long, held.seen)
         held.tensors |= {path: bundle(parts) for path, parts in held.bundled.items()}
         held.values |= samples
         return held
 
-    def state(self, held: frames.FrameContents, arguments: tuple[Any, Any]) -> Any:
-        tensors = {path: t for path, t in held.tensors.items() if t not in self._constants}
+    def state(self, held: frames.FrameContents, arguments: tuple[Any, Any], guesses: list[Guess] | None = None) -> Any:
+        """Return the state to capture. ``guesses``: see ``Collector.collect``."""
+        tensors = {path: t for path, t in held.tensors.items() if not (is_freed(t) or self._constants.has(t, guesses))}
         tensors |= {path: torch.from_numpy(a) for path, a in held.arrays.items() if is_usable(a)}
         own = {id(t) for t in tensors.values()}
         tensors |= {n: t for n, t in tensors_of(arguments).items() if id(t) not in own}

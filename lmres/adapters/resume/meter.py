@@ -40,6 +40,7 @@ class Meter:
         self._vault = vault
         self._ranks = max(1, ranks)
         self.capture_s = self.replay_s = self.copy_s = 0.0
+        self.copy_steps = 0
         self._before = self._clocks()
 
     @property
@@ -61,8 +62,10 @@ class Meter:
             capture_s=self.capture_s,
             replay_s=self.replay_s,
             beside_s=busy * (self.copy_s + max(0.0, beside_s) / self._ranks) / cores,
+            copy_steps=self.copy_steps,
         )
         self.capture_s = self.replay_s = self.copy_s = 0.0
+        self.copy_steps = 0
         self._before = now
         return span
 

@@ -32,7 +32,8 @@ class Span:
     """The time from one capture to the next, and how much of it protection took.
 
     ``steps_s``: patches and log marks in all steps. ``capture_s``, ``replay_s``: the program waited. ``beside_s``:
-    processor time that other threads and processes took from the program.
+    processor time that other threads and processes took from the program. ``copy_steps``: steps that the program made
+    until its device had finished the copy. No other capture can begin meanwhile.
     """
 
     steps: int
@@ -41,6 +42,7 @@ class Span:
     capture_s: float = 0.0
     replay_s: float = 0.0
     beside_s: float = 0.0
+    copy_steps: int = 0
 
 
 class CapturePace:
@@ -67,7 +69,8 @@ class CapturePace:
         left = max(self._budget - idle - span.steps_s / span.wall_s, LEAST_SHARE * self._budget)
         cost_s = statistics.median(s.capture_s + s.beside_s - idle * s.wall_s for s in self._spans)
         self._replay_s = max(span.replay_s, FADES * self._replay_s)  # most spans have none
-        interval = _shortest(self.wanted, cost_s / ((1 - REPLAY_SHARE) * left * step_s))
+        affordable = cost_s / ((1 - REPLAY_SHARE) * left * step_s)
+        interval = _shortest(self.wanted, max(affordable, statistics.median(s.copy_steps for s in self._spans)))
         self.wanted = min(interval, _longest(step_s))
         self.replays_wanted = _shortest(self.replays_wanted, self._replay_s / (REPLAY_SHARE * left * step_s))
 

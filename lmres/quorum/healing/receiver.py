@@ -56,6 +56,7 @@ class LogMemory:
     """Has the log of tensor reads, in place of a vault. It takes no captures."""
 
     interval = replay_interval = gate = 0
+    memories = ()
 
     def __init__(self) -> None:
         self.log = memoryview(mmap.mmap(-1, LOG_BYTES))
@@ -67,7 +68,7 @@ class LogMemory:
     def poll_grant(self, step: int | None = None) -> None:
         return None
 
-    def reserve(self, **sizes: int) -> None:
+    def reserve(self, **wanted: object) -> None:
         """Do nothing: there are no captures."""
 
     def pace(self, **numbers: Any) -> None:

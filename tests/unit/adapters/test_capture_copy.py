@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import pytest
 import torch
+import xxhash
 from torch import nn
 
 from lmres.adapters.capture import copy as under_test
@@ -230,6 +231,24 @@ def test_the_number_of_remembered_slots_is_limited() -> None:
         slot.shared = memoryview(bytearray(len(slot.shared)))
         slot.start().finish()
     assert len(slot.copier._views) <= under_test.MAX_MEMORIES + 1
+
+
+def test_a_replica_that_stores_nothing_has_the_checksum_of_one_that_does() -> None:
+    slot = Slot()
+    snapshot = collect(slot.state)
+
+    def start(shared: memoryview) -> Pending:
+        layout, stores = plan_layout(snapshot), len(shared) > 0
+        return Copier().start(snapshot, layout, shared=shared, own=slot.own, stores_shared=stores, wants_checksum=True)
+
+    stored, nothing = start(slot.shared).finish(), memoryview(bytearray())
+    assert stored.checksum == xxhash.xxh3_128_hexdigest(slot.shared[: plan_layout(snapshot).shared_bytes])
+    assert start(nothing).finish().checksum == stored.checksum
+    pending = start(nothing)
+    pending._join()
+    slot.first().data += 1
+    assert "not track" in pending.finish().torn
+    assert start(nothing).finish().checksum != stored.checksum
 
 
 def test_parameters_of_inference_mode() -> None:

@@ -31,6 +31,12 @@ def test_the_constant_cost_of_other_processes_is_taken_from_the_budget() -> None
     assert pace.wanted == 8
 
 
+def test_the_interval_is_as_long_as_a_device_takes_for_a_capture() -> None:
+    pace = CapturePace(0, 0.01)
+    pace.passed(Span(steps=10, wall_s=1.0, copy_steps=3))
+    assert pace.wanted == 4
+
+
 def test_replays_may_be_rarer_than_captures() -> None:
     pace = CapturePace(0, 0.01)
     for replay_s in (0.1, 0.0001, 0.0001):

@@ -14,7 +14,8 @@ from typing import Any
 
 import xxhash
 
-from lmres.adapters.capture.fingerprint import trace
+from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.fingerprint import guess_trace, trace
 from lmres.errors import CaptureError
 
 MAX_TRACED = 1024
@@ -38,9 +39,18 @@ class Constants:
         return samples
 
     def __contains__(self, tensor: Any) -> bool:
-        known = self._first.get(id(tensor))
+        return self.has(tensor, None)
+
+    def has(self, tensor: Any, guesses: list[Guess] | None) -> bool:
+        """Return whether the tensor is unchanged. With ``guesses`` the sample of a tensor on a device is not awaited:
+        it counts as unchanged, and that guess is added to the list."""
+        key = id(tensor)
+        known = self._first.get(key)
         if known is None or known[0]() is not tensor or known[1] != version_of(tensor):
             return False
+        if known[2] is not None and guesses is not None and tensor.is_cuda:
+            guesses.append(guess_trace(tensor, known[2], on_wrong=lambda: self._first.pop(key, None)))
+            return True
         return known[2] is None or known[2] == trace_of(tensor)
 
 

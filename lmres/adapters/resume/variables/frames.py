@@ -78,6 +78,7 @@ class FrameContents:
     """What was found, by path. ``files``: sources whose code or classes were met. ``modules``: the source of
     each of the program's modules. ``long``: containers that are too
     long to be walked. ``seen``: ids of everything that was met. ``bundled``: the tensors of each bundle in ``tensors``.
+    ``streams``: the CUDA streams that the program holds.
 
     Only for a restore: ``owners`` has the owner and the name of each variable and attribute, ``loops`` the variables of
     running loops."""
@@ -93,6 +94,7 @@ class FrameContents:
     long: dict[str, Any] = field(default_factory=dict)
     seen: set[int] = field(default_factory=set)
     bundled: dict[str, list[Any]] = field(default_factory=dict)
+    streams: list[Any] = field(default_factory=list)
 
 
 def walk(
@@ -286,7 +288,9 @@ class _Walker:
     def _object(self, path: str, value: Any, depth: int) -> None:
         kind = type(value)
         own = getattr(value, "__dict__", None)
-        if self._is_program_type(kind):
+        if isinstance(value, torch.cuda.Stream):
+            self.held.streams.append(value)
+        elif self._is_program_type(kind):
             if isinstance(own, dict):
                 self.attributes(path, value, own, depth)
             self.attributes(path, value, {n: getattr(value, n) for n in _slots_of(kind) if hasattr(value, n)}, depth)
@@ -297,7 +301,7 @@ class _Walker:
         """Take the tensors and generators that an object of an installed package holds, directly or in a list.
         Its models and dictionaries come last, so that those which the program holds too keep their paths."""
         for name, item in list(attributes.items()):
-            if isinstance(item, (torch.Tensor, torch.Generator)):
+            if isinstance(item, (torch.Tensor, torch.Generator, torch.cuda.Stream)):
                 self.visit(f"{path}.{name}", item, 1)
             elif isinstance(item, torch.nn.Module) or _holds_tensors(item):
                 self._inside_packages.append((f"{path}.{name}", item))

@@ -1,0 +1,66 @@
+"""Copy tensors between a device and the host, with little memory on the device.
+
+CUDA copies only contiguous memory to and from the host. For any other tensor (channels last, transposed) torch makes a
+temporary of the full size on the device. So such a tensor is copied in pieces, each a small share of the total.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import torch
+
+PIECES = 128
+LEAST_PIECE_BYTES = 4 << 10
+MOST_PIECE_BYTES = 32 << 20
+
+
+def piece_bytes(tensors: Iterable[torch.Tensor]) -> int:
+    """Return how large a temporary may be while these tensors are copied."""
+    total: int = sum(tensor.nbytes for tensor in tensors if tensor.is_cuda)
+    return min(max(total // PIECES, LEAST_PIECE_BYTES), MOST_PIECE_BYTES)
+
+
+def copy_all(
+    into: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], *, most_bytes: int = 0, non_blocking: bool = False
+) -> None:
+    """Copy each source into a tensor of its shape and type. ``most_bytes``: of a temporary, by default
+    ``piece_bytes``. ``non_blocking``: only queue the copies on the current stream."""
+    whole: dict[tuple[bool, bool], tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    for place, source in zip(into, sources, strict=True):
+        way = place.is_cuda, source.is_cuda
+        if way[0] == way[1] or _is_direct(source if source.is_cuda else place):
+            places, values = whole.setdefault(way, ([], []))
+            places.append(place)
+            values.append(source)
+            continue
+        most_bytes = most_bytes or piece_bytes([*into, *sources])
+        for part, piece in _pieces(place, source, most_bytes):
+            part.copy_(piece.resolve_conj().resolve_neg().contiguous(), non_blocking=non_blocking)
+    for places, values in whole.values():
+        torch._foreach_copy_(places, values, non_blocking=non_blocking)
+
+
+def to_host(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a contiguous tensor on the host with the same values; the tensor itself if it is one. Waits for them."""
+    if not tensor.is_cuda or _is_direct(tensor):
+        return tensor.resolve_conj().resolve_neg().contiguous().cpu()
+    made = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+    copy_all([made], [tensor])
+    return made
+
+
+def _is_direct(tensor: torch.Tensor) -> bool:
+    return tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
+
+
+def _pieces(into: torch.Tensor, source: torch.Tensor, most_bytes: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Divide two tensors alike, along their first dimensions: the pieces of a contiguous one are contiguous."""
+    if source.nbytes <= most_bytes:
+        yield into, source
+        return
+    dim, size = next((dim, size) for dim, size in enumerate(source.shape) if size > 1)
+    rows = max(1, most_bytes * size // source.nbytes)
+    for at in range(0, size, rows):
+        length = min(rows, size - at)
+        yield from _pieces(into.narrow(dim, at, length), source.narrow(dim, at, length), most_bytes)

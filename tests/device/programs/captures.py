@@ -1,0 +1,297 @@
+"""``captures.py CASE``: capture and restore on the device. Each case asserts what it expects."""
+
+import mmap
+import random
+import sys
+
+import fakecuda
+import torch
+from torch import nn
+
+from lmres.adapters.capture import fingerprint, reductions
+from lmres.adapters.capture.collect import Collector
+from lmres.adapters.capture.copy import Copier
+from lmres.adapters.capture.image import plan_layout
+from lmres.adapters.capture.restore import apply, read
+from lmres.adapters.capture.state import State
+from lmres.adapters.capture.tensors import DTYPES, as_bytes, bits, is_finite
+from lmres.adapters.resume.variables.constants import Constants
+from lmres.errors import CaptureError
+
+CASES = {}
+
+
+def case(function):
+    CASES[function.__name__] = function
+    return function
+
+
+def holder(*tensors):
+    return nn.ParameterList(nn.Parameter(tensor, requires_grad=False) for tensor in tensors)
+
+
+def host(tensor):
+    return bits(tensor.detach().cpu().contiguous())
+
+
+def refuses(kind, call):
+    try:
+        call()
+    except kind:
+        return True
+    return False
+
+
+class Slot:
+    """Captures one state into the same pinned memory, again and again."""
+
+    def __init__(self, state):
+        self.state, self.collector, self.copier = state, Collector(), Copier()
+        self.shared, self.own = (memoryview(mmap.mmap(-1, 8 << 20)) for _ in range(2))
+        assert self.copier.prepare_for(Collector().collect(state, []), self.shared, self.own, waits=True)
+
+    def start(self, **how):
+        self.guesses = []
+        snapshot = self.collector.collect(self.state, self.guesses)
+        self.layout = plan_layout(snapshot)
+        return self.copier.start(snapshot, self.layout, shared=self.shared, own=self.own, **how)
+
+    def hold_stream(self):
+        with torch.cuda.stream(self.copier._stream(torch.device("cuda", 0))):
+            return fakecuda.hang()
+
+    def image(self):
+        return read(self.own[: self.layout.own_bytes], self.shared[: self.layout.shared_bytes])
+
+
+def added_peak(work):
+    """Return the most memory that this work needs, as a share of the memory in use."""
+    torch.cuda.synchronize()
+    before = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    work()
+    return torch.cuda.max_memory_allocated() / before - 1
+
+
+@case
+def no_large_temporary():
+    def made():
+        channels_last = torch.randn(64, 64, 8, 8).contiguous(memory_format=torch.channels_last)
+        odd = torch.randn(300_001).bfloat16().cuda()[1:]
+        narrow = torch.randn(1 << 19).to(torch.float8_e4m3fn).cuda()
+        model = holder(channels_last.cuda(), odd, narrow, torch.randn(512, 512).cuda())
+        average = holder(torch.randn(1 << 17).cuda())
+        return State(roots=(model,), extra_tensors={"t": torch.randn(400, 400).cuda().t()}, states={"a": average})
+
+    def tensors(state):
+        return [*state.roots[0], *state.states["a"], state.extra_tensors["t"]]
+
+    slot = Slot(made())
+    assert added_peak(lambda: slot.start().finish()) < 0.02
+    assert added_peak(lambda: fingerprint.fingerprint(slot.state.roots)) < 0.02
+    assert fakecuda.stats["unregistered"] == 0
+    expected, image = list(map(host, tensors(slot.state))), slot.image()
+    slot.state = None
+    slot.collector.forget()
+    twin = made()
+    assert added_peak(lambda: apply(twin, image)) < 0.02
+    assert all(map(torch.equal, map(host, tensors(twin)), expected))
+
+
+@case
+def the_step_waits_for_a_late_copy_and_the_host_does_not():
+    model, counter = holder(torch.ones(1000).cuda(), torch.ones(9)), torch.ones(5).cuda()
+    slot = Slot(State(roots=(model,), extra_tensors={"counter": counter}))
+    for value in (1, 2):  # with and without the sums
+        gate, syncs = slot.hold_stream(), fakecuda.host_syncs()
+        pending = slot.start()
+        counter += 1
+        pending.before_step()
+        for parameter in model:
+            parameter.add_(1)
+        assert not pending.done and fakecuda.host_syncs() == syncs
+        gate.set()
+        copied, tensors = pending.finish(), slot.image().tensors
+        assert (copied.torn, copied.finite, copied.all_finite) == ("", True, True)
+        assert all(tensors[name].eq(value).all() for name in ("r0.p.0", "r0.p.1", "x.counter"))
+
+
+@case
+def a_state_on_the_host_with_a_batch_on_the_device():
+    batch = torch.ones(5).cuda()
+    slot = Slot(State(roots=(holder(torch.ones(9)),), extra_tensors={"batch": batch}))
+    gate = fakecuda.hang()
+    pending = slot.start()
+    batch += 1
+    pending.before_step()
+    assert not pending.done
+    gate.set()
+    assert pending.finish().torn == "" and slot.image().tensors["x.batch"].eq(1).all()
+
+
+@case
+def memory_is_not_reused_under_the_copy_and_not_kept_longer():
+    model = holder(torch.ones(1 << 16).cuda())
+    optimizer = torch.optim.SGD(model.parameters())
+    state = optimizer.state[model[0]]
+    state["average"] = torch.ones(1 << 16).cuda()
+    slot = Slot(State(roots=(model,), optimizers=(optimizer,)))
+    gate = slot.hold_stream()
+    pending = slot.start()
+    state["average"] = None
+    other = torch.full((1 << 16,), 7.0, device="cuda")
+    torch.cuda.current_stream().synchronize()
+    before = torch.cuda.memory_allocated()
+    pending.before_step()
+    assert torch.cuda.memory_allocated() <= before - other.nbytes
+    gate.set()
+    assert pending.finish().torn == "" and slot.image().tensors["o0.g0.0.average"].eq(1).all()
+
+
+@case
+def untracked_changes_are_found():
+    changes = (
+        lambda p: p.data[3].add_(1),
+        lambda p: p.data.neg_(),
+        lambda p: p.data.mul_(2),
+        lambda p: setattr(p, "data", p.data + 1),
+    )
+    for change in changes:
+        model = holder(torch.randn(1024).cuda())
+        slot = Slot(State(roots=(model,)))
+        pending = slot.start()
+        change(model[0])
+        assert pending.finish().torn
+        expected, gate, syncs = host(model[0]), slot.hold_stream(), fakecuda.host_syncs()
+        pending = slot.start()  # from now on the program's stream waits at once
+        change(model[0])
+        assert fakecuda.host_syncs() == syncs
+        gate.set()
+        assert pending.finish().torn == "" and torch.equal(bits(slot.image().tensors["r0.p.0"]), expected)
+
+
+@case
+def values_that_are_not_finite_are_found():
+    def found(tensor):
+        return all(is_finite(part.wait()) for part in reductions.largest([tensor.cuda()]))
+
+    for dtype in (torch.float32, torch.bfloat16, torch.complex64):
+        for value in (3e38, float("inf"), -float("inf"), float("nan")):
+            assert found(torch.tensor([1, value, 3e38], dtype=dtype)) is (value == 3e38), (dtype, value)
+    for dtype in (each for name, each in DTYPES.items() if name.startswith("float8")):
+        every = torch.arange(256).to(torch.uint8)
+        good = every[every.view(dtype).float().isfinite()]
+        assert found(good.view(dtype)) and is_finite(good.view(dtype))
+        for bad in set(range(256)) - set(good.tolist()):
+            spoilt = torch.cat([good, every[bad : bad + 1]]).view(dtype)
+            assert not found(spoilt) and not is_finite(spoilt), (dtype, bad)
+    many = holder(*(torch.ones(3).cuda() for _ in range(reductions.BATCH + 2)))
+    many[-1].data[1] = float("nan")
+    assert not Slot(State(roots=(many,))).start().finish().finite
+
+
+@case
+def a_wrong_guess_is_found_and_not_repeated():
+    model = nn.Linear(4, 4).cuda()
+    for parameter in model.parameters():
+        parameter.grad = torch.zeros_like(parameter)
+    slot = Slot(State(roots=(model,)))
+    slot.start().finish()
+    assert [guess.settle() for guess in slot.guesses] == [True] and "grad.r0.p.bias" not in slot.image().tensors
+    model.bias.grad[2] = -0.0
+    assert "grad.r0.p.bias" in [item.name for item in Collector().collect(slot.state).own]
+    slot.start().finish()
+    assert [guess.settle() for guess in slot.guesses] == [False]
+    slot.start().finish()
+    assert slot.guesses == [] and torch.equal(bits(slot.image().tensors["grad.r0.p.bias"]), host(model.bias.grad))
+
+    constants, table, guesses = Constants(), torch.ones(8).cuda(), []
+    constants.begin({"table": table})
+    assert constants.has(table, guesses) and guesses.pop().settle()
+    table.data += 1
+    assert constants.has(table, guesses) and not guesses.pop().settle()
+    assert not constants.has(table, guesses) and not guesses
+
+
+@case
+def memories_stay_pinned_while_they_are_used():
+    slot = Slot(State(roots=(holder(torch.ones(9).cuda()),)))
+    memories = [memoryview(mmap.mmap(-1, 1 << 16)) for _ in range(12)]
+    slot.copier.keep(memories)
+    slot.copier._wait_for_threads()
+    assert (fakecuda.stats["registered"], fakecuda.stats["unregistered"]) == (14, 2)
+    for step in range(18):
+        slot.shared, slot.own = memories[step % 6 * 2 :][:2]
+        slot.state = State(roots=slot.state.roots, extra_tensors={"batch": torch.ones(step, device="cuda")})
+        assert slot.start().finish().torn == ""
+    assert (fakecuda.stats["registered"], fakecuda.stats["unregistered"]) == (14, 2)
+    slot.copier.forget()
+    assert fakecuda.stats["unregistered"] == 14
+
+
+@case
+def memory_that_cannot_be_pinned_still_works():
+    slot = Slot(State(roots=(holder(torch.ones(9).cuda()),)))
+    assert slot.copier._pins.refused == 2
+    assert slot.start().finish().torn == "" and slot.image().tensors["r0.p.0"].eq(1).all()
+
+
+@case
+def a_replica_that_stores_nothing_has_the_same_checksum():
+    def checksum(change, **how):
+        model = holder(torch.arange(99.0).cuda(), torch.arange(7).half().cuda(), torch.arange(5.0))
+        if change is not None:
+            model[change].data[1] = 7
+        slot = Slot(State(roots=(model,)))
+        copied = slot.start(wants_checksum=True, **how).finish()
+        assert copied.torn == "" and any(slot.shared[:512]) is not bool(how)
+        return copied.checksum
+
+    stored = checksum(None)
+    others = [checksum(change, stores_shared=False) for change in (None, 0, 1, 2)]
+    assert [other == stored for other in others] == [True, False, False, False]
+
+
+@case
+def a_restore_is_ordered_with_side_streams():
+    model = holder(torch.ones(9).cuda())
+    slot = Slot(State(roots=(model,)))
+    slot.start().finish()
+    drawn = torch.rand(4, device="cuda").cpu()
+    side = torch.cuda.Stream()
+    with torch.cuda.stream(side):
+        fakecuda.busy(0.3)
+        model[0].data.fill_(random.random())
+    image = slot.image()
+    image.meta["rng"]["cuda"][0][0] = 5  # the rank had another device then
+    apply(slot.state, image)
+    with torch.cuda.stream(side):
+        assert model[0].cpu().eq(1).all()
+    assert torch.equal(torch.rand(4, device="cuda").cpu(), drawn)
+
+
+@case
+def a_fingerprint_is_that_of_the_host_and_does_not_wait():
+    values = [torch.randn(50), torch.randn(7, 9).bfloat16(), torch.randn(3)]
+    expected = fingerprint.fingerprint([holder(*values)])
+    for places in (("cuda", "cuda", "cuda"), ("cpu", "cuda", "cuda"), ("cuda", "cuda", "cpu")):
+        model = holder(*(value.clone().to(place) for value, place in zip(values, places, strict=True)))
+        sample, gate = fingerprint.Sample([model]), fakecuda.hang()
+        late = sample.read()
+        for parameter in model:
+            parameter.add_(1)
+        assert not late.is_there
+        gate.set()
+        assert sample.number() != expected == late.number()
+
+
+@case
+def memory_that_cannot_be_read_is_refused():
+    model = holder(torch.ones(9).cuda())
+    assert refuses(ValueError, lambda: as_bytes(model[0]))
+    model[0].untyped_storage().resize_(0)
+    assert refuses(CaptureError, lambda: Collector().collect(State(roots=(model,))))
+
+
+if __name__ == "__main__":
+    CASES[sys.argv[1]]()

@@ -1,0 +1,135 @@
+"""``protected_steps.py ddp|fsdp|hsdp HABIT``: train without protection and then with it, and print the figures of both.
+
+The batches vary in length, and the host runs several steps ahead of the device from time to time. HABIT says when the
+gradients are reset: ``none`` and ``zero`` after the step, ``late`` after the next forward.
+"""
+
+import gc
+import json
+import mmap
+import os
+import sys
+import threading
+from types import SimpleNamespace
+
+import fakecuda
+import torch
+import torch.distributed as dist
+from torch import nn
+from train import parallel
+
+from lmres.adapters.bootstrap.assemble import build
+from lmres.adapters.resume.settings import ResumeSettings
+
+WIDTH, SLOTS, STEPS, SETTLED, BOUND_S = 192, 4, 24, 8, 30
+AHEAD = range(10, 21)
+"""The device does none of these steps until the host has queued them all."""
+
+
+class Vault:
+    """Grants its slots in turn, as a vault does, and remembers the sealed steps."""
+
+    log = memoryview(mmap.mmap(-1, 1 << 20))
+    pid = os.getppid()
+    memories = property(lambda _: tuple(NOTES.memories))
+
+    def reserve(self, *, shared_bytes, own_bytes, layout):
+        NOTES.own_bytes = own_bytes
+        NOTES.memories = [memoryview(mmap.mmap(-1, size)) for size in (shared_bytes, own_bytes) * SLOTS]
+
+    def poll_grant(self, step=None):
+        if not NOTES.memories:
+            return None
+        shared, own = NOTES.memories[len(NOTES.sealed) % SLOTS * 2 :][:2]
+        return SimpleNamespace(shared=shared, own=own, stores_shared=True, wants_checksum=True)
+
+    def seal(self, grant, *, step, **_):
+        NOTES.sealed.append(step)
+
+    def discard(self, grant):
+        NOTES.problems.append("a capture was discarded")
+
+    def pace(self, **_):
+        pass
+
+
+NOTES = SimpleNamespace(memories=[], sealed=[], problems=[], own_bytes=0)
+
+
+def protect():
+    def ignore(*_):
+        pass
+
+    report = SimpleNamespace(captured=ignore, armed=ignore, off=NOTES.problems.append, pause_at=lambda: 0)
+    settings = ResumeSettings(
+        vault="",
+        run_id="",
+        generation=1,
+        resume="auto",
+        resume_step=0,
+        interval_steps=1,
+        overhead_budget=0.01,
+        topology="",
+        replay_every=0,
+    )
+    return build(settings, Vault(), None, report, ignore, on_failure=NOTES.problems.append)
+
+
+def train(kind, habit, settle):
+    torch.manual_seed(0)
+    model = parallel(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(0.1), nn.Linear(WIDTH, WIDTH)).cuda(), kind)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    data = torch.randn(16, WIDTH).cuda()
+    figures = {}
+    torch.cuda.reset_peak_memory_stats()
+    for step in range(1, STEPS + 1):
+        if step == AHEAD[0]:
+            gate = fakecuda.hang()
+            bound = threading.Timer(BOUND_S, gate.set)  # a host that waits fails the test by its count of syncs
+            bound.start()
+        loss = model(data[: 5 + step % 5] * step).square().mean()
+        if step == 1:  # protection has looked at the set-up's tensors once, when the loop began
+            figures["syncs"] = -fakecuda.host_syncs()
+        if habit == "late":
+            optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        if habit != "late":
+            optimizer.zero_grad(set_to_none=habit == "none")
+        if step == AHEAD[-1]:
+            gate.set()
+            bound.cancel()
+        if step not in AHEAD[:-1]:
+            torch.cuda.synchronize()
+            settle()
+        if step == SETTLED:
+            figures["registrations"] = -fakecuda.stats["registered"]
+    figures["syncs"] += fakecuda.host_syncs()
+    figures["registrations"] += fakecuda.stats["registered"] + fakecuda.stats["unregistered"]
+    return figures | {"peak": torch.cuda.max_memory_allocated(), "loss": loss.item()}
+
+
+def main(kind, habit):
+    dist.init_process_group("nccl")
+    plain = train(kind, habit, lambda: None)
+    gc.collect()
+    copier = protect().checkpointer._copier
+    protected = train(kind, habit, copier._wait_for_threads)
+    notes = {"sealed": NOTES.sealed, "problems": NOTES.problems, "own_bytes": NOTES.own_bytes}
+    print(
+        json.dumps(
+            {
+                "plain": plain,
+                **protected,
+                **notes,
+                "who": repr(fakecuda.syncs),
+                "registered": fakecuda.stats["registered"],
+            }
+        ),
+        flush=True,
+    )
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,33 @@
+"""What captures cost a program on a device, and that they are right when streams run late."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from tests.device import kit
+
+CAPTURES = kit.PROGRAMS / "captures.py"
+CASES = re.findall(r"@case\ndef (\w+)", CAPTURES.read_text())
+GRADIENT_BYTES = 2 * 192 * 192 * 4
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_capture_and_restore(case: str) -> None:
+    kit.run(CAPTURES, case, env={"FAKECUDA_REGISTRABLE": "1"} if "cannot_be_pinned" in case else {})
+
+
+@pytest.mark.parametrize(("kind", "ranks", "habit"), [("ddp", 2, "zero"), ("fsdp", 2, "late"), ("hsdp", 4, "none")])
+def test_protected_steps_add_no_sync_no_registration_and_little_memory(kind: str, ranks: int, habit: str) -> None:
+    program = kit.PROGRAMS / "protected_steps.py"
+    for done in kit.run_ranks(program, ranks, kind, habit, env={"FAKECUDA_DEPTH": "100000"}):
+        found = json.loads(done.stdout.splitlines()[-1])
+        assert found["problems"] == [] and found["loss"] == found["plain"]["loss"]
+        assert found["syncs"] == found["plain"]["syncs"], found["who"]
+        assert (found["registrations"], found["registered"]) == (0, 8)
+        assert found["peak"] <= 1.02 * found["plain"]["peak"]
+        assert {5, 6, 7, 8, 9, 20, 21, 22} <= set(found["sealed"])
+        if habit == "zero":
+            assert found["own_bytes"] < 256 * 1024 + GRADIENT_BYTES, "gradients that are zero take no room"

@@ -1,0 +1,33 @@
+"""The bytes of single tensors, also of those whose length needs more than 31 or 32 bits."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Callable
+
+import pytest
+import torch
+
+from lmres.adapters.capture.tensors import as_bytes, borrowed, memory_of
+
+
+@pytest.mark.parametrize("view_of", [borrowed, memory_of])
+@pytest.mark.parametrize("size", [1 << 31, (1 << 32) + 8])
+def test_the_memory_of_a_large_tensor_is_complete(size: int, view_of: Callable[[torch.Tensor], memoryview]) -> None:
+    tensor = torch.frombuffer(mmap.mmap(-1, size), dtype=torch.int32)  # one page is touched
+    tensor[-1] = -1
+    view = view_of(tensor)
+    assert (len(view), bytes(view[-5:])) == (size, b"\0\xff\xff\xff\xff")
+
+
+def test_the_bytes_are_a_copy() -> None:
+    tensor = torch.tensor([[1, 2], [3, 4]], dtype=torch.uint8)
+    found = as_bytes(tensor[1])
+    tensor.zero_()
+    assert (found, as_bytes(tensor[:0])) == (b"\3\4", b"")
+
+
+@pytest.mark.parametrize("tensor", [torch.ones(2, 3).t(), torch.ones(2, device="meta")], ids=["strided", "elsewhere"])
+def test_memory_that_is_not_the_tensors_bytes_is_refused(tensor: torch.Tensor) -> None:
+    with pytest.raises(ValueError, match="contiguous tensor on the CPU"):
+        as_bytes(tensor)
