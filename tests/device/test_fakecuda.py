@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -51,3 +52,7 @@ def test_late_streams_do_not_change_the_result_of_a_right_program(kind: str, ran
     prompt, late = (kit.run_ranks(TRAIN, ranks, kind, "3", env={"FAKECUDA_LAG_S": lag}) for lag in ("0", "0.003"))
     assert [each.stdout for each in prompt] == [each.stdout for each in late]
     assert all("FINAL" in each.stdout for each in late)
+
+
+def test_fsdp_frees_its_parameters_and_saves_them(tmp_path: Path) -> None:
+    kit.run_ranks(kit.PROGRAMS / "sharding.py", 2, str(tmp_path))

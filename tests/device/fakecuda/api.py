@@ -7,6 +7,7 @@ rest, such as lazy initialization and its error after a fork. Each process has o
 from __future__ import annotations
 
 import uuid
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -72,6 +73,7 @@ def _resize_storage(storage: torch.UntypedStorage, nbytes: int) -> torch.Untyped
 
 
 def install() -> None:
+    """The compiler wants another object for each name. ``partial`` makes one."""
     functions = {
         "init": context.open_driver,
         "getDeviceCount": _device_count,
@@ -95,9 +97,9 @@ def install() -> None:
         cudaError=SimpleNamespace(success=0),
         cudaGetErrorString=lambda code: context.ERRORS[code][1],
     )
-    both = {"current_stream": _current_stream, "set_stream": streams.set_stream}
     vars(torch.cuda).update(
-        both,
+        current_stream=_current_stream,
+        set_stream=streams.set_stream,
         Stream=streams.Stream,
         Event=streams.Event,
         stream=streams.stream,
@@ -107,10 +109,12 @@ def install() -> None:
         _is_in_bad_fork=lambda: context.is_bad_fork,
         _device_count_nvml=lambda: 1,
         _exchange_device=_use_device,
-        _maybe_exchange_device=_use_device,
+        _maybe_exchange_device=partial(_use_device),
         _get_device_properties=_properties,
     )
-    vars(torch.accelerator).update(both, synchronize=torch.cuda.synchronize)
+    # torch's own would return a stream that cannot take an ``Event`` of ours.
+    torch.accelerator.current_stream = partial(_current_stream)
+    torch._dynamo.trace_rules.add(__package__)  # the compiler must not take the device for a part of the program
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     torch.Generator = generators.Generator
     torch.Tensor.record_stream = tensors.record_stream

@@ -29,7 +29,7 @@ def slow_down(factor: float) -> None:
 def hang() -> threading.Event:
     """Launch a kernel that runs until the returned event is set."""
     gate = threading.Event()
-    streams.launch(gate.wait)
+    streams.current_stream().wait_for(gate)
     return gate
 
 

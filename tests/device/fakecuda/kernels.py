@@ -18,7 +18,7 @@ from torch._ops import OpOverload
 from . import context, generators, streams
 from .copies import copy_
 from .counters import stats
-from .tensors import CPU, allocate, extent, host, like, place, resize_storage
+from .tensors import CPU, allocate, extent, host, like, new_storage, place, resize_storage
 
 aten = torch.ops.aten
 CONVERTING = (aten.sum, aten.nansum, aten.prod, aten.mean, aten.cumsum, aten.cumprod)
@@ -249,9 +249,15 @@ def native_dropout(source: torch.Tensor, p: float, train: bool | None) -> tuple[
 def install() -> None:
     everything, named = _libraries
     everything.fallback(run, "CUDA")
-    own = {"empty.memory_format": empty, "empty_strided": empty_strided, "resize_": resize_, "copy_": copy_,
-           "native_dropout": native_dropout,
-           "index.Tensor": partial(run, aten.index.Tensor)}  # fmt: skip
+    own = {
+        "empty.memory_format": empty,
+        "empty_strided": empty_strided,
+        "resize_": resize_,
+        "copy_": copy_,
+        "set_": lambda tensor: place(tensor, new_storage(0), 0, (0,), (1,)),
+        "native_dropout": native_dropout,
+        "index.Tensor": partial(run, aten.index.Tensor),
+    }
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about kernels that are replaced
         for name, kernel in own.items():

@@ -49,6 +49,7 @@ class Stream(torch.Stream):
         self._room: SimpleQueue[None] = SimpleQueue()  # one item for each free place in the queue
         self._launching = threading.RLock()
         self._outer: list[Stream] = []
+        self._awaited: threading.Event | None = None
         by_id[self.stream_id] = self
 
     def launch(self, kernel: Callable[[], object]) -> None:
@@ -71,6 +72,20 @@ class Stream(torch.Stream):
             self._room.get()
             self.launched += 1
             self._queue.put(operation)
+
+    def wait_for(self, flag: threading.Event) -> None:
+        """Let later operations wait until the flag is set."""
+
+        def wait() -> None:
+            self._awaited = flag
+            flag.wait()
+
+        self.enqueue(wait)
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Return whether it has nothing to do, or waits."""
+        return self.completed == self.launched or not (self._awaited is None or self._awaited.is_set())
 
     def _start(self) -> None:
         for _ in range(DEPTH):
@@ -164,7 +179,7 @@ class Event:
 
     def wait(self, stream: Stream | None = None) -> None:
         if self.mark is not None:
-            _chosen(stream).enqueue(self.mark.wait)
+            _chosen(stream).wait_for(self.mark)
 
     def query(self) -> bool:
         if self.mark is None:
@@ -228,9 +243,21 @@ def synchronize(what: str = "torch.cuda.synchronize") -> None:
         each.drain()
 
 
+def settle(timeout_s: float = 60) -> None:
+    """Wait until the device has done all that it can do while its gates are closed. This is not counted as a sync."""
+    end = time.monotonic() + timeout_s
+    while True:
+        before = [each.completed for each in _used]
+        if all(each.is_at_rest for each in _used) and before == [each.completed for each in _used]:
+            return
+        if time.monotonic() > end:
+            raise TimeoutError(f"waited {timeout_s:g} s for the kernels of the device to end")
+        time.sleep(0.002)
+
+
 @atexit.register
-def _settle() -> None:
+def _before_exit() -> None:
     """Let queued kernels end: a thread that is inside torch when the interpreter ends aborts the process."""
-    end = time.monotonic() + _EXIT_S
-    while not context.is_bad_fork and any(each.completed < each.launched for each in _used) and time.monotonic() < end:
-        time.sleep(0.005)
+    if not context.is_bad_fork:
+        with contextlib.suppress(TimeoutError):  # a collective may hang for ever
+            settle(_EXIT_S)

@@ -95,18 +95,23 @@ def host(value: Any) -> Any:
     dtype = value.dtype
     if not value.numel():
         return torch.empty(value.shape, dtype=dtype, device="cpu")
-    lease = value.untyped_storage().lease
-    if lease is None:  # its storage was resized to nothing
+    block = _block(value)
+    if block is None:  # its storage was resized to nothing
         context.break_device(context.ILLEGAL_ADDRESS)
         raise context.error(context.ILLEGAL_ADDRESS)
-    flat = lease.block.typed.get(dtype)
+    flat = block.typed.get(dtype)
     if flat is None:
-        flat = lease.block.typed[dtype] = lease.block.memory.view(dtype)
+        flat = block.typed[dtype] = block.memory.view(dtype)
     return flat.as_strided(value.shape, value.stride(), value.storage_offset())
 
 
 def record_stream(tensor: torch.Tensor, stream: Stream) -> None:
     if not tensor.is_cuda:
         raise NotImplementedError("Could not run 'aten::record_stream' with arguments from the 'CPU' backend.")
-    if (lease := tensor.untyped_storage().lease) is not None:
-        lease.block.users.add(streams.by_id[stream.stream_id])
+    if (block := _block(tensor)) is not None:
+        block.users.add(streams.by_id[stream.stream_id])
+
+
+def _block(tensor: torch.Tensor) -> Block | None:
+    """By address, because C++ makes storages without a lease for memory that others own."""
+    return allocator.blocks.get(tensor.untyped_storage().data_ptr())

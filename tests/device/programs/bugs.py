@@ -18,8 +18,7 @@ def stream_wait(is_right):
         side.wait_stream(main)
     with cuda.stream(side):
         total = x.sum()
-    if not is_right:
-        side.synchronize()
+    fakecuda.settle()
     gate.set()
     cuda.synchronize()
     return total.item()
@@ -35,7 +34,7 @@ def record_stream(is_right):
         x.record_stream(side)
     del x
     torch.zeros(256, device="cuda")
-    main.synchronize()
+    fakecuda.settle()
     gate.set()
     side.synchronize()
     return total.item()

@@ -4,6 +4,7 @@ import copy
 import io
 import mmap
 import os
+import pickle
 import sys
 import threading
 import warnings
@@ -84,6 +85,12 @@ def numbers_work_as_operands():
 
     on_device, on_host = (compute(torch.arange(5, dtype=torch.int32, device=each)) for each in ("cuda", "cpu"))
     torch.testing.assert_close(on_device, on_host, check_device=False)
+
+
+def tensors_can_be_pickled_and_compiled():
+    x = pickle.loads(pickle.dumps(ones(2)))
+    compiled = torch.compile(lambda x: (x * 2).nonzero() + x, backend="eager")  # its graph breaks in the middle
+    assert x.is_cuda and compiled(x).tolist() == [[1, 1], [2, 2]]
 
 
 def the_host_runs_ahead_of_the_device():
