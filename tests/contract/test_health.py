@@ -13,11 +13,11 @@ import pytest
 
 from lmres.policy.schema import HealthPolicy
 from lmres.scout.health.probes import readers
-from lmres.scout.health.probes.gpus import Gpus
+from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
 from lmres.scout.health.probes.readers import CannotRead, KernelLog
 from lmres.scout.health.probes.run import CheckedHost, look_once
 from lmres.scout.health.probes.site_command import SiteCommand
-from lmres.scout.health.verdict import Gpu
+from lmres.scout.health.verdict import Gpu, Reading, gpu_base, gpu_reading
 
 BOUND_S = 20.0
 
@@ -186,6 +186,79 @@ def test_without_devices_the_check_is_skipped() -> None:
     for nvml, environ in ((Nvml(0), {}), (Nvml(2), {"CUDA_VISIBLE_DEVICES": ""}), (Nvml(-1), {})):
         with pytest.raises(CannotRead):
             Gpus(nvml, environ)
+
+
+def failing(nvml: Nvml, function: str, code: int, *, device: int = 0) -> None:
+    """From now on this call fails for one device."""
+    original = getattr(nvml, function)
+
+    def call(asked: int, *args: Any) -> Any:
+        if asked == device:
+            raise NvmlError(code)
+        return original(asked, *args)
+
+    setattr(nvml, function, call)
+
+
+def judged_after(nvml: Nvml, change: Callable[[], None]) -> tuple[Reading, tuple[Gpu, ...]]:
+    gpus = Gpus(nvml, {})
+    base = gpu_base((), gpus.read())
+    change()
+    return gpu_reading(base, devices := gpus.read()), devices
+
+
+CALLS = ("HandleByIndex", "Name", "TotalEccErrors", "RemappedRows", "NvLinkState", "Temperature")
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("code", [8, 11, 15, 16, 999])
+def test_a_broken_card_is_unhealthy_and_hides_no_other(call: str, code: int) -> None:
+    nvml = Nvml(2)
+    reading, devices = judged_after(nvml, lambda: failing(nvml, f"nvmlDeviceGet{call}", code))
+    assert (reading.status, reading.fact, devices[1].celsius) == ("unfit", True, 40)
+    assert reading.found.startswith("GPU 0")
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("code", [1, 4, 7, 9, 10, 14, 17, 18, 19, 20, 23, 27, 29])
+def test_a_value_that_cannot_be_read_now_is_only_a_warning(call: str, code: int) -> None:
+    nvml = Nvml(2)
+    reading, devices = judged_after(nvml, lambda: failing(nvml, f"nvmlDeviceGet{call}", code))
+    assert (reading.status, devices[1].celsius) == ("fit", 40)
+    assert reading.warning.startswith("GPU 0")
+
+
+def test_an_unknown_error_for_an_optional_value_that_a_card_never_had() -> None:
+    nvml = Nvml(1)
+    failing(nvml, "nvmlDeviceGetRemappedRows", 999)
+    assert judged_after(nvml, lambda: None)[0].status == "fit"
+
+
+def test_a_lost_card_that_is_chosen_by_its_uuid() -> None:
+    nvml = Nvml(3)
+    failing(nvml, "nvmlDeviceGetHandleByIndex", 999, device=1)
+    devices = Gpus(nvml, {"CUDA_VISIBLE_DEVICES": "GPU-1abc,GPU-2abc"}).read()
+    assert [(d.index, bool(d.lost)) for d in devices] == [(1, True), (2, False)]
+
+
+@pytest.mark.parametrize(("code", "action", "status"), [(0, 0, "fit"), (0, 1, "unfit"), (0, 5, "fit"), (3, 1, "fit")])
+def test_the_recovery_action_that_the_driver_asks_for(code: int, action: int, status: str) -> None:
+    nvml = Nvml(1)
+    field = SimpleNamespace(nvmlReturn=code, value=SimpleNamespace(uiVal=action))
+    nvml.nvmlDeviceGetFieldValues = lambda device, numbers: [field]
+    assert judged_after(nvml, lambda: None)[0].status == status
+
+
+@pytest.mark.parametrize(("code", "is_fault"), [(999, True), (15, True), (9, False), (12, False), (18, False)])
+def test_a_driver_that_cannot_list_its_cards(code: int, is_fault: bool) -> None:
+    def fail() -> None:
+        raise NvmlError(code)
+
+    nvml = Nvml(2)
+    nvml.nvmlInit = fail
+    with pytest.raises(CannotRead) as caught:
+        Gpus(nvml, {})
+    assert isinstance(caught.value, BrokenDriver) == is_fault
 
 
 # -- the site's command -----------------------------------------------------------------------------------------------

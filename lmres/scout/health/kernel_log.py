@@ -1,8 +1,6 @@
 """Judge new lines of the kernel log for faults of this host. Old lines are ignored: the fault may be repaired.
 
-The numbers of GPU errors come from NVIDIA's document "XID Errors". Errors of the device or its links make the host
-unhealthy. Errors that a faulty program can cause (13, 31, 43, 45 and others) and errors that the hardware has corrected
-do not.
+``xids`` knows the messages about GPUs.
 """
 
 from __future__ import annotations
@@ -12,12 +10,10 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from lmres.scout.health.verdict import EVENT_STANDS_MS, Reading, one_line
+from lmres.scout.health.xids import read_gpu_message
 
 CHECK = "kernel"
-FATAL_XIDS = frozenset({48, 64, 74, 79, 95, 119, 120, 140})
-NOTED_XIDS = frozenset({63, 92, 94})
 
-_XID = re.compile(r"NVRM: Xid \(([^)]*)\): (\d+)(.*)")
 _OOM = re.compile(r"(?:Out of memory|Memory cgroup out of memory|oom-kill)[^:]*: (?:Killed process|Kill process) (\d+)")
 _UNCORRECTED = re.compile(
     r"EDAC .*\bUE\b|Uncorrect(?:ed|able)[\w ,]*(?:memory|hardware|machine check|error)|Memory failure: 0x"
@@ -61,10 +57,11 @@ def judge_lines(lines: Iterable[str], checks: Collection[str]) -> LogFinding:
 
 
 def _gpu(line: str) -> tuple[str, str, bool] | None:
-    match = _XID.search(line)
-    if match is None or int(match[2]) not in FATAL_XIDS | NOTED_XIDS:
+    message = read_gpu_message(line)
+    if message is None:
         return None
-    return "gpu", one_line(f"GPU {match[1]}: Xid {match[2]}{match[3]}"), int(match[2]) in FATAL_XIDS
+    severity, words = message
+    return "" if severity == "harmless" else "gpu", one_line(words), severity == "fault"
 
 
 def _hardware(line: str) -> tuple[str, str, bool] | None:

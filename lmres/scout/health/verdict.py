@@ -18,6 +18,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from lmres.scout.health.xids import RECOVERY_ACTIONS
+
 Status = Literal["fit", "unfit", "skipped"]
 
 TREND_READINGS = 3
@@ -104,7 +106,9 @@ class Clock:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gpu:
     """``lost``: why the device does not answer. ``uncorrected``: memory errors since the driver was loaded.
-    ``links_up``: the NVLinks that are up. Values that the device does not report are None."""
+    ``recovery_action``: a key of ``RECOVERY_ACTIONS``, or 0. ``links_up``: the NVLinks that are up. Values that the
+    device does not report are None. ``unread``: why a value, or all, cannot be read now; ``links_unread``: the NVLinks
+    among these values."""
 
     index: int
     name: str = ""
@@ -112,9 +116,17 @@ class Gpu:
     uncorrected: int | None = None
     remap_pending: bool = False
     remap_failed: bool = False
+    recovery_action: int = 0
     links_up: tuple[int, ...] = ()
+    links_unread: tuple[int, ...] = ()
+    unread: str = ""
     celsius: int | None = None
     slowdown_celsius: int | None = None
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether nothing is known of the device, although it is not lost."""
+        return bool(self.unread) and self == Gpu(index=self.index, unread=self.unread, links_unread=self.links_unread)
 
 
 # -- readings ---------------------------------------------------------------------------------------------------------
@@ -244,6 +256,7 @@ def gpu_reading(before: Iterable[Gpu], now: Iterable[Gpu]) -> Reading:
     names = ", ".join(sorted({d.name for d in devices if d.name}))
     old = [f"{d.uncorrected} on GPU {d.index}" for d in devices if d.uncorrected]
     warning = f"uncorrectable memory errors from before this run: {', '.join(old)}" if old else ""
+    warning = warning or next((f"GPU {d.index} cannot be read fully: {d.unread}" for d in devices if d.unread), "")
     return Reading(check="gpu", found=f"{len(devices)} GPUs without new faults ({names})", warning=warning)
 
 
@@ -252,6 +265,8 @@ def gpu_base(before: Iterable[Gpu], now: Iterable[Gpu]) -> tuple[Gpu, ...]:
     is the lowest because reloading the driver resets it to 0."""
     base = {d.index: d for d in before}
     for device in now:
+        if device.lost or device.is_unread:
+            continue
         known = base.setdefault(device.index, device)
         counts = [c for c in (known.uncorrected, device.uncorrected) if c is not None]
         base[device.index] = replace(known, uncorrected=min(counts, default=None))
@@ -268,7 +283,10 @@ def _gpu_fault(device: Gpu, before: Gpu | None) -> str:
         return "a faulty memory row could not be replaced"
     if device.remap_pending:
         return "a faulty memory row will be replaced when the GPU is reset"
-    down = [n for n in (before.links_up if before is not None else ()) if n not in device.links_up]
+    if device.recovery_action in RECOVERY_ACTIONS:
+        return f"the driver asks for {RECOVERY_ACTIONS[device.recovery_action]}"
+    was_up = before.links_up if before is not None and not device.is_unread else ()
+    down = [n for n in was_up if n not in (*device.links_up, *device.links_unread)]
     if down:
         return f"NVLink {', '.join(map(str, down))} went down"
     return ""

@@ -72,3 +72,38 @@ def test_pids_that_the_kernel_killed() -> None:
     found = judge_lines([OOM, GROUP_OOM, OLD_OOM, "oom-kill:constraint=CONSTRAINT_MEMCG,task=python,pid=5,uid=0"], ALL)
     assert found.killed == (4242, 4243, 77)
     assert found.reading.status == "fit", "it says nothing about the host"
+
+
+XID = "NVRM: Xid (PCI:0000:9b:00): "
+SXID = "nvidia-nvswitch1: SXid (PCI:0000:06:00.0): "
+ACTION = XID + "154, GPU recovery action changed from "
+GPU_LINES = {
+    "fault": [
+        XID + "109, pid=1797828, name=pt_main_thread, Ch 00000008, errorString CTX SWITCH TIMEOUT, Info 0x58005",
+        XID + "119, pid=2024380, name=nvidia-smi, Timeout after 6s of waiting for RPC response from GPU4 GSP!",
+        XID + "149, NETIR_LINK_EVT Fatal XC0 i0 Link 00 (0x025001c6 0x00000000 0x00000000 0x00000000)",
+        ACTION + "0x0 (None) to 0x4 (Drain and Reset)",
+        ACTION + "0x4 (Drain and Reset) to 0x1 (GPU Reset Required)",
+        SXID + "20034, Fatal, Link 48 LTSSM Fault Up",
+        "NVRM: GPU 0000:18:00.0: GPU has fallen off the bus.",
+        *(f"{XID}{number}, pid='<unknown>', name=<unknown>" for number in (46, 62, 110, 136, 143, 155, 156, 158)),
+    ],
+    "warning": [
+        XID + "145, RLW_REMAP Nonfatal XC0 i0 Link 00 (0x00000004 0x00000001 0x00000000 0x00000000)",
+        SXID + "12028, Non-fatal, Link 32 egress non-posted PRIV error (First)",
+        *(f"{XID}{number}, pid='<unknown>', name=<unknown>" for number in (8, 92, 94, 137, 157, 999)),
+    ],
+    "harmless": [
+        XID + "13, pid='<unknown>', name=<unknown>, Graphics SM Global Exception on (GPC 8, TPC 5, SM 1): Multiple",
+        XID + "43, pid=2924364, name=pt_main_thread, Ch 00000008",
+        XID + "45, pid=2924364, name=pt_main_thread, Ch 00000010",
+        ACTION + "0x1 (GPU Reset Required) to 0x0 (None)",
+        SXID + "20034, Data {0x50610002, 0x10100030}",
+    ],
+}
+
+
+@pytest.mark.parametrize(("kind", "line"), [(kind, line) for kind, lines in GPU_LINES.items() for line in lines])
+def test_messages_about_gpus_and_switches(kind: str, line: str) -> None:
+    reading = judge_lines([line], ALL).reading
+    assert (reading.status == "unfit", bool(reading.warning)) == (kind == "fault", kind == "warning")

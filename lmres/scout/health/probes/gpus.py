@@ -1,7 +1,14 @@
 """Read NVIDIA devices through NVML. This needs the package ``nvidia-ml-py`` and a driver.
 
-Only the devices in ``CUDA_VISIBLE_DEVICES`` are read, because the host may be shared. Values that a device does not
-support are None.
+Only the devices in ``CUDA_VISIBLE_DEVICES`` are read, because the host may be shared. Each device is read by itself, so
+an error of one hides nothing about the others. A return code of NVML means one of three things:
+
+- the device is broken (``_BROKEN``);
+- the device or the driver does not have this value (``_ABSENT``), which is then None;
+- any other: the value cannot be read now (no permission, a timeout, a damaged infoROM). That is no fault.
+
+A card that has fallen off the bus often gives only "Unknown Error". That counts as broken, except for an optional value
+that this card has never given.
 """
 
 from __future__ import annotations
@@ -9,13 +16,35 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any
 
 from lmres.scout.health.probes.readers import CannotRead
 from lmres.scout.health.verdict import Gpu
 
-T = TypeVar("T")
 MAX_LINKS = 36
+
+# The numbers of nvmlReturn_t. Older packages lack some of the names.
+_UNKNOWN = 999
+_BROKEN = frozenset({8, 11, 15, 16, _UNKNOWN})  # INSUFFICIENT_POWER, IRQ_ISSUE, GPU_IS_LOST, RESET_REQUIRED
+_NO_SUCH_DEVICE = frozenset({2, 6, 28})  # INVALID_ARGUMENT, NOT_FOUND, GPU_NOT_FOUND
+_ABSENT = frozenset({2, 3, 6, 13, 21, 22, 25, 26})
+"""INVALID_ARGUMENT, NOT_SUPPORTED, NOT_FOUND, FUNCTION_NOT_FOUND, NO_DATA, VGPU_ECC_NOT_SUPPORTED,
+ARGUMENT_VERSION_MISMATCH, DEPRECATED."""
+_BASIC = frozenset({"name", "temperature", "memory errors"})
+_RECOVERY_ACTION_FIELD = 230
+
+
+class BrokenDriver(CannotRead):
+    """The driver is there, but a fault keeps NVML from listing the devices."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GpuMemory:
+    """The used memory of a device in bytes, and how much of it each process has, by the pid that the driver knows."""
+
+    used: int
+    by_pid: Mapping[int, int]
 
 
 class Gpus:
@@ -23,17 +52,36 @@ class Gpus:
 
     def __init__(self, nvml: Any = None, environ: Mapping[str, str] = os.environ) -> None:
         self._nvml = nvml if nvml is not None else _import()
+        self._answered: set[tuple[int, str]] = set()
         try:
             self._nvml.nvmlInit()
             count = self._nvml.nvmlDeviceGetCount()
         except self._nvml.NVMLError as error:
-            raise CannotRead(f"NVML cannot be started: {error}") from error
+            self.close()
+            kind = BrokenDriver if _code(error) in _BROKEN else CannotRead
+            raise kind(f"NVML cannot be started: {error}") from error
         self._visible = self._chosen(count, environ.get("CUDA_VISIBLE_DEVICES"))
         if not self._visible:
+            self.close()
             raise CannotRead("no NVIDIA device is visible")
 
     def read(self) -> tuple[Gpu, ...]:
-        return tuple(self._read(index) for index in self._visible)
+        devices = tuple(self._read(index) for index in self._visible)
+        if all(device.is_unread for device in devices):
+            raise CannotRead(f"GPU {devices[0].index} cannot be read: {devices[0].unread}")
+        return devices
+
+    def memory(self) -> dict[int, GpuMemory]:
+        """Return the memory of each device that reports it, by index."""
+        nvml, found = self._nvml, {}
+        for index in self._visible:
+            with contextlib.suppress(nvml.NVMLError):  # ``read`` reports a broken device
+                device = nvml.nvmlDeviceGetHandleByIndex(index)
+                by_pid = {}
+                with contextlib.suppress(nvml.NVMLError):
+                    by_pid = {p.pid: p.usedGpuMemory or 0 for p in nvml.nvmlDeviceGetComputeRunningProcesses(device)}
+                found[index] = GpuMemory(used=nvml.nvmlDeviceGetMemoryInfo(device).used, by_pid=by_pid)
+        return found
 
     def close(self) -> None:
         with contextlib.suppress(self._nvml.NVMLError):
@@ -47,71 +95,82 @@ class Gpus:
         for word in filter(None, map(str.strip, visible.split(","))):
             if word.isdecimal():
                 chosen.append(int(word))
-            else:
-                chosen += [i for i in range(count) if self._uuid(i).startswith(word)][:1]
+            elif word.startswith("GPU-"):
+                uuids = [self._uuid(i) for i in range(count)]
+                named = [i for i, uuid in enumerate(uuids) if uuid and uuid.startswith(word)]
+                chosen += named[:1] or [i for i, uuid in enumerate(uuids) if uuid is None]
         return [i for i in dict.fromkeys(chosen) if i < count]
 
-    def _uuid(self, index: int) -> str:
+    def _uuid(self, index: int) -> str | None:
+        """Return None for a broken device, which may be the one that is meant."""
         nvml = self._nvml
         try:
-            return str(nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)))
-        except nvml.NVMLError:
-            return ""
+            return _text(nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)))
+        except nvml.NVMLError as error:
+            return None if _code(error) in _BROKEN else ""
 
     def _read(self, index: int) -> Gpu:
         nvml = self._nvml
         try:
-            device = nvml.nvmlDeviceGetHandleByIndex(index)
-            remapped = self._optional(lambda: nvml.nvmlDeviceGetRemappedRows(device))
-            return Gpu(
-                index=index,
-                name=self._optional(lambda: str(nvml.nvmlDeviceGetName(device))) or "",
-                uncorrected=self._optional(
-                    lambda: int(
-                        nvml.nvmlDeviceGetTotalEccErrors(
-                            device, nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
-                        )
-                    )
-                ),
-                remap_pending=bool(remapped and remapped[2]),
-                remap_failed=bool(remapped and remapped[3]),
-                links_up=self._links(device),
-                celsius=self._optional(lambda: int(nvml.nvmlDeviceGetTemperature(device, nvml.NVML_TEMPERATURE_GPU))),
-                slowdown_celsius=self._optional(
-                    lambda: int(
-                        nvml.nvmlDeviceGetTemperatureThreshold(device, nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN)
-                    )
-                ),
-            )
+            return self._values(index, nvml.nvmlDeviceGetHandleByIndex(index))
         except nvml.NVMLError as error:
-            if self._is_lost(error):
+            if _code(error) in _BROKEN | _NO_SUCH_DEVICE:
                 return Gpu(index=index, lost=str(error))
-            raise CannotRead(f"GPU {index} cannot be read: {error}") from error
+            return Gpu(index=index, unread=str(error))
 
-    def _links(self, device: Any) -> tuple[int, ...]:
-        up = []
-        for link in range(MAX_LINKS):
-            state = self._optional(lambda link=link: int(self._nvml.nvmlDeviceGetNvLinkState(device, link)))  # type: ignore[misc]
-            if state is None:
-                break
-            if state:
-                up.append(link)
-        return tuple(up)
+    def _values(self, index: int, device: Any) -> Gpu:
+        """Raises NVMLError if the device is broken."""
+        nvml = self._nvml
+        unread: dict[str, str] = {}
 
-    def _optional(self, ask: Callable[[], T]) -> T | None:
-        """Return None for a value that this device or driver does not have. Raises NVMLError if the device is lost."""
+        def ask(what: str, function: str, *args: int | list[int]) -> Any:
+            return self._ask(index, what, lambda: getattr(nvml, function)(device, *args), unread)
+
+        name = ask("name", "nvmlDeviceGetName")
+        rows = ask("remapped rows", "nvmlDeviceGetRemappedRows")
+        fields = ask("recovery action", "nvmlDeviceGetFieldValues", [_RECOVERY_ACTION_FIELD])
+        errors = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
+        slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
+        links = range(MAX_LINKS)
+        return Gpu(
+            index=index,
+            name=_text(name or ""),
+            uncorrected=ask("memory errors", "nvmlDeviceGetTotalEccErrors", *errors),
+            remap_pending=bool(rows and rows[2]),
+            remap_failed=bool(rows and rows[3]),
+            recovery_action=fields[0].value.uiVal if fields and fields[0].nvmlReturn == 0 else 0,
+            celsius=ask("temperature", "nvmlDeviceGetTemperature", nvml.NVML_TEMPERATURE_GPU),
+            slowdown_celsius=ask("slow-down temperature", "nvmlDeviceGetTemperatureThreshold", slowdown),
+            links_up=tuple(n for n in links if ask(f"NVLink {n}", "nvmlDeviceGetNvLinkState", n)),
+            links_unread=tuple(n for n in links if f"NVLink {n}" in unread),
+            unread=next((f"{what}: {why}" for what, why in unread.items()), ""),
+        )
+
+    def _ask(self, index: int, what: str, call: Callable[[], Any], unread: dict[str, str]) -> Any:
+        """Return a value, or None. If the device may have the value, the reason goes to ``unread``."""
         try:
-            return ask()
-        except self._nvml.NVMLError as error:
-            if self._is_lost(error):
-                raise
-            return None
+            value = call()
         except AttributeError:  # an older pynvml
             return None
+        except self._nvml.NVMLError as error:
+            code = _code(error)
+            if code in _ABSENT or (code == _UNKNOWN and what not in _BASIC and (index, what) not in self._answered):
+                return None
+            if code in _BROKEN:
+                raise
+            unread[what] = str(error)
+            return None
+        self._answered.add((index, what))
+        return value
 
-    def _is_lost(self, error: Any) -> bool:
-        lost = (self._nvml.NVML_ERROR_GPU_IS_LOST, self._nvml.NVML_ERROR_RESET_REQUIRED)
-        return getattr(error, "value", None) in lost
+
+def _code(error: Any) -> int | None:
+    return getattr(error, "value", None)
+
+
+def _text(value: str | bytes) -> str:
+    """Older packages return bytes."""
+    return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
 def _import() -> Any:

@@ -16,7 +16,7 @@ from typing import Any
 from lmres.policy.schema import HealthPolicy
 from lmres.scout.health import kernel_log, verdict
 from lmres.scout.health.probes import readers
-from lmres.scout.health.probes.gpus import Gpus
+from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
 from lmres.scout.health.probes.site_command import SiteCommand
 from lmres.scout.health.verdict import Reading
 
@@ -134,7 +134,10 @@ class Checks:
 
     def _gpu(self) -> Reading:
         if self._gpus is None:
-            self._gpus = Gpus()
+            try:
+                self._gpus = Gpus()
+            except BrokenDriver as error:
+                return Reading(check="gpu", status="unfit", found=str(error), fact=True)
         devices = self._gpus.read()
         self._seen_gpus = verdict.gpu_base(self._seen_gpus, devices)
         return verdict.gpu_reading(self._seen_gpus, devices)
