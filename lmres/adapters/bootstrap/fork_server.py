@@ -219,7 +219,7 @@ def _become(
     try:
         block.mark(env[TOKEN_VARIABLE])
         output.connect(streams)
-        for name in ("bootstrap.fork_server", "bootstrap.preimport", "runtime.modules"):
+        for name in ("bootstrap.fork_server", "bootstrap.preimport", "bootstrap.accelerator", "runtime.modules"):
             sys.modules.pop(f"lmres.adapters.{name}", None)
         worker = dict(env)
         for name, value in warmed.changed.items():

@@ -4,7 +4,7 @@ An import must leave nothing behind that a new worker would not have. So each im
 effect raises ``CannotStartWarm`` with the name of the module to skip:
 
 1. No code of the program runs early (``ImportBlocker``), and the user has no ``sitecustomize``.
-2. An import leaves no accelerator open, no child process and no thread, and does not draw random numbers.
+2. An import leaves no accelerator open (``accelerator``), no child process and no thread, and draws no random numbers.
 3. No import fails, because a failed import would leave half of a package behind.
 
 The environment variables that an import reads are recorded (``EnvironWatch``). The agent decides what they mean.
@@ -18,11 +18,12 @@ import sys
 import threading
 from importlib.machinery import PathFinder
 
+from lmres.adapters.bootstrap.accelerator import DeviceCounts, driver_in_use, torch_refuses_forks
 from lmres.adapters.runtime.modules import OWN, Places, imported, variables_set
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
     from importlib.machinery import ModuleSpec
     from typing import Any
 
@@ -43,7 +44,6 @@ OURS = (
     "lmres.adapters.watch.install",
 )
 """Modules that protection and progress recording import. They do not change torch before the worker attaches."""
-DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dri", "/dev/accel", "/dev/davinci", "/dev/infiniband", "/dev/hl")
 
 
 class CannotStartWarm(BaseException):
@@ -81,11 +81,12 @@ class Warmed:
         self._before = dict(os.environ)
         self._folder = os.getcwd()  # noqa: PTH109
         self._environ = EnvironWatch()
+        self._counts = DeviceCounts()
         self.changed: dict[str, str | None] = {}
 
     def run(self, names: Iterable[str]) -> None:
         """Import ``names``. Raises CannotStartWarm if an import has a side effect that a worker must not have."""
-        guard = ImportBlocker(self._places)
+        guard = ImportBlocker(self._places, self._counts.divert)
         sys.meta_path.insert(0, guard)
         self._environ.begin()
         state = _random_state()
@@ -101,7 +102,10 @@ class Warmed:
                 _check_leftovers(name)
         finally:
             self._environ.end()
+            self._counts.end()
             sys.meta_path.remove(guard)
+        if torch_refuses_forks():
+            raise CannotStartWarm("an import uses CUDA, so torch would refuse it in a forked worker")
         self._compare()
 
     def facts(self) -> dict[str, Any]:
@@ -158,14 +162,19 @@ def _import(name: str) -> None:
 
 
 class ImportBlocker:
-    """Raise an error if an import would load a module of the program. First in ``sys.meta_path`` during the imports."""
+    """Raise an error if an import would load a module of the program. First in ``sys.meta_path`` during the imports.
 
-    def __init__(self, places: Places) -> None:
+    ``on_import`` is called before each module is searched, also in the middle of another import.
+    """
+
+    def __init__(self, places: Places, on_import: Callable[[], None] = lambda: None) -> None:
+        self._on_import = on_import
         self.name: str | None = None
         self.unfit: CannotStartWarm | None = None
         self._places = places
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        self._on_import()
         for finder in list(sys.meta_path):
             find = getattr(finder, "find_spec", None)
             if finder is self or find is None:
@@ -257,18 +266,10 @@ def _check_random(name: str, before: list[Any]) -> list[Any]:
 
 
 def _check_leftovers(name: str) -> None:
+    if (use := driver_in_use()) is not None:
+        raise CannotStartWarm(f"import {name} {use}", name)
     if threading.active_count() > 1 or (_threads() > 1 and _survives_fork()):
         raise CannotStartWarm(f"import {name} starts a thread", name)
-    torch = sys.modules.get("torch")
-    if torch is not None and hasattr(torch, "cuda") and torch.cuda.is_initialized():
-        raise CannotStartWarm(f"import {name} initializes CUDA", name)
-    for number in os.listdir("/proc/self/fd"):  # noqa: PTH208
-        try:
-            target = os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
-        except OSError:
-            continue
-        if target.startswith(DEVICES):
-            raise CannotStartWarm(f"import {name} opens {target}", name)
     with open(f"/proc/self/task/{os.getpid()}/children") as file:
         if file.read().strip():
             raise CannotStartWarm(f"import {name} starts a process", name)
