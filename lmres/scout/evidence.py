@@ -6,6 +6,8 @@ When one rank dies, the others soon fail because their connections break. So eac
 - ``ambiguous``: it may be a cause or a consequence (exit code 1 without a report, SIGABRT of a communication watchdog);
 - ``secondary``: an error that reports a broken connection, so another rank failed first.
 
+``device_errors`` has the errors of GPUs and of NCCL.
+
 The first cause is the finding with the strongest weight; among equal weights, the one that arrived first.
 """
 
@@ -15,6 +17,8 @@ import re
 import signal
 from dataclasses import dataclass
 from typing import Literal
+
+from lmres.scout.device_errors import Origin, origin_of
 
 FailureClass = Literal[
     "process_crash",
@@ -62,11 +66,16 @@ _LOADER = re.compile(
 )
 _STATE_TYPES = frozenset({"lmres.errors.VaultError", "lmres.errors.StateError"})
 """The state could not be restored. Neither the program nor the node of the worker that reports it is at fault."""
-_DEVICE = re.compile(
-    r"CUDA error|HIP error|CUBLAS_STATUS|CUDNN_STATUS|uncorrectable ECC|ncclUnhandledCudaError|ncclSystemError"
-    r"|device-side assert|illegal memory access",
-    re.IGNORECASE,
-)
+_BY_ORIGIN: dict[Origin, tuple[FailureClass, Weight]] = {
+    "hardware": ("process_crash", "primary"),
+    "unclear": ("process_crash", "primary"),
+    "program": ("user_exception", "primary"),
+    "memory": ("out_of_memory", "primary"),
+    "peer": ("unknown", "secondary"),
+}
+_UNCAUGHT = re.compile(r"what\(\): +|(?=Process group watchdog thread terminated)|(?=Watchdog caught collective)")
+"""Where the message begins in what the C++ runtime, or NCCL's watchdog, prints before an abort."""
+ABORT_TYPE = "C++ exception"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,12 +107,25 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail, blames=False)
     if type_name == "lmres.errors.InternalError":
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail)
+    if (origin := origin_of(message)) is not None:
+        failure_class, weight = _BY_ORIGIN[origin]
+        return FaultFinding(failure_class=failure_class, weight=weight, detail=detail)
     distributed = short in {"DistBackendError", "DistError", "RuntimeError"}
     if distributed and _CONNECTION.search(message):
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
-    if _DEVICE.search(message):
-        return FaultFinding(failure_class="process_crash", weight="primary", detail=detail)
     return FaultFinding(failure_class="user_exception", weight="primary", detail=detail)
+
+
+def abort_message(output: str) -> str:
+    """Return the error of a device or of NCCL in the last output of an aborted process, or an empty string.
+
+    Such an error aborts the process if NCCL's watchdog or a destructor meets it before the program's own thread does.
+    """
+    for part in reversed(_UNCAUGHT.split(output)[1:]):
+        message = part.partition("Exception raised from")[0].strip()
+        if origin_of(message) is not None:
+            return message
+    return ""
 
 
 def killed_loader(message: str) -> int | None:

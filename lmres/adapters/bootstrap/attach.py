@@ -161,6 +161,7 @@ def _install(
         hook.renew()
 
     gloo_threads.install()
+    _keep_last_words(session)
     counter = steps.install(session, each_step)
     if replica is not None:
         from pkgutil import resolve_name
@@ -172,6 +173,18 @@ def _install(
         protect.attach(state, session, counter)
     if watch is not None:
         _watch(session)  # last, so that it records the program's calls and not the skipped steps
+
+
+def _keep_last_words(session: WorkerSession) -> None:
+    """Let the agent read why this process aborts, if torch is built for GPUs."""
+    version = sys.modules.get("torch.version")
+    if getattr(version, "cuda", None) or getattr(version, "hip", None):
+        from lmres.adapters.bootstrap import last_words
+
+        try:
+            session.send(b'{"kind": "last_words", "fd": %d}' % last_words.install())
+        except OSError as error:
+            say(f"lmres: if this worker aborts, its message is not known to the agent: {error}")
 
 
 def _watch(session: WorkerSession) -> None:

@@ -117,9 +117,22 @@ def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, 
     kind = type(error)
     lines = _format(kind, error, error.__traceback__)
     name = f"{kind.__module__}.{kind.__qualname__}"
-    session.send(report(session.step, monotonic_ms, name, _text(error), lines, is_early=is_early))
+    session.send(report(session.step, monotonic_ms, name, _with_device_error(_text(error)), lines, is_early=is_early))
     if not is_early:
         _write_error_file(kind, error, lines)
+
+
+def _with_device_error(text: str) -> str:
+    """Add the GPU's own error to that of a library. After a failed assert, cuBLAS only says "execution failed"."""
+    cuda = sys.modules.get("torch.cuda")
+    if cuda is None or not ("_STATUS_" in text or "ncclUnhandledCudaError" in text) or not cuda.is_initialized():
+        return text
+    try:
+        cuda.current_stream().query()  # does not wait, and repeats an error that has ruined the context
+    except Exception as error:
+        own = _text(error).partition("\n")[0][:LINE_CHARS]
+        return f"{text[: MESSAGE_CHARS // 2]}\nThe device reports: {own}"
+    return text
 
 
 def hold(session: WorkerSession) -> None:

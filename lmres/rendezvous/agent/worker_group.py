@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
+import signal
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -28,15 +29,25 @@ from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
+from lmres.rendezvous.workers.device_memory import DeviceMemory
 from lmres.rendezvous.workers.monitor import WorkerMonitor
-from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress
+from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, LastWords, last_lines, last_progress, last_text
 from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.proctree import read_process, wait_gone
 from lmres.rendezvous.workers.saving import await_saves
 from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
 from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
 from lmres.rendezvous.workers.warm_fit import is_from_torchrun
 from lmres.rendezvous.workers.warm_start import ForkServer
-from lmres.scout.evidence import FaultFinding, classify_exception, classify_exit, killed_loader, may_be_out_of_memory
+from lmres.scout.evidence import (
+    ABORT_TYPE,
+    FaultFinding,
+    abort_message,
+    classify_exception,
+    classify_exit,
+    killed_loader,
+    may_be_out_of_memory,
+)
 from lmres.scout.health.probes.oom import OomWatch
 
 log = logging.getLogger("lmres")
@@ -47,6 +58,8 @@ TRACEBACK_S = 1.0
 """How long a failed worker may take to print its traceback before it is stopped."""
 HIDDEN_SIGNAL = "killed by a signal (a wrapper hides which)"
 UNKILLABLE_S = 30.0
+RELEASE_S = 30.0
+"""How long new workers wait for killed processes to end and for their GPU memory."""
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
 
@@ -93,6 +106,7 @@ class WorkerGroup:
         self._pause_coordinator = PauseCoordinator(context, lock=self._lock, monitor=self.monitor)
         self._on_error = on_error
         self._oom = OomWatch()
+        self._device_memory = DeviceMemory()
         self.generation = 0
         self.started_ms: int | None = None
         self.stopped_ms: int | None = None
@@ -140,6 +154,7 @@ class WorkerGroup:
         if self._forks is not None:
             self._forks.close()
         self._oom.close()
+        self._device_memory.close()
 
     def why_killed(self, pid: int) -> str:
         """Return the evidence that the kernel killed a process of this agent to free memory, or an empty string."""
@@ -279,6 +294,7 @@ class WorkerGroup:
                 self._killed_s = self._killed_s or time.monotonic()
             for worker in workers:
                 self._keep_output(worker)  # before torch renames the logs
+            self._await_release(report)
         except BaseException as error:
             self._on_error(error)
         self._cleaned |= {w.pid for w in workers}
@@ -287,6 +303,18 @@ class WorkerGroup:
         if self._stopping:  # torch may have started another worker meanwhile
             self.stop(generation=generation, at_once=at_once)
         self._context.poke()
+
+    def _await_release(self, report: StopReport) -> None:
+        """Wait until the next workers can have the GPUs. A killed process below a wrapper may outlast its wrapper."""
+
+        def has_next() -> bool:
+            return self._last_saves_end_s == math.inf and not self._success_shown
+
+        end_s = time.monotonic() + RELEASE_S
+        left = [process for process in map(read_process, report.unkillable) if process is not None]
+        while left and has_next() and time.monotonic() < end_s:
+            left = wait_gone(left, 0.1)
+        self._device_memory.await_free(max(0.0, end_s - time.monotonic()), has_next)
 
     @staticmethod
     def _release_pause(workers: tuple[WorkerProcess, ...]) -> None:
@@ -358,6 +386,11 @@ class WorkerGroup:
                     self._forks.refill()
             case "lasting" if isinstance(files := message.get("files"), list):
                 reported.lasting = frozenset(number for number in files if isinstance(number, int))
+            case "last_words" if isinstance(fd := message.get("fd"), int):
+                try:
+                    reported.last_words = LastWords(worker.training_pid, fd)
+                except OSError as error:
+                    log.info("if rank %d aborts, its message will not be known: %s", worker.place.rank, error)
             case "watch":
                 _note_watch(worker, message)
             case "holding":
@@ -416,7 +449,10 @@ class WorkerGroup:
     def _exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
         if worker.place.generation != self.generation:
             return
-        if status != 0 and not worker.reported.failed:
+        if status != 0 and not worker.reported.failed and (message := _abort_message(worker, status)):
+            info = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
+            self._add_fault(worker, classify_exception(type_name=ABORT_TYPE, message=message), status, at_ms, info)
+        elif status != 0 and not worker.reported.failed:
             why = self.why_killed(worker.training_pid) if may_be_out_of_memory(status) else ""
             finding = classify_exit(status, out_of_memory=why)
             if not why and (failed := worker.failed_process()) is not None and failed.is_signal_hidden:
@@ -523,6 +559,14 @@ def _kind(e: Evidence) -> tuple[Any, ...]:
     """Return the key under which evidence is counted for ``MAX_ALIKE``, separate for each worker and failure."""
     cause = e.cause
     return e.generation, e.reaction, cause.failure_class, cause.node_id, cause.rank, cause.pid
+
+
+def _abort_message(worker: WorkerProcess, status: int) -> str:
+    """Return the error of a GPU or of NCCL that has aborted this worker, or an empty string."""
+    failed, words = worker.failed_process(), worker.reported.last_words
+    if status not in (-signal.SIGABRT, 128 + signal.SIGABRT) and not (failed is not None and failed.is_signal_hidden):
+        return ""
+    return (abort_message(words.read() if words is not None else "") or abort_message(last_text(worker.logs)))[:4000]
 
 
 def _is_printing(worker: WorkerProcess) -> bool:

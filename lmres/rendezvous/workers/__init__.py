@@ -12,6 +12,7 @@ torch until the recovery plan has decided what to do. The parts:
 - ``wrapped`` and ``admission``: attach the process that trains below a wrapper, such as a shell script.
 - ``shutdown_timeout``: reads the grace period that the user has given to torchrun.
 - ``stop``: sends SIGTERM, waits for the grace period, then kills the whole process tree.
+- ``device_memory``: waits until the driver has freed the GPU memory of the stopped workers.
 - ``guardian`` and ``guardian_main``: a small process that cleans up when the agent itself is killed or frozen.
 - ``proctree``: finds the processes that belong to a worker, and kills no others.
 - ``warm_start``, ``fork_server_link`` and ``warm_fit``: a process that has imported the modules of the program. Workers

@@ -1,12 +1,14 @@
-"""Read the last lines that a worker printed, if torchrun writes its output to files."""
+"""Read what a worker printed last: from torchrun's files, if it writes any, and from ``bootstrap.last_words``."""
 
 from __future__ import annotations
 
 import os
 import re
+import weakref
 from collections.abc import Sequence
 from pathlib import Path
 
+from lmres.adapters.bootstrap import last_words
 from lmres.rendezvous.protocol.plan import plain_text
 
 MAX_LINES = 20
@@ -34,12 +36,31 @@ def last_progress(logs: Sequence[Path], *, has_traceback: bool) -> tuple[str, ..
     return tuple(found)
 
 
-def _tail(path: Path) -> list[str]:
-    """Return the lines at the end of a file, without empty ones."""
+class LastWords:
+    """The buffer that a running process has reported. It stays readable after its end. Raises OSError."""
+
+    def __init__(self, pid: int, fd: int) -> None:
+        path = Path(f"/proc/{pid}/fd/{fd}")
+        if not str(path.readlink()).startswith(f"/memfd:{last_words.NAME}"):
+            raise OSError(f"descriptor {fd} of process {pid} is another file")
+        self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        weakref.finalize(self, os.close, self._fd)
+
+    def read(self) -> str:
+        return os.pread(self._fd, last_words.BUFFER_BYTES, 0).partition(b"\0")[0].decode(errors="replace")
+
+
+def last_text(logs: Sequence[Path]) -> str:
+    """Return the end of the first log. It is long enough for a C++ exception with its stack."""
+    return "\n".join(_tail(logs[0], last_words.BUFFER_BYTES)) if logs else ""
+
+
+def _tail(path: Path, count: int = MAX_LINES * MAX_CHARS) -> list[str]:
+    """Return the lines in the last ``count`` bytes of a file, without empty ones."""
     try:
         with open(path, "rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - MAX_LINES * MAX_CHARS))
-            text = file.read(MAX_LINES * MAX_CHARS).decode(errors="replace")
+            file.seek(max(0, os.fstat(file.fileno()).st_size - count))
+            text = file.read(count).decode(errors="replace")
     except OSError as error:
         text = f"{path} cannot be read: {error}"
     lines = (plain_text(_COLOURS.sub("", line)).rstrip() for line in text.splitlines())

@@ -10,6 +10,8 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
+from lmres.rendezvous.workers.output import LastWords
+
 LINE_BYTES = 64 * 1024
 
 
@@ -24,6 +26,7 @@ class Reported:
     - ``stacks``: the signal that makes it write its stacks, and the file descriptor that it writes them to.
     - ``paused_at``: the step at whose boundary it waits with its state saved. ``unprotected``: it can not save it.
     - ``lasting``: checksums of the files that it keeps open for writing. None before its first step.
+    - ``last_words``: what its compiled code has printed last.
     """
 
     attached: bool = False
@@ -35,6 +38,7 @@ class Reported:
     paused_at: int | None = None
     unprotected: bool = False
     lasting: frozenset[int] | None = None
+    last_words: LastWords | None = None
 
 
 class ReportReader:

@@ -46,7 +46,7 @@ CAUSES = [
     ("torch.cuda.OutOfMemoryError", "CUDA out of memory", "out_of_memory"),
     ("RuntimeError", "CUDA error: an illegal memory access was encountered", "process_crash"),
     ("RuntimeError", "CUDA error: uncorrectable ECC error encountered", "process_crash"),
-    ("torch.AcceleratorError", "CUDA error: device-side assert triggered", "process_crash"),
+    ("torch.AcceleratorError", "CUDA error: device-side assert triggered", "user_exception"),
 ]
 
 

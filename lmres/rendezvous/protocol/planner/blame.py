@@ -5,6 +5,9 @@ these the earliest. A worker that is killed after another one on its host has ex
 containers kill what is left. The cause is *clear* only if no other witness of the same weight could have been first;
 an unclear cause gives no node a strike. A failure that keeps coming back at the same step is counted (``Streak``), so
 that a program that always fails comes to an end.
+
+An error of a GPU that may be the program's or the hardware's (``unclear`` in ``scout.device_errors``) counts against a
+node only while no other node has such errors too.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
 from lmres.rendezvous.protocol.records import Evidence, Gone, Member
 from lmres.rendezvous.protocol.view import View
+from lmres.scout.device_errors import Origin, origin_of
 from lmres.scout.evidence import WEIGHT_ORDER
 
 SOON_MS = 120_000
@@ -27,6 +31,9 @@ _STRIKING = frozenset({"process_crash", "out_of_memory", "hang"})
 _LOCALIZED = frozenset({"hang", "collective_desync", "silent_corruption"})
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|[0-9]+")
 _STEP = " | step "
+_ON_DEVICE = "an error on the device"
+_HOST_LEAD_STEPS = 2
+"""The host learns of a kernel's error when it next looks. By then it may be this many steps ahead of the device."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +49,14 @@ class FaultWitness:
     fit: bool = True
     slot: int | None = None
     attributed: bool = True
+
+
+def device_origin(cause: Cause | None) -> Origin | None:
+    """Return the origin of a cause that is an error of a GPU or of NCCL, else None."""
+    if cause is None or cause.exception is None or cause.exception.type_name.startswith("lmres."):
+        return None
+    is_memory = cause.exception.type_name.startswith("torch.") and cause.failure_class == "out_of_memory"
+    return "memory" if is_memory else origin_of(cause.exception.message)
 
 
 def witnesses(view: View, head: Plan, done: frozenset[str]) -> list[FaultWitness]:
@@ -103,6 +118,8 @@ def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
     """
     if not found:
         return None
+    if any(device_origin(w.cause) in ("hardware", "program") for w in found):  # that explains the unclear errors
+        found = [w for w in found if device_origin(w.cause) != "unclear"]
     best = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
     if not best.boot_id:
         return best
@@ -122,8 +139,10 @@ def is_clear(first: FaultWitness | None, found: list[FaultWitness]) -> bool:
     """Return whether the first witness really shows the cause, and not only a consequence.
 
     A broken connection blames no node. If workers on several nodes ended with ambiguous exits, all but one are
-    consequences, and it is not known which one is the cause.
+    consequences, and it is not known which one is the cause. The same holds for unclear errors of GPUs.
     """
+    if first is not None and device_origin(first.cause) == "unclear":
+        return len({w.cause.node_id for w in found if device_origin(w.cause) == "unclear"}) == 1
     if first is None or first.weight == "primary":
         return first is None or first.attributed
     doubtful = {w.cause.node_id for w in found if w.weight == "ambiguous"}
@@ -142,6 +161,8 @@ def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_
     if first is None or not signature:
         return Streak()
     step, before = first.cause.step, head.streak
+    if signature.startswith(_ON_DEVICE) and _is_again(signature, step, head):
+        signature = before.signature  # the step may differ a little
     new_steps = (step or 0) - head.recovery_step
     is_comparable = bool(step) or first.cause.in_set_up or generation_ms <= SOON_MS
     no_progress = resume_step <= head.recovery_step or bool(step and (before.after_restore or head.fallback.reason))
@@ -160,11 +181,15 @@ def _is_again(signature: str, step: int | None, head: Plan) -> bool:
     known. After a direct restore the loop begins anew, so it comes to the same place that many steps later.
     """
     what = signature.rpartition(_STEP)[0]
+    if signature == head.streak.signature:
+        return True
     if head.fallback.hands_off and not head.recovery_step:
         return what == head.streak.signature.rpartition(_STEP)[0]
-    if head.fallback.direct and step and head.streak.signature == f"{what}{_STEP}{step - head.recovery_step}":
-        return True
-    return signature == head.streak.signature
+    if what == _ON_DEVICE and step is not None:
+        places = (step, step - head.recovery_step) if head.fallback.direct else (step,)
+        leads = range(-_HOST_LEAD_STEPS, _HOST_LEAD_STEPS + 1)
+        return any(head.streak.signature == f"{what}{_STEP}{place + lead}" for place in places for lead in leads)
+    return bool(head.fallback.direct and step and head.streak.signature == f"{what}{_STEP}{step - head.recovery_step}")
 
 
 def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
@@ -178,6 +203,8 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
     cause = first.cause
     if cause.failure_class == "out_of_memory" and cause.step and not restored:
         return ""  # a leak ends every generation after the same number of steps
+    if device_origin(cause) in ("program", "unclear"):
+        return f"{_ON_DEVICE}{_STEP}{cause.step}"  # which call, library or thread meets the error first is chance
     if not clear:
         what = "several workers, no clear cause"
     elif cause.exception is not None:
@@ -213,6 +240,14 @@ def next_strikes(
     """Return the strikes that still count, with a new one for the ``charged`` node if there is one."""
     window_ms = int(policy.strikes_window_s * 1000)
     kept = [s for s in head.strikes if run_ms - s.at_run_ms <= window_ms]
-    if charged is not None and first is not None and first.cause.failure_class in _STRIKING:
+    if charged is not None and first is not None and _is_striking(first.cause, head):
         kept.append(Strike(node_id=charged.node_id, at_run_ms=run_ms))
     return tuple(kept)
+
+
+def _is_striking(cause: Cause, head: Plan) -> bool:
+    """Return whether this failure may come from the node on which it happened."""
+    origin, before = device_origin(cause), head.cause
+    if origin == "unclear" and before is not None and device_origin(before) == "unclear":
+        return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in head.active)
+    return origin != "memory" and cause.failure_class in _STRIKING

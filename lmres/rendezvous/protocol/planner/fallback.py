@@ -17,7 +17,7 @@ A failure is the program's *own* if it came in a generation that restored nothin
 restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
 an error in the program's set-up. Before an own failure ends the run with "no progress" (exit code 76), one attempt runs
 with nothing captured or watched in the workers (``hands_off``). Failures from outside (SIGKILL, a lost host, a stopped
-process) blame neither the program nor the way back, unless they keep coming.
+process) blame neither the program nor the way back, unless they keep coming. A broken GPU never does.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
+from lmres.rendezvous.protocol.planner.blame import device_origin
 
 NO_WAY_BACK = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state in this attempt."""
@@ -126,8 +127,11 @@ def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> 
     if _has_raised(cause, NO_WAY_BACK):
         return True
     is_early = cause.on_way_back if cause.step is None else cause.step <= head.recovery_step
-    if not head.recovery_step or not is_early:
+    origin = device_origin(cause)
+    if not head.recovery_step or not is_early or origin == "hardware":
         return False
+    if origin == "unclear" and 0 < streak.count < limit:
+        return False  # the node gets its strikes first, so that a bad GPU does not cost the state
     if is_from_outside(cause):
         return cause.on_way_back and streak.count >= limit
     return (streak.after_restore and not streak.is_late) or not streak.count
@@ -154,7 +158,9 @@ def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job:
 
 
 def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
-    """Return the exit code of a run that this failure ends: ``of_program``, unless it is an error of lmres."""
+    """Return the exit code of a run that this failure ends: ``of_program``, unless lmres or a GPU has failed."""
+    if of_program == ExitCode.NO_PROGRESS and device_origin(cause) == "hardware":
+        return ExitCode.INFRASTRUCTURE_LOST
     name = cause.exception.type_name if cause is not None and cause.exception is not None else ""
     if not name.startswith("lmres.") or name == _OF_PROGRAM:
         return of_program
@@ -192,4 +198,6 @@ def is_from_outside(cause: Cause) -> bool:
     """Return whether neither the program nor our parts in it caused the failure."""
     if cause.failure_class == "out_of_memory":
         return False
+    if device_origin(cause) == "hardware":
+        return True
     return cause.failure_class in _FROM_OUTSIDE or cause.exit_status in _SIGNALS_FROM_OUTSIDE

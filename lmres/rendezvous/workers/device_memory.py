@@ -1,0 +1,108 @@
+"""Wait until the driver has freed the GPU memory of workers that have ended.
+
+The driver may need seconds for that after the last thread is gone. A warm worker starts within milliseconds, and would
+run out of memory. In a container NVML names processes by the host's pids, so the wait does not look for the workers'
+own. It looks at the memory that no *other* process accounts for, until that is as low as it was without workers.
+
+NVML may block for ever on a broken GPU. So a separate thread makes all calls, and the caller waits with a limit.
+Without NVML nothing is waited for.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent import futures
+
+from lmres.rendezvous.workers.proctree import read_process
+from lmres.scout.health.probes.gpus import GpuMemory, Gpus
+from lmres.scout.health.probes.readers import CannotRead
+from lmres.scout.health.verdict import size
+
+log = logging.getLogger("lmres")
+
+SLACK_BYTES = 256 << 20
+"""The driver's own use varies by less than this."""
+ANSWER_S = 5.0
+_QUIET_S = 1.0
+_POLL_S = 0.05
+
+MemoryByGpu = Mapping[int, GpuMemory]
+
+
+def held_bytes(idle: MemoryByGpu, now: MemoryByGpu, is_running: Callable[[int], bool]) -> dict[int, int]:
+    """Return the memory that ended workers still hold, by GPU. ``idle``: a reading from before they started."""
+    held = {}
+    for index in sorted(idle.keys() & now.keys()):
+        before, after = idle[index], now[index]
+        of_others = sum(count for pid, count in after.by_pid.items() if pid in before.by_pid or is_running(pid))
+        rise = (after.used - of_others) - (before.used - sum(before.by_pid.values()))
+        if rise > SLACK_BYTES:
+            held[index] = rise
+    return held
+
+
+class DeviceMemory:
+    """Create it before the first worker starts. One thread at a time may call ``await_free``."""
+
+    def __init__(self, open_gpus: Callable[[], Gpus] = Gpus) -> None:
+        self._open_gpus = open_gpus
+        self._requests: queue.SimpleQueue[futures.Future[MemoryByGpu] | None] = queue.SimpleQueue()
+        self._idle = self._last = self._ask()
+        threading.Thread(target=self._serve, name="lmres-gpu-memory", daemon=True).start()
+
+    def close(self) -> None:
+        self._requests.put(None)
+
+    def await_free(self, timeout_s: float, is_wanted: Callable[[], bool] = lambda: True) -> dict[int, int]:
+        """Wait for at most ``timeout_s`` and ``ANSWER_S``. Return the bytes that are still held, by GPU."""
+        if not self._last.done() or not self._idle.result():  # NVML is stuck, or absent
+            return {}
+        began_s, is_logged = time.monotonic(), False
+        while is_wanted():
+            self._last = self._ask()
+            if not futures.wait([self._last], ANSWER_S).done:
+                log.warning("NVML has not answered for %g s; it is not known whether GPU memory is free", ANSWER_S)
+                break
+            held = held_bytes(self._idle.result(), self._last.result(), _is_running)
+            waited_s = time.monotonic() - began_s
+            if not held or waited_s >= timeout_s:
+                if held:
+                    log.warning("%s after %.0f s; new workers start, and may run out of memory", _words(held), waited_s)
+                self._idle = self._last if self._last.result() else self._idle
+                return held
+            if waited_s >= _QUIET_S and not is_logged:
+                log.info("%s; waiting for up to %.0f s until the driver has freed it", _words(held), timeout_s)
+                is_logged = True
+            time.sleep(_POLL_S)
+        return {}
+
+    def _ask(self) -> futures.Future[MemoryByGpu]:
+        answer: futures.Future[MemoryByGpu] = futures.Future()
+        self._requests.put(answer)
+        return answer
+
+    def _serve(self) -> None:
+        gpus = None
+        while (answer := self._requests.get()) is not None:
+            try:
+                gpus = gpus or self._open_gpus()
+                answer.set_result(gpus.memory())
+            except Exception as error:
+                level = logging.DEBUG if isinstance(error, CannotRead) else logging.WARNING
+                log.log(level, "new workers do not wait for the GPU memory of old ones: %r", error)
+                answer.set_result({})
+        if gpus is not None:
+            gpus.close()
+
+
+def _is_running(pid: int) -> bool:
+    process = read_process(pid)
+    return process is not None and process.alive
+
+
+def _words(held: Mapping[int, int]) -> str:
+    return "the ended workers still hold " + ", ".join(f"{size(n)} on GPU {index}" for index, n in held.items())
