@@ -6,7 +6,7 @@ import pytest
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Fallback, Plan, Streak
-from lmres.rendezvous.protocol.planner.fallback import code_for
+from lmres.rendezvous.protocol.planner.fallback import NO_WAY_BACK, code_for
 from tests.golden.story import Story, started
 from tests.unit.rendezvous.test_fallback import after, cause
 from tests.unit.scout.test_device_errors import MESSAGES, WATCHDOG, cublas
@@ -82,3 +82,8 @@ def test_a_bad_gpu_on_the_way_back_counts_against_its_node_not_the_state(message
 def test_a_broken_gpu_does_not_end_the_run_as_the_programs_fault() -> None:
     failure = cause(exception=ExceptionInfo(type_name="RuntimeError", message=ECC))
     assert code_for(failure, ExitCode.NO_PROGRESS) == ExitCode.INFRASTRUCTURE_LOST
+
+
+def test_a_broken_gpu_that_our_restore_meets_counts_against_its_node() -> None:
+    choice = after(cause(exception=ExceptionInfo(type_name=NO_WAY_BACK, message=ECC), on_way_back=True))
+    assert (choice.is_counted, choice.fallback) == (True, Fallback())

@@ -53,7 +53,7 @@ class FaultWitness:
 
 def device_origin(cause: Cause | None) -> Origin | None:
     """Return the origin of a cause that is an error of a GPU or of NCCL, else None."""
-    if cause is None or cause.exception is None or cause.exception.type_name.startswith("lmres."):
+    if cause is None or cause.exception is None:
         return None
     is_memory = cause.exception.type_name.startswith("torch.") and cause.failure_class == "out_of_memory"
     return "memory" if is_memory else origin_of(cause.exception.message)

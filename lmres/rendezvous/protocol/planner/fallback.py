@@ -124,11 +124,13 @@ def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact:
 
 def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
     """Return whether the workers failed before their first new step, and not for a reason of the program's own."""
+    origin = device_origin(cause)
+    if origin == "hardware":
+        return False
     if _has_raised(cause, NO_WAY_BACK):
         return True
     is_early = cause.on_way_back if cause.step is None else cause.step <= head.recovery_step
-    origin = device_origin(cause)
-    if not head.recovery_step or not is_early or origin == "hardware":
+    if not head.recovery_step or not is_early:
         return False
     if origin == "unclear" and 0 < streak.count < limit:
         return False  # the node gets its strikes first, so that a bad GPU does not cost the state
