@@ -10,11 +10,14 @@ import msgspec
 from lmres.cli.command import Command, CommandOutput
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import columns, size_text, table, wrap
+from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.replicas import find_replicas
 from lmres.observer.run import Unreadable
 from lmres.observer.status import NodeStatus, RunStatus
 from lmres.observer.way_back import WayBack
+from lmres.policy.messages import listed
+from lmres.rendezvous.protocol.records import VaultSummary
 
 MAX_LISTED = 10
 COST_NAMES = {
@@ -159,6 +162,21 @@ def _state_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
     for node_id, state in kept:
         if state.problem:
             lines += wrap(f"{node_id}: {state.problem}", width=width, indent="  ", hanging="    ")
+    return lines + _budget_lines(kept, width)
+
+
+def _budget_lines(kept: Sequence[tuple[str, VaultSummary]], width: int) -> list[str]:
+    """Say what fits into the memory of the vaults. Nodes that lack the same share a line."""
+    lacking: dict[str, list[tuple[str, VaultSummary]]] = {}
+    for node_id, state in kept:
+        if state.buffers is not None and state.state_bytes + state.copies_bytes:
+            lacking.setdefault(state.lacks, []).append((node_id, state))
+    lines = []
+    for lacks, nodes in lacking.items():
+        state = max((state for _, state in nodes), key=lambda state: state.state_bytes + state.copies_bytes)
+        sizes = f"{size_text(state.state_bytes)} of state and {size_text(state.copies_bytes)} of copies"
+        text = f"{NO_MEMORY_FOR[lacks]}: {state.shortage}" if lacks else f"everything fits: {state.buffers} x ({sizes})"
+        lines += wrap(f"{listed([node_id for node_id, _ in nodes])}: {text}", width=width, indent="  ", hanging="    ")
     return lines
 
 

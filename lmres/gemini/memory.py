@@ -40,6 +40,11 @@ class MemoryRefused(VaultError):
     """The limit or the system does not allow this much memory. The message has the numbers."""
 
 
+def whole_pages(size: int) -> int:
+    """Return the capacity of a segment for ``size`` bytes."""
+    return max(PAGE_BYTES, -(-size // PAGE_BYTES) * PAGE_BYTES)
+
+
 def digest_of(view: memoryview) -> str:
     """Return the xxh3_128 digest of the bytes. Other threads can run meanwhile."""
     hasher = xxhash.xxh3_128()
@@ -64,7 +69,7 @@ class Segment:
 
     def __init__(self, capacity: int, *, name: str = "lmres", fd: int | None = None) -> None:
         """``fd``: a segment that another vault created. This object owns it from now on. Raises VaultError."""
-        self.capacity = max(PAGE_BYTES, -(-capacity // PAGE_BYTES) * PAGE_BYTES)
+        self.capacity = whole_pages(capacity)
         self.charged = 0
         self._lock = threading.Lock()
         self._readers = 0
@@ -95,13 +100,15 @@ class Segment:
         """Return whether the descriptor refers to the same memory."""
         return os.path.sameopenfile(self.fd, fd)
 
-    def touch(self) -> None:
-        """Allocate all pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
+    def touch(self, start: int = 0, end: int | None = None) -> None:
+        """Allocate pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
+        end = self.capacity if end is None else min(end, self.capacity)
         try:
-            for start in range(0, self.capacity, _TOUCH_BYTES):
-                os.posix_fallocate(self.fd, start, min(_TOUCH_BYTES, self.capacity - start))
-            with self.view() as view:
-                populate(view)
+            with self.view(start, end) as view:
+                if populate(view):  # unlike fallocate, this lets several threads work on one segment
+                    return
+            for at in range(start, end, _TOUCH_BYTES):
+                os.posix_fallocate(self.fd, at, min(_TOUCH_BYTES, end - at))
         except OSError as error:
             raise MemoryRefused(f"the system cannot give {self.capacity} bytes of memory: {error}") from error
 
@@ -119,6 +126,10 @@ class Segment:
     @property
     def readers(self) -> int:
         return self._readers
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
 
     def acquire(self) -> bool:
         """Keep the descriptor open until ``release``. Return False if it is already closed."""
@@ -167,6 +178,20 @@ def host_room(held: int, fraction: float) -> MemoryRoom:
     return MemoryRoom(available=max(0, min(free)), held=held, fraction=fraction)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wish:
+    """A buffer that the budget gives and that is missing. ``is_urgent``: no step can become safe without it.
+
+    ``on_begin`` is called if its allocation starts. Then ``on_done`` gets the segment, or None after a failure.
+    """
+
+    size: int
+    what: str
+    is_urgent: bool
+    on_begin: Callable[[], None]
+    on_done: Callable[[Segment | None], None]
+
+
 class SegmentPool:
     """Creates segments within the limit, and keeps a few spare ones for reuse. Any thread."""
 
@@ -175,18 +200,20 @@ class SegmentPool:
         self._lock = threading.Lock()
         self._held = 0
         self._spare: list[Segment] = []
+        self.allocated = 0
+        """The bytes of all segments that were ever created."""
 
     @property
     def held(self) -> int:
         return self._held
 
     @property
-    def limit(self) -> int:
-        return self._room(self._held).limit
+    def room(self) -> MemoryRoom:
+        return self._room(self._held)
 
     def take(self, capacities: list[int], what: str) -> list[Segment]:
         """Return new segments without allocated pages, all or none. Raises MemoryRefused with the numbers."""
-        wanted = sum(max(PAGE_BYTES, -(-capacity // PAGE_BYTES) * PAGE_BYTES) for capacity in capacities)
+        wanted = sum(map(whole_pages, capacities))
         with self._lock:
             room = self._room(self._held)
             if not room.fits(wanted):
@@ -205,6 +232,7 @@ class SegmentPool:
             for segment in segments:
                 segment.charged = segment.capacity
                 self._held += segment.capacity
+            self.allocated += wanted
             return segments
 
     def take_touched(self, capacity: int, what: str) -> Segment:
@@ -223,7 +251,7 @@ class SegmentPool:
             raise
         return segment
 
-    def spare(self, segment: Segment, *, most: int = 2) -> None:
+    def spare(self, segment: Segment, *, most: int) -> None:
         """Keep the segment for reuse. If there are more than ``most`` spare ones, close the oldest."""
         with self._lock:
             self._spare.append(segment)

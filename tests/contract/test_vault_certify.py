@@ -193,5 +193,5 @@ def test_captures_continue_without_memory_for_kept_keys(stack: ExitStack, tmp_pa
         capture(worker, step)
         group.until_safe(step)
     (told,) = node.told("no_room")
-    assert "four slots" in told["reason"] and not node.told("refused")
+    assert "four buffers" in told["reason"] and not node.told("refused")
     assert node.status()["anchor"] is None

@@ -299,6 +299,18 @@ def test_status_shows_the_cost_of_protection_and_why_it_exceeds_the_budget() -> 
     assert mentions(text, "overhead_budget", "1.0%", "10 s")
 
 
+def test_status_says_what_fits_into_memory() -> None:
+    run = Run("a", "b", "c")
+    fits = VaultSummary(
+        memory_bytes=1, memory_limit_bytes=2, safe_step=1, copies=2, copies_wanted=2, state_bytes=42 << 30, buffers=4
+    )
+    tight = replace(fits, buffers=2, lacks="copies", shortage="raise the fraction")
+    for node, keeping in (("a", fits), ("b", tight), ("c", tight)):
+        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=keeping))
+    text = " ".join(run.text().split())
+    assert mentions(text, "a: everything fits: 4 x", "42.0 GiB", "b, c: no memory for the copies", "raise the fraction")
+
+
 def test_status_of_a_running_run() -> None:
     run = Run("a", "b", "c")
     value = run.status({"a": LeaseAge(moved=True, age_s=0.2), "b": LeaseAge(moved=False, age_s=1.25)})

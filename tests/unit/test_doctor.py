@@ -5,16 +5,20 @@ from __future__ import annotations
 import errno
 import subprocess
 import sys
+from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from lmres.cli.doctor import host
 from lmres.cli.doctor.frameworks import check_frameworks
 from lmres.cli.doctor.probes import try_directory
-from lmres.cli.doctor.run import check_bandwidth, check_clocks, differences
+from lmres.cli.doctor.run import check_bandwidth, check_budgets, check_clocks, differences
 from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm
 from lmres.policy.schema import Policy, parse_policy
+from lmres.rendezvous.protocol.records import VaultSummary
 from tests.messages import mentions
 
 CONFIG = "KeepAliveTime           = SYSTEM_DEFAULT\nKillOnBadExit           = 0\nKillWait                = 30 sec\n"
@@ -104,3 +108,23 @@ def test_a_mount_without_rename_is_named_and_passes(code, status, tmp_path, monk
 def test_other_commands_do_not_import_torch_for_the_doctor() -> None:
     program = "import sys, lmres.cli.main; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], timeout=120, check=False).returncode == 0
+
+
+def test_what_fits_into_the_vaults_is_passed_on() -> None:
+    unknown = VaultSummary(memory_bytes=0, memory_limit_bytes=9, safe_step=None, copies=2, copies_wanted=2)
+    fits = replace(unknown, state_bytes=2, buffers=4)
+    assert check_budgets({"a": unknown}).status == "skip"
+    assert check_budgets({"a": fits, "b": unknown}).status == "ok"
+    tight = replace(fits, buffers=2, lacks="replay", shortage="the numbers")
+    assert check_budgets({"a": fits, "b": tight}).status == "warn"
+    found = check_budgets({"a": tight, "full": replace(tight, buffers=0, lacks="state")})
+    assert (found.status, found.advice) == ("fail", "the numbers") and found.found.startswith("full:")
+
+
+def test_the_check_of_memory_says_how_large_a_state_fits(tmp_path, monkeypatch) -> None:
+    memory = SimpleNamespace(available=2400 << 30, total=2500 << 30)
+    monkeypatch.setattr(host.psutil, "virtual_memory", lambda: memory)
+    monkeypatch.setattr(host.cgroups, "memory_groups", list)
+    assert mentions(host.check_memory().found, "1200.0 GiB", "600.0 GiB", "300.0 GiB", "150.0 GiB")
+    (tmp_path / "policy.yaml").write_text("schema_version: 1\ncheckpoint: {memory_limit_fraction: 0.75, replicas: 3}\n")
+    assert mentions(host.check_memory(str(tmp_path / "policy.yaml")).found, "1800.0 GiB", "900.0 GiB", "300.0 GiB")

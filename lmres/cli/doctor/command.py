@@ -106,7 +106,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store_answers(arguments)),
             "etcd": lambda: etcd.check_compaction(store),
             "host_name": host.check_host_name,
-            "memory": host.check_memory,
+            "memory": lambda: host.check_memory(arguments.policy),
             "shared_memory": host.check_shared_memory,
             "open_files": host.check_open_files,
             "process_control": host.check_process_control,

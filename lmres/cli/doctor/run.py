@@ -7,11 +7,13 @@ import socket
 import statistics
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import Literal
 
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.run_selection import select_run
-from lmres.cli.text import clean
+from lmres.cli.text import clean, size_text
 from lmres.errors import ConfigError
+from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.vault.replication.announcer import UNREACHABLE
 from lmres.observer.client import NoSuchRun, Observer, RunAddress
 from lmres.observer.replicas import find_replicas
@@ -20,7 +22,7 @@ from lmres.observer.status import NodeStatus
 from lmres.policy.load import load_policy
 from lmres.policy.messages import listed
 from lmres.policy.schema import Policy, policy_digest
-from lmres.rendezvous.protocol.records import RunConfig
+from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
 
 HERE = "this host"
@@ -50,6 +52,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
         "run_versions": check_versions(nodes),
         "run_clocks": check_clocks({n.node_id: n.clock_ahead_s for n in nodes if n.clock_ahead_s is not None}),
         "run_ports": check_ports(nodes),
+        "run_memory": check_budgets({n.node_id: n.state for n in nodes if n.state is not None}),
         "run_bandwidth": check_bandwidth({n.node_id: n.state.bytes_per_s for n in nodes if n.state is not None}),
     }
     if policy_file is not None:
@@ -131,6 +134,21 @@ def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
         advice = "check the links of these hosts and of their peers; --local-addr chooses the network"
         return CheckResult("warn", f"{found}, but {listed(slow)}", advice)
     return CheckResult("ok", found)
+
+
+def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
+    """Pass on what fits into the memory of each node's vault."""
+    known = {node_id: state for node_id, state in states.items() if state.buffers is not None and state.state_bytes}
+    if not known:
+        return CheckResult("skip", "no vault knows the size of the training state yet")
+    for lacks, text in NO_MEMORY_FOR.items():
+        nodes = [node_id for node_id, state in known.items() if state.lacks == lacks]
+        if nodes:
+            status: Literal["fail", "warn"] = "fail" if lacks == "state" else "warn"
+            return CheckResult(status, f"{clean(listed(nodes))}: {text}", clean(known[nodes[0]].shortage))
+    most = max(known.values(), key=lambda state: state.memory_bytes)
+    used = f"{size_text(most.memory_bytes)} of {size_text(most.memory_limit_bytes)}"
+    return CheckResult("ok", f"everything fits into the vaults of {len(known)} nodes; the largest uses {used}")
 
 
 def _refusal(node: NodeStatus) -> str:

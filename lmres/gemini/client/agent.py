@@ -13,7 +13,7 @@ Rules:
    - ``verified``: the newest verified key, about once a second.
    - ``saved``, ``set_aside``: the results of ``save`` and ``set_aside``.
    - ``listed``: the directory for files was read, so ``snapshots`` may have another answer now.
-   - ``refused``: there is no memory for a rank. ``no_room``: there is none for the keys that replay needs.
+   - ``refused``: there is no memory for the ranks. ``no_room``: there is none for the keys that replay needs.
    - ``covered``, ``corruption``: findings of the hub (``certify``).
    - ``problem``: any other failure.
    - ``gone``: the vault has ended. This is the last event.

@@ -16,7 +16,7 @@ _PIECE_BYTES = 32 << 20
 
 
 def populate(view: memoryview) -> bool:
-    """Allocate all pages of ``view``, which must be writable and begin at the start of a mapping.
+    """Allocate all pages of ``view``, which must be writable and begin at the start of a page.
 
     Return False if this system does not support it. Raises OSError if there is too little memory.
     """

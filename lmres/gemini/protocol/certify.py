@@ -32,7 +32,7 @@ passed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import InitVar, dataclass, field
+from dataclasses import InitVar, dataclass, field, replace
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import Key
@@ -53,12 +53,14 @@ class StateDigest:
 
     ``layout``: names tensors, shards and the kind of machine. Only ranks with the same text can be replicas.
     ``finite``: whether the whole part is finite. ``digest`` is ``NOT_FINITE`` if the parameters are not finite, so that
-    there is no snapshot.
+    there is no snapshot. ``checksum``: what the worker has computed, if replicas on its host store the part once.
+    ``digest`` is empty if no part that is stored there has this checksum.
     """
 
     layout: str
     digest: str
     finite: bool = True
+    checksum: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -218,7 +220,7 @@ class Certifier:
             return not self.holds_back
         if self._replica_sets is None and self.base is not None:
             self._learn_base(self.base)
-        prints = self._prints.get(key, {})
+        prints = _comparable(self._prints.get(key, {}))
         if self._replica_sets is None and prints:
             self._learn(prints, by_layout=True)
             if self.late:  # some ranks reported their earlier replays to the hub that died
@@ -234,14 +236,21 @@ class Certifier:
             alone = self._all_ranks - frozenset().union(*replicas)
             if replicas and not alone and all(prints[rank].finite for rank in self._all_ranks):
                 self.verified = {*sorted(self.verified)[-_MAX_KEYS:], key}
-            self._attribute_earlier(key, {rank: prints[rank].digest for group in replicas for rank in group})
+            self._attribute_earlier(key, {rank: prints[rank] for group in replicas for rank in group})
             return True
         return self._differs(key, {rank: prints[rank].digest for rank in unequal[0]}, safe)
+
+    def excuses(self, key: Key, safe: Key | None) -> bool:
+        """Compare a key of which a shared part was not stored. Return whether training goes on with ranks that differ.
+
+        Replicas are not learned from such a key, since checksums cannot be compared with every digest.
+        """
+        return (self._replica_sets is None and self.base is None) or self.allows(key, safe)
 
     def _find_not_finite(self, safe: Key | None) -> None:
         """Find ranks that have no snapshot, since a value is not finite, while their replicas have one."""
         for key in sorted(key for key in self._prints if safe is None or key > safe):
-            prints = self._prints[key]
+            prints = _comparable(self._prints[key])
             for group in self._replicas(prints) if self._all_ranks <= prints.keys() else ():
                 digests = {rank: prints[rank].digest for rank in group}
                 if NOT_FINITE in digests.values() and len(set(digests.values())) > 1 and key not in self.differing:
@@ -309,13 +318,15 @@ class Certifier:
             reason = "the other ranks no longer hold the same tensors"
             self.coverage.append(Covered(check="state", ranks=tuple(sorted(after)), alone=alone, reason=reason))
 
-    def _attribute_earlier(self, key: Key, digests: Mapping[int, str]) -> None:
+    def _attribute_earlier(self, key: Key, now: Mapping[int, StateDigest]) -> None:
         """Find out who was wrong in an earlier generation: the rank that now gets another digest for the same step."""
         if self.questioned is None or self.questioned[0].step != key.step:
             return
         before, then = self.questioned
-        wrong = tuple(sorted(rank for rank in then if then[rank] != digests.get(rank, then[rank])))
-        if wrong and len(wrong) < len(then) and then.keys() <= digests.keys():
+        if not then.keys() <= now.keys():
+            return
+        wrong = tuple(sorted(rank for rank in then if then[rank] not in (now[rank].digest, now[rank].checksum)))
+        if wrong and len(wrong) < len(then):
             self.questioned = None
             self.findings.append(
                 ReplicaMismatch(
@@ -470,6 +481,15 @@ class Certifier:
 def part_name(what: str) -> str:
     """Return the part's name from ``Replayed.what``, without the details that follow it."""
     return what.partition("|")[0]
+
+
+def _comparable(prints: Mapping[int, StateDigest]) -> dict[int, StateDigest]:
+    """Fill in missing digests: that of a stored part with the same checksum on any host, else the checksum itself."""
+    stored = {entry.checksum: entry.digest for _, entry in sorted(prints.items()) if entry.digest}
+    return {
+        rank: entry if entry.digest else replace(entry, digest=stored.get(entry.checksum, entry.checksum))
+        for rank, entry in prints.items()
+    }
 
 
 def _groups(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:

@@ -34,14 +34,21 @@ class MemoryRoom:
 
     def refusal(self, more: int, what: str) -> str:
         """Return the error message: why ``more`` bytes do not fit, in numbers, and what to do."""
+        advice = self.advice(self.held + more, "free memory")
+        return f"{what} needs {size_text(more)} of host memory beside the {size_text(self.held)} in use, but {advice}"
+
+    def advice(self, needed: int, instead: str) -> str:
+        """Return what the limit is and how it reaches ``needed`` bytes. ``instead``: another thing that would help."""
+        free = self.available + self.held
+        percent = -(-100 * needed // max(free, 1))
+        remedy = f"raise the fraction to at least {percent / 100:g}" if percent < 100 else "give the job more memory"
         return (
-            f"{what} needs {_size(more)} of host memory, but the vault already holds {_size(self.held)} and may hold "
-            f"{_size(self.limit)} (checkpoint.memory_limit_fraction {self.fraction:g} of the {_size(self.available)} "
-            f"available plus what it holds): raise the fraction, lower checkpoint.replicas, or free memory"
+            f"the vault may hold {size_text(self.limit)} (checkpoint.memory_limit_fraction {self.fraction:g} of the "
+            f"{size_text(free)} available to it): {remedy}, or {instead}"
         )
 
 
-def _size(count: int) -> str:
+def size_text(count: int) -> str:
     if count < 1 << 20:
         return f"{count} bytes"
     return f"{count / (1 << 20):.1f} MiB" if count < 1 << 30 else f"{count / (1 << 30):.2f} GiB"

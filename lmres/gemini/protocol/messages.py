@@ -359,12 +359,16 @@ class Ping(_Message):
 
 
 class Manifest(_Message):
-    """A snapshot was sealed, or was found not to be finite. Its parts can be fetched from this address."""
+    """A snapshot was sealed, or was found not to be finite. Its parts can be fetched from this address.
+
+    ``own_bytes``: the size up to which the own part of this rank may grow without new memory.
+    """
 
     generation: Count
     copy: Copy
     parts_address: str
     parts_port: Count
+    own_bytes: Count = 0
 
 
 class Report(_Message):

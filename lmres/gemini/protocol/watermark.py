@@ -46,6 +46,8 @@ class VaultReport:
       that still waits for its copies keeps the floor below it.
     - ``durable``: keys whose files are complete for all ranks of the vault, without those that are set aside.
     - ``prints``: of the snapshots of its ``ranks`` that are not older than the safe key.
+    - ``digested``: keys for which every rank has a digest or a checksum of its shared part.
+    - ``unstored``: those of them at which a rank differs from the replica that stores the shared part for it.
     - ``replays``: the newest of each rank.
     - ``room``: whether there is memory for the kept keys.
     - ``interval``, ``replay_interval``: steps between two captures or replays that the workers ask for, 0 for none.
@@ -60,6 +62,8 @@ class VaultReport:
     durable: frozenset[Key] = frozenset()
     ranks: tuple[int, ...] = ()
     prints: Mapping[Key, Mapping[int, StateDigest]] = field(default_factory=dict)
+    digested: frozenset[Key] = frozenset()
+    unstored: frozenset[Key] = frozenset()
     replays: tuple[tuple[int, Replayed], ...] = ()
     room: bool = False
     interval: int = 0
@@ -83,6 +87,7 @@ class GroupVerdict:
     - ``anchor``: the kept key that is certified by replay.
     - ``verified``: the safe, kept and persisted keys whose replicas agree.
     - ``last_finite``: the safe key, if no vault has had finite parameters since. It is persisted, and its files stay.
+    - ``unlike``: the newest key at which ranks that store their shared part once have differed, and training goes on.
     """
 
     number: int = 0
@@ -98,6 +103,7 @@ class GroupVerdict:
     anchor: Key | None = None
     verified: tuple[Key, ...] = ()
     last_finite: Key | None = None
+    unlike: Key | None = None
 
     def is_dead(self, key: Key) -> bool:
         newer = self.safe is None or key > self.safe
@@ -126,14 +132,17 @@ class Hub:
     keep: int = 2
     certifier: Certifier | None = None
     _whole: dict[str, set[Key]] = field(default_factory=dict)
+    _digested: dict[str, frozenset[Key]] = field(default_factory=dict)
     _floor: dict[str, int] = field(default_factory=dict)
     _durable: dict[str, frozenset[Key]] = field(default_factory=dict)
     _intervals: dict[str, tuple[int, int]] = field(default_factory=dict)
     _not_finite: dict[str, int] = field(default_factory=dict)
     _seen: set[Key] = field(default_factory=set)
+    _unstored: set[Key] = field(default_factory=set)
     _dead: set[Key] = field(default_factory=set)
     _persist: tuple[Key, ...] = ()
     _restored: Key | None = None
+    _unlike: Key | None = None
     _behind: int = -1
     _newest: int = -1
     _gate: int = 0
@@ -181,6 +190,7 @@ class Hub:
             anchor=self._anchor(),
             verified=self._verified(),
             last_finite=self._last_finite(),
+            unlike=self._unlike,
         )
         if now != self._last:
             self._last = replace(now, number=now.number + 1)
@@ -192,7 +202,9 @@ class Hub:
             self._succeed(report.safe)
         known = {k for k in report.whole | report.seen if self._is_open(k)}
         self._seen |= known
+        self._unstored |= report.unstored
         self._whole.setdefault(node_id, set()).update(known & report.whole)
+        self._digested[node_id] = frozenset(filter(self._is_open, report.digested | self._digested.get(node_id, set())))
         self._floor[node_id] = max(self._floor.get(node_id, -1), report.floor)
         # What is older than the kept files is forgotten once the vault has deleted it. Else it would pile up.
         oldest = min(self._kept_in_files(), default=Key(-1, -1))
@@ -218,6 +230,7 @@ class Hub:
             good = key if self._certify(key, good) else good
         if good is not None and good != self.safe:
             self._advance(good)
+        self._judge_unstored()
         if (last := self._last_finite()) is not None and last not in self._persist:
             self._persist = (*self._persist[-1:], last)
         if self.certifier is not None:
@@ -239,6 +252,16 @@ class Hub:
         self._seen.discard(key)
         self._dead.add(key)
         return False
+
+    def _judge_unstored(self) -> None:
+        """Compare the keys that cannot become whole, because a rank differs from the one that stores for it."""
+        self._unstored &= self._seen
+        for key in sorted(self._unstored):
+            if all(key in self._digested.get(m, ()) for m in self.members):
+                if self.certifier is None or self.certifier.excuses(key, self.safe):
+                    self._unlike = key
+                self._seen.discard(key)
+                self._dead.add(key)
 
     def _last_finite(self) -> Key | None:
         if self.safe is None or self.durable_interval is None:

@@ -16,10 +16,12 @@ from collections.abc import Callable
 from lmres.gemini.files import layout
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import StateDigest
-from lmres.gemini.protocol.inventory import Copy, Key, in_past, to_report
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, to_report
 from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
+from lmres.gemini.vault import replicas
+from lmres.gemini.vault.allocator import Allocator
 from lmres.gemini.vault.fetch import Fetched
 from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
@@ -58,9 +60,16 @@ class VaultCore:
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
         self._reported_safe = False
-        self.receiver = CopyReceiver(services, local_passed=self._local_passed, on_change=self.changed)
+        self.receiver = CopyReceiver(
+            services, local_parts=self._local_parts, on_need=self._copies_need_memory, on_change=self.changed
+        )
+        self.allocator = Allocator(services, self.ranks, self.receiver, reclaim=self._reclaim, on_change=self.changed)
         self.announcer = CopyAnnouncer(
-            services, parts_port=parts_port, sealed_copies=self._own_copies, on_change=self.changed
+            services,
+            parts_port=parts_port,
+            sealed_copies=self._own_copies,
+            own_bytes=self._own_bytes,
+            on_change=self.changed,
         )
         self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
         self.persister = Persister(services, on_change=self.changed)
@@ -152,13 +161,22 @@ class VaultCore:
     def _own_copies(self) -> list[Copy]:
         return [copy for rank in self.ranks.values() for copy in rank.copies()]
 
+    def _own_bytes(self, rank: int) -> int:
+        need = self.ranks[rank].need if rank in self.ranks else None
+        return 0 if need is None else need.own
+
     def _copies(self) -> list[Copy]:
         retired = [copy for rank in self._retired.values() for copy in rank.copies()]
         return [*self._own_copies(), *retired, *self.receiver.copies()]
 
-    def _local_passed(self, step: int) -> bool:
-        """Return whether no local rank can still seal this step."""
-        return all(rank.last_step >= step and not rank.busy for rank in self.ranks.values())
+    def _local_parts(self, key: Key) -> set[StatePart] | None:
+        """Return the shared parts of the local ranks at this key, None if one of them has not sealed it.
+
+        A vault that was started late lacks the safe key. It takes copies of that key only if memory is plentiful.
+        """
+        found = [copy.shared for copy in self._own_copies() if copy.key == key]
+        is_missed = key == self.coordinator.safe and not any(map(self._is_restoring, self.ranks))
+        return set(found) if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful) else None
 
     def prepare(self, prepare: Prepare) -> None:
         """Start to load the snapshots. The old workers are gone, so their memory may be reused.
@@ -172,6 +190,8 @@ class VaultCore:
         self._histories[prepare.generation] = next(known, prepare.origin)
         if self._restoration is not None:
             self._restoration.cancel()
+        if not self.ranks.keys() >= set(prepare.ranks):
+            self._make_room(prepare)
         ranks = [self._rank(rank) for rank in prepare.ranks]
         self._restoration = Restoration(
             self._services,
@@ -181,6 +201,26 @@ class VaultCore:
             is_held=lambda: bool(self._set_aside_jobs),
             done=self._restored,
         )
+
+    def _make_room(self, prepare: Prepare) -> None:
+        """Free the buffers that the restore does not need, since ranks come that have no memory here."""
+        for number in self.ranks.keys() - set(prepare.ranks):
+            self.ranks[number].drop_except(self._is_past_of(prepare.key))
+            self.ranks[number].free_empty()
+        self.receiver.drop_except(self._is_past_of(prepare.key))
+        self.receiver.free_spare()
+
+    def _reclaim(self, is_overdue: bool) -> None:
+        """Free what other ranks have left here in earlier generations, as far as no vault still restores from it."""
+        self.receiver.drop_former(self.ranks.keys())
+        if is_overdue or self.receiver.has_new_key or any(rank.has_new_key for rank in self.ranks.values()):
+            self.receiver.drop_former(None)
+            self._close_retired()
+        self.receiver.free_spare(keep_wanted=True)
+
+    def _close_retired(self) -> None:
+        for number in list(self._retired):
+            self._retired.pop(number).close()
 
     def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
         if fetched is None:
@@ -223,6 +263,7 @@ class VaultCore:
                 self._listing.refresh()
         self.announcer.assign(assignment)
         self.receiver.assign(assignment)
+        self.allocator.assign(assignment, new=new)
         self.persister.assign(assignment, history)
         self.coordinator.assign(assignment, safe, new=new)
         self.frozen = False
@@ -237,6 +278,7 @@ class VaultCore:
             self._retired[number] = self.ranks.pop(number)
         for retired in self._retired.values():
             retired.drop_except(keep)
+            retired.free_empty()
         for number in assignment.ranks:
             rank = self._rank(number)
             rank.begin(assignment.generation, safe, assignment.topology, history)
@@ -259,12 +301,17 @@ class VaultCore:
         """Call ``act`` now, or as soon as no snapshot is being restored into the rank's memory."""
 
         def ready() -> bool:
-            if self._restoration is not None and self._restoration.running(rank.rank):
+            if self._is_restoring(rank.rank):
                 return False
             act()
             return True
 
         self._conditions.until(ready)
+
+    def reserve(self, rank: LocalRank, asked: messages.Reserve) -> None:
+        rank.reserve(asked)
+        self.allocator.needs_changed(measure=True)
+        self.changed()
 
     def _answer_workers(self) -> None:
         for rank in self.ranks.values():
@@ -300,23 +347,41 @@ class VaultCore:
 
     def changed(self) -> None:
         """Report to the hub and grant free slots, after anything was sealed, copied, dropped or became safe."""
+        replicas.pair(self.ranks.values())
         if self.frozen or self.assignment is None:
+            self._balance()
             return
         self.coordinator.report(self._report())
         verdict = self.coordinator.verdict
+        if replicas.separate(self.ranks.values(), verdict):
+            self.allocator.needs_changed()
         # Before the grants, so that a snapshot which is to be written to files is not overwritten.
         for key in reversed(verdict.persist):
             self.persister.persist(key, list(self.ranks.values()))
         self.persister.keep_for_good(verdict.last_finite)
         self.receiver.advance(verdict)
+        self._balance()
         for rank in self.ranks.values() if not self._set_aside_jobs else ():
-            if self._restoration is None or not self._restoration.running(rank.rank):
+            if not self._is_restoring(rank.rank):
                 rank.offer(verdict.reusable)
+
+    def _balance(self) -> None:
+        is_assigned = self.assignment is not None and self.assignment.generation == self.generation
+        if is_assigned and not self._set_aside_jobs and not any(map(self._is_restoring, self.ranks)):
+            self.allocator.balance(self.coordinator.verdict, self.generation, frozen=self.frozen)
+
+    def _is_restoring(self, rank: int) -> bool:
+        return self._restoration is not None and self._restoration.running(rank)
+
+    def _copies_need_memory(self) -> None:
+        self.allocator.needs_changed()
+        self._services.loop.call(self.changed)
 
     def _report(self) -> VaultReport:
         ranks = self.ranks.values()
         whole, seen, floor = whole_keys([self._keys_of(rank) for rank in ranks])
         comparing = self._services.options.compare != "off"
+        digested = replicas.digested(ranks)
         return VaultReport(
             node_id=self._services.options.node_id,
             whole=whole,
@@ -324,19 +389,21 @@ class VaultCore:
             floor=floor,
             durable=frozenset(self.persister.durable - self.persister.aside),
             ranks=tuple(sorted(self.ranks)) if comparing else (),
-            prints=self._prints() if comparing else {},
+            prints=self._prints(digested) if comparing else {},
+            digested=digested,
+            unstored=digested & {key for rank in ranks for key in rank.unmatched()},
             replays=tuple((r.rank, replayed) for r in ranks for replayed in r.replayed) if comparing else (),
             interval=max((rank.pace.wanted for rank in ranks), default=0),
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
-            room=comparing and self.receiver.has_room and all(rank.has_room for rank in ranks),
+            room=comparing and all(rank.has_room for rank in ranks),
             safe=self.coordinator.safe,
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 
-    def _prints(self) -> dict[Key, dict[int, StateDigest]]:
+    def _prints(self, digested: frozenset[Key]) -> dict[Key, dict[int, StateDigest]]:
         found: dict[Key, dict[int, StateDigest]] = {}
         for rank in self.ranks.values():
-            for key, said in rank.prints(self.coordinator.safe).items():
+            for key, said in rank.prints(self.coordinator.safe, digested).items():
                 found.setdefault(key, {})[rank.rank] = said
         return found
 
@@ -358,8 +425,7 @@ class VaultCore:
             self._reported_safe = True
             self._services.emit("safe", {"step": verdict.safe.step})
         if verdict.safe is not None and verdict.safe.origin == self.generation:
-            for number in list(self._retired):
-                self._retired.pop(number).close()
+            self._close_retired()
         if gate_moved:
             for rank in self.ranks.values():
                 rank.skip_before(verdict.gate)

@@ -7,6 +7,7 @@ Rules:
    If one source has a damaged part, only this part is taken from the next source.
 3. If no source is left, the error names the rank, the step and what was tried. A vault that does not answer may still
    have the part. So it is asked again for a while, and then the error does not blame the snapshot (``VaultError``).
+4. A rank without memory for its shared part uses that of a local replica, if one has loaded the same part.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 from lmres.errors import DigestMismatch, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini.files import layout
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes, digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
-from lmres.gemini.vault.ranks import MEMORY_PARTS, LocalRank
+from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.locator import PartHolder, PartLocator
 from lmres.gemini.vault.replication.transfer import Puller
 from lmres.gemini.vault.services import Services
@@ -31,9 +33,13 @@ ASK_EVERY_S = 1.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fetched:
-    """A loaded snapshot. ``bytes``: its size. ``moved``: the bytes that were not already in place."""
+    """A loaded snapshot. ``bytes``: its size. ``moved``: the bytes that were not already in place.
+
+    ``shared``: the memory of the shared part, which may belong to a replica.
+    """
 
     copy: Copy
+    shared: Segment
     index: int
     source: str
     bytes: int
@@ -44,7 +50,8 @@ class Fetched:
 class Fetch:
     """Loads the snapshot of one rank, in a thread. Meanwhile no one else uses its slot ``index`` and its log.
 
-    ``locks``: one for each digest. One thread loads a part, and the others then find it in memory.
+    ``locks``: one for each digest. One thread loads a part, and the others then find it in memory. ``loaded``: the
+    shared parts that the threads of this restore have checked so far.
     """
 
     def __init__(
@@ -57,7 +64,8 @@ class Fetch:
         manifests: Sequence[Copy],
         where: PartLocator,
         files: Callable[[], Sequence[Copy]],
-        locks: Mapping[str, threading.Lock],
+        locks: Mapping[str, threading.RLock],
+        loaded: dict[StatePart, Segment],
     ) -> None:
         self._services = services
         self._rank = rank
@@ -68,6 +76,7 @@ class Fetch:
         self._where = where
         self._files = files
         self._locks = locks
+        self._loaded = loaded
         self._lock = threading.Lock()
         self._puller: Puller | None = None
         self._cancelled = False
@@ -86,6 +95,7 @@ class Fetch:
                 raise VaultError(why) if self._transfer_failed or self._where.problems else StateError(why)
         return Fetched(
             copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
+            shared=self._slot.segments.get("shared") or self._loaded[manifest.shared],
             index=self._index,
             source=self._label(),
             bytes=sum(part.length for _, part in manifest.parts()),
@@ -99,8 +109,8 @@ class Fetch:
         self._moved = 0
         for manifest in self._variants():
             try:
-                for name in MEMORY_PARTS:
-                    self._sources[name] = self._part(name, manifest.part(name))
+                self._sources["shared"] = self._shared(manifest.shared)
+                self._sources["own"] = self._part("own", manifest.own)
                 self._sources["log"] = self._log(manifest.log)
             except _PartUnavailable as error:
                 self._tried.append(str(error))
@@ -149,6 +159,15 @@ class Fetch:
 
     # -- parts in memory
 
+    def _shared(self, part: StatePart) -> str:
+        has_memory = "shared" in self._slot.next
+        with nullcontext() if has_memory else self._locks[part.digest]:
+            if not has_memory and part in self._loaded:
+                return "local"
+            label = self._part("shared", part)
+            self._loaded.setdefault(part, self._slot.segments["shared"])
+            return label
+
     def _part(self, name: str, part: StatePart) -> str:
         slot = self._slot
         segment = slot.segments.get(name)
@@ -176,6 +195,9 @@ class Fetch:
         if segment is not None:
             del slot.segments[name]
             self._services.memory.give_back(segment)
+        if name in slot.coming and slot.coming[name].capacity >= part.length:
+            slot.segments[name] = slot.coming.pop(name)
+            return slot.segments[name]
         what = f"restoring the {name} part of rank {self._rank.rank}"
         try:
             slot.segments[name] = self._services.memory.take_touched(part.length, what)

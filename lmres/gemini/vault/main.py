@@ -42,6 +42,7 @@ _ALONE_S = 4.0
 _SWITCH_S = 0.0005
 _WRITER_S = 1.0  # so that incomplete files can be removed
 _CONNECTING = 4  # a vault has links to the hub and to the holders of its copies
+_TOUCHING = 8
 _WANTED_FILES = 16384
 
 
@@ -62,7 +63,7 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         memory=SegmentPool(lambda held: host_room(held, services.options.memory_limit_fraction)),
         contents=PartIndex(),
         hashing=Threads(loop, "hash", max(1, min(4, cores // 2)), low_priority=True),
-        touching=Threads(loop, "touch", 1),
+        touching=Threads(loop, "touch", max(2, min(_TOUCHING, cores))),
         pulling=Threads(loop, "pull", 4, low_priority=True),
         restoring=Threads(loop, "restore", 8),
         scanning=Threads(loop, "scan", 1),

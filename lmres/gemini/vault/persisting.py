@@ -8,12 +8,14 @@ Rules:
    memory afterwards. A failure is reported once. The failed key is not tried again, but the next one is.
 3. A key is durable in this vault when the files of all local ranks are complete.
 4. Only files of the history that this generation continues are removed.
+5. A shared part that replicas store once is written once. The others' files are written only after it.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,9 +23,9 @@ from typing import Any
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import mark_set_aside, write_image
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key
 from lmres.gemini.protocol.messages import Assignment
-from lmres.gemini.vault.ranks import MEMORY_PARTS, LocalRank
+from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
 
 _MAX_KEYS = 64
@@ -40,6 +42,8 @@ class Persister:
         self._on_change = on_change
         self._begun: set[Key] = set()
         self._left: set[int] = set()  # ranks whose snapshots of the current key are not written yet
+        self._storing: set[int] = set()  # those of them that have the shared part
+        self._later: list[_Job] = []
         self._has_failed = False
         self._deleted: set[Key] = set()
         self._on_disk: dict[Key, dict[int, int]] = {}  # for each rank, its history
@@ -63,8 +67,9 @@ class Persister:
             return
         self._begun = {*sorted(self._begun)[-_MAX_KEYS:], key}
         self._left, self._has_failed = {rank.rank for rank in ranks}, False
-        for rank, index in slots:
-            job = _Job(self._services, rank, index, self._cancel)
+        jobs = [_Job(self._services, rank, index, self._cancel, spare=2 * len(slots)) for rank, index in slots]
+        self._storing = {job.copy.rank for job in jobs if "shared" in job.copy.has}
+        for job in jobs:
             self._services.touching.run(job.copy_aside, partial(self._copied, job))
 
     def listing_begins(self) -> None:
@@ -159,13 +164,24 @@ class Persister:
             return
         if aside:
             job.unpin()
-        self._services.writing.run(job.write, partial(self._written, job))
+        if "shared" in job.copy.has:
+            self._services.writing.run(job.write, partial(self._written, job))
+        else:
+            self._later.append(job)
+            self._write_later()
+
+    def _write_later(self) -> None:
+        """Write the snapshots without a shared part once all shared parts are in files. Else they are of no use."""
+        while self._later and not self._storing:
+            job = self._later.pop(0)
+            self._services.writing.run((lambda: None) if self._has_failed else job.write, partial(self._written, job))
 
     def _written(self, job: _Job, written: Path | None, error: Exception | None) -> None:
         job.unpin()
         job.close()
         key = job.copy.key
         self._left.discard(job.copy.rank)
+        self._storing.discard(job.copy.rank)
         if written is None:
             self._has_failed = True
         else:
@@ -177,6 +193,7 @@ class Persister:
                 self._services.emit("problem", {"rank": job.copy.rank, "reason": text})
             self._problem = text
             self._services.log(text)
+        self._write_later()
         if not self._left and not self._has_failed:
             self._problem = ""
             self._find_durable()
@@ -185,13 +202,17 @@ class Persister:
 
 
 class _Job:
-    """Writes one snapshot of one rank. Its slot is pinned until the bytes are copied or written."""
+    """Writes one snapshot of one rank. Its slot is pinned until the bytes are copied or written.
 
-    def __init__(self, services: Services, rank: LocalRank, index: int, cancel: threading.Event) -> None:
+    ``spare``: how many segments are kept for the next key.
+    """
+
+    def __init__(self, services: Services, rank: LocalRank, index: int, cancel: threading.Event, *, spare: int) -> None:
         copy = rank.slots[index].copy
         assert copy is not None  # the slot is sealed
         rank.table.pin(index)
-        self.copy = copy
+        self.copy = replace(copy, has=PART_NAMES if "shared" in rank.slots[index].segments else ("own", "log"))
+        self._spare = spare
         self._services = services
         self._rank = rank
         self._index = index
@@ -216,7 +237,7 @@ class _Job:
         """
         memory = self._services.memory
         try:
-            for name in MEMORY_PARTS:
+            for name in self._segments:
                 self._aside[name] = memory.take_touched(self.copy.part(name).length, "writing to files")
         except MemoryRefused:
             self._drop_aside()
@@ -246,5 +267,5 @@ class _Job:
 
     def _drop_aside(self) -> None:
         for segment in self._aside.values():
-            self._services.memory.spare(segment)
+            self._services.memory.spare(segment, most=self._spare)
         self._aside.clear()

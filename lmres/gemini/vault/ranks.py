@@ -3,28 +3,31 @@
 ``slot`` holds the rules for the states of a slot, and this module carries them out. Before a slot is granted to the
 worker, its old parts are removed from the index. New parts are added only when their digests are known. A worker that
 lost its connection may still write to its slot, so that memory is not reused before the process has ended.
+
+The ``allocator`` says how many slots get memory, and whether they have a shared part (``replicas``).
 """
 
 from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Protocol
 
-from lmres.gemini.memory import MemoryRefused, PartPlace, Segment, digest_of
+from lmres.gemini.memory import PartPlace, Segment, Wish, digest_of, whole_pages
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.budget import RankNeed
 from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS, SlotState, SlotTable
+from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.journal import VaultJournal
 from lmres.gemini.vault.services import Services
 
 MEMORY_PARTS = ("shared", "own")
 MAX_REPLAYED = 8
-REFUSED_S = 30.0
-_COUNTED = {2: "two", 4: "four"}
 
 
 class Worker(Protocol):
@@ -39,14 +42,24 @@ class Worker(Protocol):
 
 @dataclass(slots=True)
 class SlotSegments:
-    """The memory of a slot. ``coming``: larger segments that replace the current ones at the next grant."""
+    """The memory of a slot.
+
+    ``coming``: segments that replace the current ones at the next grant. ``unmatched``: the seal and the other parts of
+    a snapshot whose shared part no replica has sealed yet. ``sent``: the segments that the worker has mapped.
+    """
 
     segments: dict[str, Segment] = field(default_factory=dict)
     coming: dict[str, Segment] = field(default_factory=dict)
     copy: Copy | None = None
     print: StateDigest | None = None
     places: list[PartPlace] = field(default_factory=list)
-    sent: tuple[int, ...] = ()
+    unmatched: tuple[messages.Seal, dict[str, StatePart]] | None = None
+    sent: dict[str, Segment] = field(default_factory=dict)
+
+    @property
+    def next(self) -> dict[str, Segment]:
+        """The memory at the next grant."""
+        return self.segments | self.coming
 
 
 class LocalRank:
@@ -73,9 +86,13 @@ class LocalRank:
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: tuple[Key, StateDigest] | None = None
-        self._usable: frozenset[int] = frozenset(range(len(self.table)))
-        self._reserved = self._refused = self._reported_no_room = False
-        self._reservation = 0
+        self._asked: messages.Reserve | None = None
+        self._learned = ""  # a digest or checksum that this rank's replicas have had too
+        self._sizes: dict[str, int] = {}  # of the parts that this rank stores
+        self._usable: frozenset[int] = frozenset()
+        self._allocating: set[tuple[int, str]] = set()
+        self._has_asked = self._reserved = False  # of the present worker
+        self._wants_checksum = self._granted_checksum = False
         self._number = 0
         self._to_hash: deque[Callable[[], None]] = deque()
         self._hashing = False
@@ -90,7 +107,7 @@ class LocalRank:
         self.worker = worker
         self.generation = generation
         for slot in self.slots:
-            slot.sent = ()
+            slot.sent = {}
         log = self.journal.segment
         worker.send(messages.WorkerWelcome(pid=os.getpid(), log_bytes=log.capacity), (log.fd,))
 
@@ -106,8 +123,7 @@ class LocalRank:
     def detach(self, *, dead: bool) -> None:
         """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
         worker, self.worker = self.worker, None
-        self._reserved = False
-        self._reservation += 1
+        self._has_asked = self._reserved = False
         granted = self.table.granted
         if granted is not None:
             self.table.clear(granted)
@@ -129,119 +145,185 @@ class LocalRank:
     def has_former_writer(self, index: int) -> bool:
         return index in self._former_writers
 
-    def reserve(self, *, shared_bytes: int, own_bytes: int) -> None:
-        """Take memory for all slots in this size, as far as it is missing. The worker is told by its next grant.
+    # -- memory
 
-        If there is too little memory for four slots, use two. Then no older keys are kept for replay.
-        """
-        self._reserve({"shared": shared_bytes, "own": own_bytes}, len(self.slots))
-
-    def _reserve(self, sizes: dict[str, int], count: int) -> None:
-        self._reservation += 1
-        number = self._reservation
+    def reserve(self, asked: messages.Reserve) -> None:
+        """Note the sizes that the worker needs. It learns of its memory by its next grant."""
+        self._asked, self._has_asked = asked, True
         for index in range(len(self.slots)):
             self.replace_memory(index)
-        missing: list[tuple[SlotSegments, str]] = []
-        self._use(count)
-        for index in sorted(self._usable):
-            slot = self.slots[index]
-            for name, size in sizes.items():
-                self._drop_small(index, name, size)
-                if name not in slot.coming and not self._fits(slot, name, size):
-                    missing.append((slot, name))
-        what = f"rank {self.rank}: {_COUNTED.get(count, count)} slots of {sum(sizes.values())} bytes"
-        try:
-            taken = self._services.memory.take([sizes[name] for _, name in missing], what)
-        except MemoryRefused as error:
-            self._use_two_slots(sizes, count, str(error))
-            return
 
-        def touch() -> None:
-            for segment in taken:
-                segment.touch()
+    def learn(self, digest: str) -> None:
+        """Note that the replicas of this rank are the ranks for which this digest or checksum is noted too."""
+        self._learned = digest
 
-        def touched(_: None, error: Exception | None) -> None:
-            if error is not None or self._closed:
-                for segment in taken:
-                    self._services.memory.give_back(segment)
-                if error is not None and number == self._reservation and not self._closed:
-                    self._use_two_slots(sizes, count, f"{what}: {error}")
-                return
-            for (slot, name), segment in zip(missing, taken, strict=True):
-                old = slot.coming.pop(name, None)
-                if old is not None:
-                    self._services.memory.give_back(old)
-                slot.coming[name] = segment
-            if number == self._reservation:
-                self._reserved = True
-                self._refused = False
-                self._send_slots()
-                self.on_change()
+    @property
+    def content(self) -> Hashable:
+        """A value that is equal for the ranks that probably have the same shared part."""
+        asked = self._asked
+        if asked is None or not asked.layout or not asked.shared_bytes:
+            return self.rank
+        return self._learned or (asked.layout, asked.shared_bytes)
 
-        self._services.touching.run(touch, touched)
+    @property
+    def need(self) -> RankNeed | None:
+        """The size of one slot, None if no worker of this generation has asked yet."""
+        asked = self._asked
+        if asked is None:
+            return None
+        return RankNeed(shared=whole_pages(asked.shared_bytes), own=whole_pages(asked.own_bytes), content=self.content)
 
-    def _use(self, count: int) -> None:
-        """Choose the slots to use from now on: those being written, then those with the newest snapshots."""
+    @property
+    def likely_need(self) -> RankNeed | None:
+        """The size of one slot, by the newest snapshot if no worker has asked yet."""
+        copy = max(self.copies(), key=lambda copy: copy.key, default=None)
+        if self._asked is not None or copy is None:
+            return self.need
+        return RankNeed(shared=copy.shared.length, own=copy.own.length, content=copy.shared.digest)
 
-        def worth(index: int) -> tuple[bool, Key, int]:
-            busy = self.table.state(index) in (SlotState.GRANTED, SlotState.FILLED)
-            return busy, self.table.key(index) or Key(-1, -1), len(self.slots[index].segments)
+    @property
+    def shared_buffers(self) -> int:
+        """How many slots have memory for a shared part, or are about to."""
+        return sum("shared" in slot.next or (at, "shared") in self._allocating for at, slot in enumerate(self.slots))
 
-        ordered = sorted(range(len(self.slots)), key=worth, reverse=True)
-        self._usable = frozenset(ordered[:count])
+    @property
+    def stores_shared(self) -> bool:
+        return "shared" in self._sizes
 
-    def _use_two_slots(self, sizes: dict[str, int], count: int, why: str) -> None:
-        if count <= SLOTS_PER_RANK:
-            self._refuse(sizes, why)
-            return
-        self._use(SLOTS_PER_RANK)
-        for index in set(range(len(self.slots))) - self._usable:
-            self._free_slot(index)
-        if not self._reported_no_room:
-            self._reported_no_room = True
-            self._services.emit("no_room", {"rank": self.rank, "reason": why})
-        self._reserve(sizes, SLOTS_PER_RANK)
+    def fit(self, count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool) -> list[Wish]:
+        """Use ``count`` slots from now on. Free what they do not need, and return the memory that they lack."""
+        need = self.need
+        assert need is not None
+        self._sizes = {"shared": need.shared, "own": need.own} if stores_shared else {"own": need.own}
+        self._wants_checksum = wants_checksum
+        usable = self._choose(count, verdict.safe)
+        self._usable = frozenset(usable)
+        for index in range(len(self.slots)):
+            self._trim(index, verdict.reusable)
+        wishes = [
+            Wish(
+                size=size,
+                what=f"a buffer for the {name} part of rank {self.rank}",
+                is_urgent=place < SLOTS_PER_RANK and self.table.state(index) is SlotState.EMPTY,
+                on_begin=partial(self._allocating.add, (index, name)),
+                on_done=partial(self._allocated, index, name),
+            )
+            for place, index in enumerate(usable)
+            for name, size in self._sizes.items()
+            if not self._serves(index, name, self.slots[index].next.get(name)) and (index, name) not in self._allocating
+        ]
+        return wishes if self._has_asked else []
 
-    def _free_slot(self, index: int) -> None:
-        """Free the memory of a slot that is not needed, or for which there is too little memory."""
-        if self.table.state(index) in (SlotState.EMPTY, SlotState.SEALED) and not self.table.is_pinned(index):
-            self.table_clear(index)
-            self._give_back(self.slots[index])
-
-    def _give_back(self, slot: SlotSegments) -> None:
-        for segment in (*slot.segments.values(), *slot.coming.values()):
-            self._services.memory.give_back(segment)
-        slot.segments.clear()
-        slot.coming.clear()
-        slot.sent = ()
+    @property
+    def is_tidy(self) -> bool:
+        """Whether all memory of the slots is of use."""
+        return all(
+            self._serves(index, name, segment)
+            for index, slot in enumerate(self.slots)
+            for name, segment in slot.segments.items()
+        )
 
     @property
     def has_room(self) -> bool:
         """Return whether there is memory for the keys that are kept beside the safe one."""
         return self._reserved and len(self._usable) >= SLOTS_WITH_ANCHORS
 
+    @property
+    def has_new_key(self) -> bool:
+        """Whether a snapshot of this generation is sealed."""
+        return any(key.origin == self.generation for _, key in self.table.sealed())
+
+    def free_empty(self) -> None:
+        """Free the memory that holds no snapshot, since this rank has moved to another host."""
+        self._usable = frozenset()
+        for index in range(len(self.slots)):
+            self._trim(index, lambda _: False)
+
+    def _choose(self, count: int, safe: Key | None) -> list[int]:
+        """Choose slots: that of the safe key, those being written, the newest snapshots, then those with memory."""
+
+        def worth(index: int) -> tuple[bool, bool, Key, int]:
+            key, busy = self.table.key(index), self.table.state(index) in (SlotState.GRANTED, SlotState.FILLED)
+            parts = {*self.slots[index].next, *(name for at, name in self._allocating if at == index)}
+            return key is not None and key == safe, busy, key or Key(-1, -1), len(parts)
+
+        return sorted(range(len(self.slots)), key=worth, reverse=True)[:count]
+
+    def _serves(self, index: int, name: str, segment: Segment | None) -> bool:
+        size = self._sizes.get(name)
+        return index in self._usable and size is not None and segment is not None and segment.capacity >= size
+
+    def _trim(self, index: int, reusable: Callable[[Key], bool]) -> None:
+        """Free the memory of a slot that is of no use, as soon as its snapshot is not needed."""
+        slot = self.slots[index]
+        for name in [name for name, segment in slot.coming.items() if not self._serves(index, name, segment)]:
+            self._services.memory.give_back(slot.coming.pop(name))
+        useless = [name for name, segment in slot.segments.items() if not self._serves(index, name, segment)]
+        if useless and (self.table.state(index) is SlotState.EMPTY or self.table.is_free(index, reusable)):
+            self.table_clear(index)
+            for name in useless:
+                self._services.memory.give_back(slot.segments.pop(name))
+
+    def _allocated(self, index: int, name: str, segment: Segment | None) -> None:
+        self._allocating.discard((index, name))
+        if segment is not None and self._closed:
+            self._services.memory.give_back(segment)
+        elif segment is not None:
+            self.slots[index].coming[name] = segment
+
     def offer(self, reusable: Callable[[Key], bool]) -> None:
-        """Grant a slot to the worker if one may be overwritten."""
-        if self.worker is None or not self._reserved:
+        """Send the worker its memory, and grant it a slot if one may be overwritten."""
+        if self.worker is None or not self._has_asked or not self._sizes:
             return
-        index = self.table.grantable(reusable, self._usable)
+        self._reserved = self._reserved or not self._allocating
+        if not self._reserved:
+            return
+        ready = [index for index in range(len(self.slots)) if self._send_slot(index)]
+        index = self.table.grantable(reusable, ready)
         if index is None:
             return
         self.table_clear(index)
         self._swap(index)
-        self._send_slot(index)
         self.table.grant(index)
         self._number += 1
-        self.worker.send(messages.GrantSlot(slot=index, number=self._number))
+        self._granted_checksum = self._wants_checksum
+        self.worker.send(
+            messages.GrantSlot(
+                slot=index, number=self._number, stores_shared=self.stores_shared, wants_checksum=self._wants_checksum
+            )
+        )
+
+    def _send_slot(self, index: int) -> bool:
+        """Send the memory that the slot will have at its next grant. Return whether that is all it needs."""
+        slot = self.slots[index]
+        segments = {name: segment for name, segment in slot.next.items() if self._serves(index, name, segment)}
+        if self.worker is not None and segments != slot.sent and self.table.state(index) is not SlotState.GRANTED:
+            slot.sent = segments
+            shared, own = (segments[name].capacity if name in segments else 0 for name in MEMORY_PARTS)
+            fds = tuple(segments[name].fd for name in MEMORY_PARTS if name in segments)
+            self.worker.send(messages.SlotMemory(slot=index, shared_bytes=shared, own_bytes=own), fds)
+        return segments.keys() == self._sizes.keys()
+
+    def _swap(self, index: int) -> None:
+        slot = self.slots[index]
+        before, slot.segments = (*slot.segments.values(), *slot.coming.values()), dict(slot.sent)
+        slot.coming.clear()
+        for segment in before:
+            if segment not in slot.segments.values():
+                self._services.memory.give_back(segment)
+
+    # -- captures
 
     def seal(self, message: messages.Seal) -> None:
         """Accept a slot that the worker has filled. Raises ValueError if the message does not fit the grant."""
         index = self._granted(message)
         slot = self.slots[index]
-        for name in MEMORY_PARTS:
+        for name, segment in slot.segments.items():
             length = getattr(message, f"{name}_length")
-            if length > slot.segments[name].capacity:
-                raise ValueError(f"the {name} part has {length} bytes, its slot only {slot.segments[name].capacity}")
+            if length > segment.capacity:
+                raise ValueError(f"the {name} part has {length} bytes, its slot only {segment.capacity}")
+        if self._granted_checksum and not message.checksum:
+            raise ValueError(f"the seal of step {message.step} has no checksum, but its grant wants one")
         key = Key(message.step, self.generation)
         if key.step <= self.last_step or self.table.find(key) is not None:
             self._services.log(f"rank {self.rank}: {key} was sealed twice or out of order and is dropped")
@@ -289,11 +371,50 @@ class LocalRank:
     # -- snapshots
 
     def copies(self) -> list[Copy]:
-        return [copy for index, _ in self.table.sealed() if (copy := self.slots[index].copy) is not None]
+        """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
+        has = self._services.contents.has
+        sealed = [copy for index, _ in self.table.sealed() if (copy := self.slots[index].copy) is not None]
+        return [copy if has(copy.shared) else replace(copy, has=("own", "log")) for copy in sealed]
 
-    def prints(self, since: Key | None) -> dict[Key, StateDigest]:
-        """Return the digests of shared parts from this key on. Ranks without a shared part have none."""
+    def stored(self, key: Key) -> tuple[StatePart, str] | None:
+        """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
+        index = self.table.find(key)
+        slot = None if index is None else self.slots[index]
+        if slot is None or slot.copy is None or slot.print is None or "shared" not in slot.segments:
+            return None
+        return slot.copy.shared, slot.print.checksum
+
+    def unmatched(self) -> dict[Key, str]:
+        """Return the checksums of the snapshots that wait for a replica's shared part."""
+        return {
+            key: slot.unmatched[0].checksum
+            for index, slot in enumerate(self.slots)
+            if slot.unmatched is not None and (key := self.table.key(index)) is not None
+        }
+
+    def match(self, key: Key, shared: StatePart) -> None:
+        """Seal an unmatched snapshot with the shared part of a replica."""
+        index = self.table.find(key)
+        assert index is not None
+        found, self.slots[index].unmatched = self.slots[index].unmatched, None
+        assert found is not None
+        self._seal(index, key, {**found[1], "shared": shared}, found[0])
+
+    @property
+    def digested(self) -> frozenset[Key]:
+        """The keys for which this rank has a digest or a checksum, or will never have one that is finite."""
+        spoilt = [] if self._not_finite is None else [self._not_finite[0]]
+        return frozenset([*(key for _, key in self.table.sealed()), *self.unmatched(), *spoilt])
+
+    def prints(self, since: Key | None, complete: Collection[Key]) -> dict[Key, StateDigest]:
+        """Return the digests of shared parts from this key on. Ranks without a shared part have none.
+
+        ``complete``: the keys of which no more shared parts will be sealed here.
+        """
         prints = {}
+        for index, slot in enumerate(self.slots):
+            if slot.unmatched is not None and (key := self.table.key(index)) is not None and key in complete:
+                prints[key] = _print(slot.unmatched[0], "")
         if self._not_finite is not None and self._not_finite[0].origin == self.generation:
             prints[self._not_finite[0]] = self._not_finite[1]
         for index, key in self.table.sealed():
@@ -321,7 +442,7 @@ class LocalRank:
         index = self.table.find(key)
         if index is None:
             return
-        if self.table.state(index) is SlotState.FILLED:
+        if self.table.state(index) is SlotState.FILLED and self.slots[index].unmatched is None:
             self._unwanted.add(key)
         else:
             self.table_clear(index)
@@ -344,7 +465,7 @@ class LocalRank:
         for place in slot.places:
             self._services.contents.remove(place)
         slot.places.clear()
-        slot.copy = slot.print = None
+        slot.copy = slot.print = slot.unmatched = None
         self.table.clear(index)
 
     def put(self, index: int, copy: Copy) -> None:
@@ -354,6 +475,7 @@ class LocalRank:
             self.table.put(index, copy.key)
         self._publish(index, copy)
         self.slots[index].print = StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite)
+        self.learn(copy.shared.digest)
 
     def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
         """Start a generation. Its steps count from the restored key."""
@@ -361,8 +483,10 @@ class LocalRank:
         self.topology = topology
         self._history = history
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
+        self._asked, self._sizes = None, {}
         if safe is None:
             self.journal.forget()
+            self.learn("")
         self.last_step = safe.step if safe is not None else -1
 
     def skip_before(self, step: int) -> None:
@@ -374,7 +498,10 @@ class LocalRank:
         for index, slot in enumerate(self.slots):
             if self.table.state(index) is not SlotState.FILLED:
                 self.table_clear(index)
-            self._give_back(slot)
+            for segment in (*slot.segments.values(), *slot.coming.values()):
+                self._services.memory.give_back(segment)
+            slot.segments.clear()
+            slot.coming.clear()
         self.journal.close()
 
     # -- inside
@@ -384,62 +511,6 @@ class LocalRank:
         if index is None or index != message.slot or message.number != self._number:
             raise ValueError(f"slot {message.slot} was not granted with number {message.number}")
         return index
-
-    def _refuse(self, sizes: dict[str, int], why: str) -> None:
-        """Go on without protection, since there is no memory, and try again later. Training continues.
-
-        Only the newest snapshot stays, since it may be the last copy.
-        """
-        newest = self.table.newest
-        for index in range(len(self.slots)):
-            if newest is None or self.table.key(index) != newest:
-                self._free_slot(index)
-        if not self._refused:
-            self._refused = True
-            self._services.emit("refused", {"rank": self.rank, "reason": f"{why}. Trying again every {REFUSED_S:g} s"})
-        number = self._reservation
-
-        def again() -> None:
-            if number == self._reservation and not self._closed:
-                self._reserve(sizes, len(self.slots))
-
-        self._services.loop.after(REFUSED_S, again)
-
-    def _fits(self, slot: SlotSegments, name: str, size: int) -> bool:
-        return name in slot.segments and slot.segments[name].capacity >= size
-
-    def _drop_small(self, index: int, name: str, size: int) -> None:
-        """Free memory that is too small and holds nothing."""
-        slot = self.slots[index]
-        if name in slot.coming and slot.coming[name].capacity < size:
-            self._services.memory.give_back(slot.coming.pop(name))
-        empty = self.table.state(index) is SlotState.EMPTY
-        if empty and name in slot.segments and not self._fits(slot, name, size):
-            self._services.memory.give_back(slot.segments.pop(name))
-
-    def _swap(self, index: int) -> None:
-        slot = self.slots[index]
-        for name in list(slot.coming):
-            old = slot.segments.pop(name, None)
-            if old is not None:
-                self._services.memory.give_back(old)
-            slot.segments[name] = slot.coming.pop(name)
-
-    def _send_slots(self) -> None:
-        for index, slot in enumerate(self.slots):
-            if self.table.state(index) is SlotState.EMPTY:
-                self._swap(index)
-            if not slot.coming and index in self._usable:
-                self._send_slot(index)
-
-    def _send_slot(self, index: int) -> None:
-        slot = self.slots[index]
-        shared, own = slot.segments["shared"], slot.segments["own"]
-        if self.worker is None or slot.sent == (id(shared), id(own)):
-            return
-        slot.sent = (id(shared), id(own))
-        message = messages.SlotMemory(slot=index, shared_bytes=shared.capacity, own_bytes=own.capacity)
-        self.worker.send(message, (shared.fd, own.fd))
 
     def _hash_next(self) -> None:
         if not self._hashing and self._to_hash:
@@ -452,8 +523,8 @@ class LocalRank:
 
         def digests() -> dict[str, StatePart]:
             parts = {}
-            for name in MEMORY_PARTS:
-                with segments[name].view(0, getattr(message, f"{name}_length")) as view:
+            for name, segment in segments.items():
+                with segment.view(0, getattr(message, f"{name}_length")) as view:
                     parts[name] = StatePart(digest=digest_of(view), length=len(view))
             parts["log"] = self.journal.part(message.log_length)
             return parts
@@ -468,17 +539,21 @@ class LocalRank:
                 if error is not None:
                     reason = f"the digest of {key} could not be computed: {error}"
                     self._services.emit("problem", {"rank": self.rank, "reason": reason})
+            elif "shared" in parts:
+                self._seal(index, key, parts, message)
             else:
-                self.table.seal(index)
-                copy = self._copy(key, parts, message)
-                self._publish(index, copy)
-                finite = message.finite and message.all_finite
-                self.slots[index].print = StateDigest(layout=message.layout, digest=copy.shared.digest, finite=finite)
-                self._on_sealed(copy, message.blocking_ms)
+                self.slots[index].unmatched = message, parts
             self._hash_next()
             self.on_change()
 
         self._services.hashing.run(digests, done)
+
+    def _seal(self, index: int, key: Key, parts: dict[str, StatePart], message: messages.Seal) -> None:
+        self.table.seal(index)
+        copy = self._copy(key, parts, message)
+        self._publish(index, copy)
+        self.slots[index].print = _print(message, copy.shared.digest)
+        self._on_sealed(copy, message.blocking_ms)
 
     def _copy(self, key: Key, parts: dict[str, StatePart], message: messages.Seal) -> Copy:
         return Copy(
@@ -502,5 +577,10 @@ class LocalRank:
             self._services.contents.remove(place)
         slot.copy = copy
         contents = self._services.contents
-        slot.places = [contents.add(copy.part(name), slot.segments[name], self.rank) for name in MEMORY_PARTS]
+        slot.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in slot.segments.items()]
         slot.places.append(contents.add(copy.log, self.journal.segment, self.rank))
+
+
+def _print(message: messages.Seal, digest: str) -> StateDigest:
+    finite = message.finite and message.all_finite
+    return StateDigest(layout=message.layout, digest=digest, finite=finite, checksum=message.checksum)

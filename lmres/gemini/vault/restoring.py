@@ -6,6 +6,7 @@ complete copy left, only this rank fails. The snapshots that were loaded stay se
 
 from __future__ import annotations
 
+import _thread
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -14,8 +15,9 @@ from functools import partial
 
 from lmres.errors import DurableError, StateError, VaultError
 from lmres.gemini.files import layout
+from lmres.gemini.memory import Segment
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import Copy, Key, whole_in_files
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart, whole_in_files
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.vault.fetch import Fetch, Fetched
@@ -24,6 +26,7 @@ from lmres.gemini.vault.replication.locator import PartLocator
 from lmres.gemini.vault.services import Services
 
 _POLL_S = 0.005
+_new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
 
 
 class DurableFiles:
@@ -82,7 +85,9 @@ class Restoration:
         self._results: dict[int, Fetched | _ImageFailure] = {}
         self._fetches: list[Fetch] = []
         self._cancelled = False
-        self._locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)  # atomic, also for several threads
+        self._locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads
+        self._loaded: dict[StatePart, Segment] = {}
+        self._with_memory = {rank.rank for rank in ranks if _target_has_memory(rank, prepare.key)}
         options = services.options
         is_listed = bool(whole_in_files([copy for copy in listed if copy.key == prepare.key]))
         known = listed if is_listed else None  # a slow directory is not read twice
@@ -98,7 +103,7 @@ class Restoration:
             secret=services.secret,
         )
         if not prepare.on_demand:
-            for rank in ranks:
+            for rank in sorted(ranks, key=lambda rank: rank.rank not in self._with_memory):
                 self.begin(rank)
 
     @property
@@ -127,6 +132,8 @@ class Restoration:
             return None
         if isinstance(result, _ImageFailure):
             return (messages.NotFound if result.final else messages.ClientRefused)(result.why), ()
+        if result.shared.is_closed:
+            return messages.ClientRefused(f"the shared part of {self.prepare.key} is no longer in this vault"), ()
         copy, slot = result.copy, rank.slots[result.index]
         message = messages.Found(
             step=copy.step,
@@ -138,13 +145,17 @@ class Restoration:
             bytes=result.bytes,
             fetch_ms=result.fetch_ms,
         )
-        return message, (slot.segments["shared"].fd, slot.segments["own"].fd)
+        return message, (result.shared.fd, slot.segments["own"].fd)
 
     def _when_idle(self, rank: LocalRank) -> None:
-        """Start when the rank is idle: computing digests or an earlier restore still use its slots and its log."""
+        """Start when the rank is idle: computing digests or an earlier restore still use its slots and its log.
+
+        A rank without memory for its shared part starts after the others, since one of them may have that part.
+        """
         if self._cancelled:
             return
-        if rank.busy or rank.restoring or self._is_held():
+        waits = rank.rank not in self._with_memory and self._with_memory & self._left
+        if rank.busy or rank.restoring or waits or self._is_held():
             self._services.loop.after(_POLL_S, partial(self._when_idle, rank))
             return
         index = _target(rank, self.prepare.key, self._manifests)
@@ -159,6 +170,7 @@ class Restoration:
             where=self._where,
             files=self._files,
             locks=self._locks,
+            loaded=self._loaded,
         )
         self._fetches.append(fetch)
         rank.restoring = True
@@ -183,23 +195,28 @@ class Restoration:
         self._done(rank, None, why)
 
 
+def _target_has_memory(rank: LocalRank, key: Key) -> bool:
+    """Return whether the snapshot will be loaded into a slot with memory for a shared part."""
+    index = rank.table.find(key)
+    return bool(rank.shared_buffers) if index is None else "shared" in rank.slots[index].next
+
+
 def _target(rank: LocalRank, key: Key, manifests: Sequence[Copy]) -> int:
-    """Choose the slot for the snapshot: the one that has most parts of it, otherwise the least useful one."""
+    """Choose the slot for the snapshot: the one that has most parts of it, otherwise the least useful with memory."""
     wanted = [copy for copy in manifests if copy.rank == rank.rank]
 
-    def worth(index: int) -> tuple[int, int]:
-        copy = rank.slots[index].copy
+    def worth(index: int) -> tuple[int, int, int]:
+        copy, memory = rank.slots[index].copy, len(rank.slots[index].next)
         if copy is None or rank.table.state(index) is not SlotState.SEALED:
-            return 0, 1
+            return 0, memory, 1
         if copy.key == key:
-            return 9, 0
+            return 9, 0, 0
         same = max((sum(copy.part(name) == part for name, part in want.parts()) for want in wanted), default=0)
-        return same, 0
+        return same, memory, 0
 
     usable = [index for index in range(len(rank.slots)) if not rank.has_former_writer(index)]
     best = max(usable or range(len(rank.slots)), key=worth)
     rank.replace_memory(best)
-    slot = rank.slots[best]
-    if slot.copy is not None and worth(best)[0] == 0:
+    if worth(best)[0] == 0:
         rank.table_clear(best)
     return best

@@ -18,7 +18,9 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         "generation": core.generation,
         "frozen": core.frozen,
         "memory_bytes": memory.held,
-        "memory_limit_bytes": memory.limit,
+        "memory_limit_bytes": memory.room.limit,
+        "allocated_bytes": memory.allocated,
+        "budget": core.allocator.status(),
         "safe": None if safe is None else list(safe),
         "verified": _newest(core.coordinator.verdict.verified),
         "anchor": _newest([key for key in (core.coordinator.verdict.anchor,) if key is not None]),
@@ -28,6 +30,7 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
             str(number): {
                 "newest": None if rank.table.newest is None else list(rank.table.newest),
                 "slots": [rank.table.state(index).value for index in range(len(rank.table))],
+                "stores_shared": rank.stores_shared,
                 "log_bytes": rank.journal.segment.charged,
                 "worker": rank.worker is not None,
                 "interval": rank.pace.interval,

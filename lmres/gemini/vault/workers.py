@@ -96,4 +96,4 @@ class WorkerLink:
 
     def _reserve(self, message: messages.Reserve) -> None:
         if self.rank.worker is self:
-            self.rank.reserve(shared_bytes=message.shared_bytes, own_bytes=message.own_bytes)
+            self._core.reserve(self.rank, message)

@@ -460,6 +460,7 @@ class VaultController:
             return  # ``ask`` has killed it, which leads to ``_on_vault_death``
         copies, durable, safe = status["copies"], status["durable"], status["safe"]
         newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
+        budget = status.get("budget") or {}
         self.keeping = VaultSummary(
             memory_bytes=status["memory_bytes"],
             memory_limit_bytes=status["memory_limit_bytes"],
@@ -471,6 +472,11 @@ class VaultController:
             interval_steps=max((rank["interval"] for rank in local), default=0),
             overhead=max((rank["overhead"] for rank in local), key=lambda parts: sum(parts.values()), default={}),
             bytes_per_s=status["bytes_per_s"],
+            state_bytes=budget.get("state_bytes", 0),
+            copies_bytes=budget.get("copies_bytes", 0),
+            buffers=budget.get("buffers"),
+            lacks=budget.get("lacks", ""),
+            shortage=budget.get("reason", ""),
             problem=str(
                 durable.get("problem") or "; ".join(p["problem"] for p in copies["peers"].values() if p["problem"])
             ),

@@ -266,6 +266,10 @@ class VaultSummary:
     ``interval_steps``: steps between two captures, 0 if not known. ``overhead``: the share of the step time that
     protection costs, by its source, for the rank with the highest cost. ``bytes_per_s``: how fast a copy from another
     vault has arrived, 0 if not known.
+
+    The memory budget: ``state_bytes`` and ``copies_bytes`` are one buffer of the distinct local state and of the copies
+    for other nodes. ``buffers``: how many of them fit, None if not known yet. ``lacks``: the first of "state", "copies"
+    and "replay" that does not fit. ``shortage``: the numbers for that, and what to do.
     """
 
     memory_bytes: int
@@ -279,6 +283,11 @@ class VaultSummary:
     overhead: dict[str, float] = field(default_factory=dict)
     bytes_per_s: int = 0
     problem: str = ""
+    state_bytes: int = 0
+    copies_bytes: int = 0
+    buffers: int | None = None
+    lacks: str = ""
+    shortage: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -43,7 +43,11 @@ class _Holder:
 
 
 class CopyAnnouncer:
-    """Has snapshots copied to other vaults. ``sealed_copies``: returns the snapshots that are readable here."""
+    """Has snapshots copied to other vaults.
+
+    ``sealed_copies``: returns the snapshots that are readable here. ``own_bytes``: returns the size of a rank's buffers
+    for its own part.
+    """
 
     def __init__(
         self,
@@ -51,11 +55,13 @@ class CopyAnnouncer:
         *,
         parts_port: int,
         sealed_copies: Callable[[], list[Copy]],
+        own_bytes: Callable[[int], int],
         on_change: Callable[[], None],
     ) -> None:
         self._services = services
         self._parts_port = parts_port
         self._sealed_copies = sealed_copies
+        self._own_bytes = own_bytes
         self._on_change = on_change
         self._holders: dict[VaultPeer, _Holder] = {}
         self._generation = 0
@@ -151,6 +157,7 @@ class CopyAnnouncer:
             copy=copy,
             parts_address=self._services.options.address,
             parts_port=self._parts_port,
+            own_bytes=self._own_bytes(copy.rank),
         )
 
     def _announce_again(self) -> None:

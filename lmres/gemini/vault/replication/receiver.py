@@ -2,13 +2,13 @@
 
 Rules:
 
-1. Only the parts that this vault lacks are fetched. A shared part that a local rank is about to seal itself (in
-   data-parallel training) is not fetched: the vault waits for it for a moment.
+1. Only the parts that this vault lacks are fetched. So a copy waits until the local ranks have sealed the same key: in
+   data-parallel training they have its shared part. The key cannot become safe before that anyway.
 2. A copy becomes readable when all its parts are here. The older copy stays until a newer key is safe. Parts that both
    have in common are stored once, and pass to the newer copy when the older one is dropped.
-3. Each rank has two buffers, and two more if older keys are kept. Further snapshots wait until the hub's verdict frees
-   a buffer.
-4. If there is too little memory, the owner is told the numbers and no longer waits for this vault.
+3. Each rank has as many buffers as the host's budget gives (``buffers``). Further snapshots wait until the hub's
+   verdict frees a buffer. The oldest is fetched first, so that all ranks use their last buffer for the same key.
+4. If the budget has no memory for an owner, the owner is told the numbers and no longer waits for this vault.
 """
 
 from __future__ import annotations
@@ -20,20 +20,21 @@ from functools import partial
 from typing import Any
 
 from lmres.errors import DigestMismatch, VaultError
-from lmres.gemini.memory import MemoryRefused, PartPlace, Segment
+from lmres.gemini.memory import MemoryRefused, PartPlace, Segment, Wish
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.budget import MemoryBudget
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.messages import Assignment
+from lmres.gemini.protocol.slot import SLOTS_WITH_ANCHORS
 from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.journal import VaultJournal
 from lmres.gemini.vault.ranks import MEMORY_PARTS
+from lmres.gemini.vault.replication.buffers import CopyBuffers
 from lmres.gemini.vault.replication.transfer import Puller
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
 
-_MAX_RECORDS = 2
-_MAX_WITH_ANCHORS = 4
-_WAIT_LOCAL_S = 1.0
+_MAX_OFFERS = 8
 _TIMED_BYTES = 1 << 20
 """The time of a smaller part says little about the network."""
 
@@ -53,7 +54,7 @@ class _Offer:
 
     manifest: messages.Manifest
     channel: VaultChannel
-    since_s: float
+    is_noted: bool = False
 
     @property
     def copy(self) -> Copy:
@@ -66,27 +67,39 @@ class _HeldRank:
     def __init__(self, journal: VaultJournal) -> None:
         self.journal = journal
         self.records: list[_Record] = []
-        self.offer: _Offer | None = None
+        self.offers: dict[Key, _Offer] = {}  # the oldest first
         self.pulling = False
-        self.alike = True  # whether local ranks have the same shared part, as far as is known
+        self.generation = 0  # in which its owner has last announced a snapshot
 
 
 class CopyReceiver:
-    """All copies for other vaults. ``local_passed``: returns whether no local rank can still seal a step."""
+    """All copies for other vaults.
+
+    ``local_parts``: returns the shared parts of the local ranks at a key, None until all have sealed it. ``on_need``:
+    asks for a call of ``needs`` and ``fit``.
+    """
 
     def __init__(
-        self, services: Services, *, local_passed: Callable[[int], bool], on_change: Callable[[], None]
+        self,
+        services: Services,
+        *,
+        local_parts: Callable[[Key], Collection[StatePart] | None],
+        on_need: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
         self._services = services
-        self._local_passed = local_passed
+        self._local_parts = local_parts
+        self._on_need = on_need
+        self._buffers = CopyBuffers(services.memory)
+        self._is_budgeted = False
         self._on_change = on_change
         self._held: dict[int, _HeldRank] = {}
         self._pullers: dict[tuple[str, int], Puller] = {}
         self._in_flight: set[str] = set()
         self._generation = 0
         self._verdict = GroupVerdict()
-        self.has_room = True
-        """Whether there was memory for the kept keys in this generation."""
+        self.has_new_key = False
+        """Whether an owner has captured a snapshot in this generation."""
         self.pulled_bytes = 0
         self.bytes_per_s = 0
         """How fast the newest large part has arrived, 0 before the first one."""
@@ -95,7 +108,7 @@ class CopyReceiver:
 
     def manifest(self, channel: VaultChannel, message: messages.Manifest) -> None:
         """Handle the announcement of a sealed snapshot."""
-        copy, offer = message.copy, _Offer(message, channel, self._services.loop.attended_s)
+        copy, offer = message.copy, _Offer(message, channel)
         if message.generation < self._generation:
             self._answer_not_held(offer, f"generation {message.generation} is over", final=True)
             return
@@ -108,10 +121,16 @@ class CopyReceiver:
             return
         if not copy.finite:
             self._mark_not_finite(held, copy)
-        if held.offer is not None and held.offer.copy.key > copy.key:
-            return
-        held.offer = offer
+        held.generation = message.generation
+        self.has_new_key = self.has_new_key or copy.origin == self._generation
+        held.offers = dict(sorted({**held.offers, copy.key: offer}.items())[-_MAX_OFFERS:])
         self._advance_rank(copy.rank)
+
+    def _is_past(self, key: Key) -> bool:
+        """Return whether a copy is not needed any more. With two buffers, older keys are not kept for replay."""
+        safe = self._verdict.safe
+        is_old = safe is not None and key < safe
+        return self._verdict.reusable(key) or (is_old and 0 < self._buffers.count < SLOTS_WITH_ANCHORS)
 
     @staticmethod
     def _mark_not_finite(held: _HeldRank, copy: Copy) -> None:
@@ -124,14 +143,14 @@ class CopyReceiver:
         if assignment.generation != self._generation:
             self._generation = assignment.generation
             self._verdict = GroupVerdict()
-            self.has_room = True
+            self.has_new_key = False
+            self._buffers.begin()
             for puller in self._pullers.values():
                 puller.close()  # snapshots of the old generation are no longer needed
             self._pullers.clear()
-            for rank in list(self._held):
-                held = self._held[rank]
-                if held.offer is not None and held.offer.manifest.generation < self._generation:
-                    held.offer = None
+            for held in self._held.values():
+                offers = held.offers.items()
+                held.offers = {key: offer for key, offer in offers if offer.manifest.generation >= self._generation}
         self._advance_all()
 
     def advance(self, verdict: GroupVerdict) -> None:
@@ -155,11 +174,48 @@ class CopyReceiver:
                 continue
             if held.records:
                 held.journal.rewind(max(record.copy.log.length for record in held.records))
-            elif held.offer is not None:
+            elif held.offers:
                 held.journal.forget()
             else:
                 self._held.pop(rank)
                 held.journal.close()
+
+    # -- memory
+
+    def needs(self, after: int) -> tuple[int, ...]:
+        """See ``CopyBuffers.needs``."""
+        return self._buffers.needs(after)
+
+    def fit(self, found: MemoryBudget, why: str, *, trim: bool) -> list[Wish]:
+        """See ``CopyBuffers.fit``."""
+        wishes = self._buffers.fit(found, why, apart=self._former_buffers(), trim=trim)
+        if not self._is_budgeted:
+            self._is_budgeted = True
+            self._services.loop.call(self._advance_all)
+        return wishes
+
+    @property
+    def is_tidy(self) -> bool:
+        return self._buffers.is_tidy
+
+    @property
+    def log_bytes(self) -> int:
+        return sum(held.journal.segment.charged for held in self._held.values())
+
+    def free_spare(self, *, keep_wanted: bool = False) -> None:
+        """Free the buffers that hold no copy. ``keep_wanted``: only those that the budget does not give."""
+        self._buffers.free_unwanted(self._former_buffers(), keep_wanted=keep_wanted)
+
+    def drop_former(self, ranks: Collection[int] | None) -> None:
+        """Drop the copies of these ranks (None: of any), if they are left over from an earlier generation."""
+        for rank, held in self._held.items():
+            if held.generation < self._generation and (ranks is None or rank in ranks):
+                for record in list(held.records):
+                    self._drop(held, record)
+
+    def _former_buffers(self) -> list[Segment]:
+        former = (held for held in self._held.values() if held.generation < self._generation)
+        return [segment for held in former for record in held.records for segment in record.segments.values()]
 
     # -- what is held
 
@@ -185,44 +241,63 @@ class CopyReceiver:
     # -- fetching
 
     def _advance_all(self) -> None:
+        was_starved, self._buffers.is_starved = self._buffers.is_starved, False
         for rank in list(self._held):
-            self._advance_rank(rank)
+            self._advance_rank(rank, was_starved=was_starved)
 
-    def _advance_rank(self, rank: int) -> None:
-        """Fetch the announced snapshot of this rank, unless it has to wait for something."""
+    def _advance_rank(self, rank: int, *, was_starved: bool = False) -> None:
+        """Fetch an announced snapshot of this rank, unless it has to wait for something."""
         held = self._held.get(rank)
-        if held is None or held.offer is None or held.pulling:
-            return
-        offer = held.offer
-        copy = offer.copy
-        if offer.channel.closed or offer.manifest.generation < self._generation:
-            held.offer = None
-            return
-        if offer.manifest.generation > self._generation:
-            return  # this vault will enter that generation in a moment
-        if any(self._is_same(record.copy, copy) for record in held.records):
-            held.offer = None
-            self._answer_held(offer)
+        if held is None or held.pulling or not held.offers:
             return
         self._drop_reusable(held)
-        if len(held.records) >= self._most_records or self._wait_for_local_seal(held, offer):
+        ready = [offer for offer in list(held.offers.values()) if self._is_ready(held, offer)]
+        if not ready or not self._is_budgeted or len(held.records) >= self._buffers.count:
             return
+        offer, copy = ready[0], ready[0].copy
         lacking = [name for name in MEMORY_PARTS if not self._services.contents.has(copy.part(name))]
         digests = {copy.part(name).digest for name in lacking}
         if digests & self._in_flight:
             return
-        held.offer = None
+        segments = self._buffers.take(rank, lacking)
+        if segments is None:
+            if not was_starved and not self._buffers.is_starved:
+                self._on_need()
+            self._buffers.is_starved = True
+            return
+        del held.offers[copy.key]
         held.pulling = True
         self._in_flight |= digests
-        record = _Record(copy)
+        record = _Record(copy, segments)
         self._services.pulling.run(
-            partial(self._pull, held, self._puller(offer), record, lacking),
+            partial(self._pull, held, self._puller(offer), record),
             partial(self._pulled, held, offer, record, digests),
         )
 
-    @property
-    def _most_records(self) -> int:
-        return _MAX_WITH_ANCHORS if self._services.options.anchors and self.has_room else _MAX_RECORDS
+    def _is_ready(self, held: _HeldRank, offer: _Offer) -> bool:
+        """Return whether this offer is to be fetched now. Drop one that is out of date or can be answered at once."""
+        manifest, copy = offer.manifest, offer.copy
+        if manifest.generation > self._generation:
+            return False  # this vault will enter that generation in a moment
+        why = self._buffers.refused.get((manifest.parts_address, manifest.parts_port))
+        if any(self._is_same(record.copy, copy) for record in held.records):
+            self._answer_held(offer)
+        elif why is not None:
+            self._answer_not_held(offer, why, full=True)
+        elif not offer.channel.closed and not self._is_past(copy.key):
+            return offer.is_noted or self._note(offer)
+        del held.offers[copy.key]
+        return False
+
+    def _note(self, offer: _Offer) -> bool:
+        """Tell the budget what an offer needs. Return False if that is not known yet."""
+        local = self._local_parts(offer.copy.key)
+        if local is not None:
+            offer.is_noted = True
+            if self._buffers.note(offer.manifest, lacks_shared=offer.copy.shared not in local):
+                self._is_budgeted = False
+                self._on_need()
+        return offer.is_noted
 
     def verified(self, keys: Collection[Key]) -> None:
         """Mark the copies of these keys as verified by the group."""
@@ -231,24 +306,12 @@ class CopyReceiver:
                 if record.copy.key in keys:
                     record.copy = replace(record.copy, trust="verified")
 
-    def _wait_for_local_seal(self, held: _HeldRank, offer: _Offer) -> bool:
-        """Return whether a local rank may seal the same shared part in a moment. If so, look again after that."""
-        if self._services.contents.has(offer.copy.shared):
-            return False
-        left_s = offer.since_s + _WAIT_LOCAL_S - self._services.loop.attended_s
-        if not held.alike or left_s <= 0 or self._local_passed(offer.copy.step):
-            return False
-        self._services.loop.after(left_s + 0.01, self._advance_all)
-        return True
-
-    def _pull(self, held: _HeldRank, puller: Puller, record: _Record, lacking: list[str]) -> int:
+    def _pull(self, held: _HeldRank, puller: Puller, record: _Record) -> int:
         """Fetch the missing parts, in a thread. Return the bytes that came over the network."""
         copy = record.copy
         received = 0
-        for name in lacking:
+        for name, segment in record.segments.items():
             part = copy.part(name)
-            segment = self._services.memory.take_touched(part.length, f"a copy of the {name} part of rank {copy.rank}")
-            record.segments[name] = segment
             if part.length:
                 began_s = time.monotonic()
                 with segment.view(0, part.length) as view:
@@ -298,18 +361,12 @@ class CopyReceiver:
         copy = record.copy
         stale = offer.manifest.generation != self._generation
         if received is None or stale:
-            for segment in record.segments.values():
-                self._services.memory.give_back(segment)
+            self._buffers.put(record.segments.values())
             if not stale:
-                full = isinstance(error, MemoryRefused)
-                if full and self._services.options.anchors and self.has_room:
-                    self.has_room = full = False  # there may be enough once the kept keys are dropped
-                    self._services.emit("no_room", {"rank": copy.rank, "reason": str(error)})
-                self._answer_not_held(offer, str(error) if isinstance(error, VaultError) else repr(error), full=full)
+                self._answer_not_held(offer, str(error) if isinstance(error, VaultError) else repr(error))
         else:
             self.pulled_bytes += received
             contents = self._services.contents
-            held.alike = contents.has(copy.shared)  # before the fetched parts are added
             record.places = [contents.add(copy.part(name), seg, copy.rank) for name, seg in record.segments.items()]
             record.places.append(contents.add(copy.log, held.journal.segment, copy.rank))
             held.records.append(record)
@@ -326,7 +383,7 @@ class CopyReceiver:
     def _drop_reusable(self, held: _HeldRank) -> None:
         """Drop the copies that are no longer needed, because the group has a newer safe key."""
         for record in list(held.records):
-            if self._verdict.reusable(record.copy.key):
+            if self._is_past(record.copy.key):
                 self._drop(held, record)
 
     def _drop(self, held: _HeldRank, record: _Record) -> None:
@@ -343,8 +400,7 @@ class CopyReceiver:
             other.places.append(contents.add(other.copy.part(its_name), segment, other.copy.rank))
         for place in record.places:
             contents.remove(place)
-        for segment in free:
-            self._services.memory.spare(segment)
+        self._buffers.put(free)
 
     def _heir(self, part: StatePart) -> tuple[_Record, str] | None:
         """Return a copy that needs this part and has no memory of its own for it."""

@@ -1,0 +1,232 @@
+"""Carry out the host's memory budget (``protocol.budget``): allocate the buffers that it gives, and free all others.
+
+Rules:
+
+1. The budget is made again only when a need changes. Buffers stay as long as it gives them, also without a worker.
+2. If memory is short, no local rank gets any before all have asked.
+3. Buffers are allocated in pieces, by several threads.
+4. A buffer that the budget takes back is freed when its snapshot is no longer needed. What has to replace it waits.
+5. If the system gives less than the limit promises, the budget drops its last item for a while.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any
+
+from lmres.gemini.memory import MemoryRefused, Segment, Wish
+from lmres.gemini.protocol.budget import Lack, MemoryBudget, MemoryNeeds, budget, shortage
+from lmres.gemini.protocol.messages import Assignment
+from lmres.gemini.protocol.watermark import GroupVerdict
+from lmres.gemini.vault.ranks import LocalRank
+from lmres.gemini.vault.replicas import keepers
+from lmres.gemini.vault.replication.receiver import CopyReceiver
+from lmres.gemini.vault.services import Services
+
+REFUSED_S = 30.0
+_LOOK_S = 1.0
+_PIECE_BYTES = 1 << 30
+
+
+class Allocator:
+    """Gives memory to the local ``ranks`` and to the ``receiver``, in the event loop.
+
+    ``reclaim``: frees what is left of earlier generations. Its argument says that it has been needed for a long time.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        ranks: Mapping[int, LocalRank],
+        receiver: CopyReceiver,
+        *,
+        reclaim: Callable[[bool], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._services = services
+        self._ranks = ranks
+        self._receiver = receiver
+        self._reclaim = reclaim
+        self._on_change = on_change
+        self._room = services.memory.room
+        self._budget: MemoryBudget | None = None
+        self._peers = 0
+        self._last_copies: int | None = None  # their size when a key was last safe
+        self._knows_copies = False
+        self._is_settled = False
+        self._running = 0
+        self._is_looking = False
+        self._starved_since_s: float | None = None
+        self._ceiling: tuple[int, str] | None = None  # a limit that the system has forced, and why
+        self._reported: Lack = ""
+
+    def assign(self, assignment: Assignment, *, new: bool) -> None:
+        self._peers = len(assignment.peers)
+        if new:
+            self._knows_copies, self._budget, self._starved_since_s = False, None, None
+            self._reported = "" if self._reported == "state" else self._reported
+        self.needs_changed(measure=new)
+
+    def needs_changed(self, *, measure: bool = False) -> None:
+        """Make the budget again at the next ``balance``. ``measure``: with the memory that the host has now."""
+        self._is_settled = False
+        if measure and not self._running:  # pages that are being allocated would count as held and as available
+            self._room = self._services.memory.room
+
+    def balance(self, verdict: GroupVerdict, generation: int, *, frozen: bool) -> None:
+        """Bring the buffers closer to the budget. No snapshot may be in the middle of a restore.
+
+        A ``frozen`` vault still takes copies, but drops no snapshot.
+        """
+        if not self._knows_copies and verdict.safe is not None and verdict.safe.origin == generation:
+            self._knows_copies, self._is_settled = True, False
+        if self._is_settled:
+            return
+        found = self._plan()
+        if found is None:
+            return
+        self._budget = found
+        wishes = []
+        if not frozen and (self.is_plentiful or all(rank.need is not None for rank in self._ranks.values())):
+            self._report(found)
+            wishes = self._fit_ranks(found, verdict)
+        wishes += self._receiver.fit(found, self.shortage, trim=self._knows_copies or found.lacks == "state")
+        self._grant(wishes, may_drop=not frozen)
+        is_tidy = self._receiver.is_tidy and all(rank.is_tidy for rank in self._ranks.values())
+        self._is_settled = is_tidy and not wishes and not self._running and not frozen
+
+    @property
+    def is_plentiful(self) -> bool:
+        return self._budget is not None and not self._budget.stores_once
+
+    @property
+    def shortage(self) -> str:
+        """Return what does not fit and what to do, or ""."""
+        if self._budget is None or not self._budget.lacks:
+            return ""
+        return shortage(self._budget, self._room) if self._ceiling is None else self._ceiling[1]
+
+    def status(self) -> dict[str, Any] | None:
+        """Return the budget, or None while it rests on a guess."""
+        is_guessed = any(rank.likely_need is None for rank in self._ranks.values())
+        return None if self._budget is None or is_guessed else {**asdict(self._budget), "reason": self.shortage}
+
+    def _plan(self) -> MemoryBudget | None:
+        """Return the budget, or None if no size is known yet. A rank of unknown size counts like the largest one."""
+        sizes = {number: rank.likely_need for number, rank in self._ranks.items()}
+        known = [need for need in sizes.values() if need is not None]
+        silent = [number for number, need in sizes.items() if need is None]
+        if silent and not known:
+            return None
+        guessed = [replace(max(known, key=lambda need: need.shared + need.own), content=number) for number in silent]
+        copies = self._receiver.needs(after=max(self._ranks, default=-1))
+        if self._knows_copies:
+            self._last_copies = sum(copies)
+        needs = MemoryNeeds(
+            ranks=(*known, *guessed),
+            copies=copies,
+            peers=self._peers,
+            expected_copies=self._last_copies,
+            logs=self._receiver.log_bytes + sum(rank.journal.segment.charged for rank in self._ranks.values()),
+            replay=self._services.options.anchors,
+        )
+        return budget(needs, self._room.limit if self._ceiling is None else min(self._room.limit, self._ceiling[0]))
+
+    def _fit_ranks(self, found: MemoryBudget, verdict: GroupVerdict) -> list[Wish]:
+        ranks = [rank for rank in self._ranks.values() if rank.need is not None]
+        keeper, counts = keepers(ranks), Counter(rank.content for rank in ranks)
+        wishes = []
+        for rank in ranks:
+            shares = found.stores_once and counts[rank.content] > 1
+            stores = not shares or keeper[rank.content] is rank
+            wishes += rank.fit(found.buffers, verdict, stores_shared=stores, wants_checksum=shares)
+        return wishes
+
+    def _grant(self, wishes: list[Wish], *, may_drop: bool) -> None:
+        """Allocate what the limit allows now. Nothing that can wait takes the memory of something that cannot."""
+        starved = ""
+        for wish in sorted(wishes, key=lambda wish: not wish.is_urgent):
+            if starved and not wish.is_urgent:
+                break
+            try:
+                (segment,) = self._services.memory.take([wish.size], wish.what)
+            except MemoryRefused as error:
+                starved = starved or (str(error) if wish.is_urgent else "")
+                self._look_later(_LOOK_S)
+            else:
+                self._allocate(segment, wish)
+        now_s = self._services.loop.attended_s
+        if not starved or not may_drop:
+            self._starved_since_s = None
+            return
+        if self._starved_since_s is None:
+            self._starved_since_s = now_s
+        is_long, held = now_s - self._starved_since_s >= REFUSED_S, self._services.memory.held
+        self._reclaim(is_long)
+        if self._services.memory.held < held:
+            self._services.loop.call(self._on_change)
+        elif is_long:
+            self._lower(starved)
+
+    def _allocate(self, segment: Segment, wish: Wish) -> None:
+        starts = range(0, segment.capacity, _PIECE_BYTES)
+        results: list[Exception | None] = []
+
+        def touched(_: None, error: Exception | None) -> None:
+            results.append(error)
+            if len(results) < len(starts):
+                return
+            self._running -= 1
+            failure = next(filter(None, results), None)
+            if failure is not None:
+                self._services.memory.give_back(segment)
+                self._lower(f"{wish.what}: {failure}")
+            wish.on_done(segment if failure is None else None)
+            self._on_change()
+
+        self._running += 1
+        wish.on_begin()
+        for start in starts:
+            self._services.touching.run(partial(segment.touch, start, start + _PIECE_BYTES), touched)
+
+    def _lower(self, why: str) -> None:
+        """Give less than the present budget for a while."""
+        if self._budget is None:
+            return
+        self._ceiling = ceiling = self._budget.total_bytes - 1, why
+        self._starved_since_s = None
+
+        def lift() -> None:
+            if self._ceiling is ceiling:
+                self._ceiling = None
+                self._look_later(0)
+
+        self._services.loop.after(REFUSED_S, lift)
+
+    def _look_later(self, delay_s: float) -> None:
+        def look() -> None:
+            self._is_looking = False
+            self.needs_changed(measure=True)
+            self._on_change()
+
+        if not self._is_looking:
+            self._is_looking = True
+            self._services.loop.after(delay_s, look)
+
+    def _report(self, found: MemoryBudget) -> None:
+        """Tell the agent once what does not fit. The owners of copies report it for these."""
+        before, self._reported = self._reported, found.lacks
+        if found.lacks == "state":
+            self._look_later(REFUSED_S)
+        if found.lacks == before:
+            return
+        if found.lacks == "state":
+            self._services.emit("refused", {"reason": f"{self.shortage}. Trying again every {REFUSED_S:g} s"})
+            return
+        if before == "state":
+            self._services.emit("back", {"reason": "there is enough memory for the training state again"})
+        if found.lacks and self._services.options.anchors and before in ("", "state"):
+            self._services.emit("no_room", {"reason": self.shortage})

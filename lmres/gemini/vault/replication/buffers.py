@@ -1,0 +1,153 @@
+"""The buffers for copies of other vaults' snapshots: what they need, and which of them are free.
+
+The needs are learned from the announcements. Each rank needs a buffer for its own part. A shared part needs one only if
+no local rank has it, and one for all ranks that have it in common. Buffers come from the ``allocator`` and are reused.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+from typing import TypeAlias
+
+from lmres.gemini.memory import Segment, SegmentPool, Wish, whole_pages
+from lmres.gemini.protocol.budget import MemoryBudget, match_sizes
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.messages import Manifest
+
+Owner: TypeAlias = tuple[str, int]
+"""A vault whose snapshots are copied, named by the address of its parts."""
+_MAX_KEYS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class _Sizes:
+    owner: Owner
+    own: int
+    shared: int
+
+
+class CopyBuffers:
+    """The memory of the copies, in the event loop."""
+
+    def __init__(self, memory: SegmentPool) -> None:
+        self._memory = memory
+        self._sizes: dict[int, _Sizes] = {}
+        self._lacked: dict[Key, dict[int, str]] = {}  # by rank, the digests of shared parts that no local rank has
+        self._owners: list[Owner] = []  # in the order in which they get memory
+        self._wanted: list[int] = []
+        self._all: list[Segment] = []
+        self._free: list[Segment] = []
+        self._allocating: list[int] = []
+        self.refused: dict[Owner, str] = {}
+        """The owners whose copies do not fit in this generation, and why."""
+        self.count = 0
+        """How many snapshots of a rank can be held."""
+        self.is_starved = False
+        """Whether a copy waits for a buffer."""
+
+    def begin(self) -> None:
+        """Forget the needs, since a generation begins. The buffers stay."""
+        self._sizes.clear()
+        self._lacked.clear()
+        self.refused.clear()
+        self._wanted, self.is_starved = [], False
+
+    def note(self, manifest: Manifest, *, lacks_shared: bool) -> bool:
+        """Note what an announced snapshot needs. Return whether the needs have changed."""
+        copy, owner = manifest.copy, (manifest.parts_address, manifest.parts_port)
+        before, known = self._one_each(None), self._sizes.get(copy.rank)
+        own, shared = whole_pages(max(copy.own.length, manifest.own_bytes)), whole_pages(copy.shared.length)
+        if known is not None:
+            own, shared = max(own, known.own), max(shared, known.shared)
+        self._sizes[copy.rank] = _Sizes(owner, own, shared)
+        lacked = self._lacked.setdefault(copy.key, {})
+        if lacks_shared:
+            lacked[copy.rank] = copy.shared.digest
+        self._lacked = dict(sorted(self._lacked.items())[-_MAX_KEYS:])
+        return known is None or known.owner != owner or self._one_each(None) != before
+
+    def needs(self, after: int) -> tuple[int, ...]:
+        """Return the bytes of one buffer for each owner, without what those before it need too.
+
+        The owner of the ranks ``after`` the local ones is first. So if each vault holds only some, every owner has one.
+        """
+        ranks = sorted(self._sizes, key=lambda rank: (self._sizes[rank].owner in self.refused, rank <= after, rank))
+        self._owners = list(dict.fromkeys(self._sizes[rank].owner for rank in ranks))
+        totals = [sum(self._one_each(self._owners[:count]).elements()) for count in range(len(self._owners) + 1)]
+        return tuple(total - before for before, total in pairwise(totals))
+
+    def fit(self, found: MemoryBudget, why: str, *, apart: Collection[Segment], trim: bool) -> list[Wish]:
+        """Apply a budget that was made from the last ``needs``, and return the buffers that are missing.
+
+        ``why``: for the owners that do not fit. ``apart``: buffers that will not be free soon. ``trim``: all needs are
+        known, so buffers beyond them are freed.
+        """
+        self.count = found.buffers
+        for owner in self._owners[found.hosts :]:
+            self.refused.setdefault(owner, why)
+        held = [owner for owner in self._owners if owner not in self.refused]
+        self._wanted = list(self._one_each(held).elements()) * found.buffers
+        if trim:
+            self.free_unwanted(apart)
+        there = [segment.capacity for segment in self._all if segment not in apart]
+        return [
+            Wish(
+                size=size,
+                what="a buffer for the copy of another host's state",
+                is_urgent=self.is_starved and all(segment.capacity != size for segment in self._free),
+                on_begin=partial(self._allocating.append, size),
+                on_done=partial(self._allocated, size),
+            )
+            for size in match_sizes(self._wanted, [*there, *self._allocating])[0]
+        ]
+
+    @property
+    def is_tidy(self) -> bool:
+        """Whether every buffer is wanted."""
+        return not match_sizes(self._wanted, (segment.capacity for segment in self._all))[1]
+
+    def free_unwanted(self, apart: Collection[Segment], *, keep_wanted: bool = True) -> None:
+        """Give back the free buffers that the budget does not give, or all free ones."""
+        wanted = self._wanted if keep_wanted else []
+        for size in match_sizes(wanted, (each.capacity for each in self._all if each not in apart))[1]:
+            segment = next((each for each in self._free if each.capacity == size), None)
+            if segment is not None:
+                self._free.remove(segment)
+                self._all.remove(segment)
+                self._memory.give_back(segment)
+
+    def take(self, rank: int, names: Iterable[str]) -> dict[str, Segment] | None:
+        """Return a free buffer for each of these parts of the rank, or None if one is missing."""
+        found: dict[str, Segment] = {}
+        for name in names:
+            size = getattr(self._sizes[rank], name)
+            free = (each for each in self._free if not each.readers and each not in found.values())
+            segment = next((each for each in free if each.capacity == size), None)
+            if segment is None:
+                return None
+            found[name] = segment
+        self._free = [segment for segment in self._free if segment not in found.values()]
+        return found
+
+    def put(self, segments: Iterable[Segment]) -> None:
+        """Take buffers back for reuse."""
+        self._free += segments
+
+    def _allocated(self, size: int, segment: Segment | None) -> None:
+        self._allocating.remove(size)
+        if segment is not None:
+            self._all.append(segment)
+            self._free.append(segment)
+
+    def _one_each(self, owners: Collection[Owner] | None) -> Counter[int]:
+        """Return the sizes of the buffers for one snapshot of each rank of these owners, None for all."""
+        ranks = {rank: sizes for rank, sizes in self._sizes.items() if owners is None or sizes.owner in owners}
+        shared: Counter[int] = Counter()
+        for lacked in self._lacked.values():
+            distinct = {(digest, ranks[rank].shared) for rank, digest in lacked.items() if rank in ranks}
+            shared |= Counter(size for _, size in distinct)
+        return shared + Counter(sizes.own for sizes in ranks.values())

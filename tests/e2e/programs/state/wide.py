@@ -1,0 +1,21 @@
+"""DDP with a state of 12 MiB, so that the ranks' own parts are small beside it."""
+
+import torch
+import torch.distributed as dist
+from common import finish, pace
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+dist.init_process_group("gloo")
+torch.manual_seed(1)
+model = DistributedDataParallel(nn.Linear(1024, 1024, bias=False))
+optimizer = torch.optim.AdamW(model.parameters())
+torch.manual_seed(100 + dist.get_rank())
+for step in range(1, 25):
+    optimizer.zero_grad()
+    model(torch.randn(2, 1024)).square().mean().backward()
+    optimizer.step()
+    pace(step)
+dist.barrier()
+finish(model.module, optimizer)
+dist.destroy_process_group()

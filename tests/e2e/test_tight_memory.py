@@ -1,0 +1,43 @@
+"""A host whose vault has less memory than two buffers for each of its ranks."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmres.gemini.memory import host_room
+from tests.e2e.cluster import wait_until
+from tests.e2e.running import running
+from tests.e2e.test_cli import lmres
+
+pytestmark = pytest.mark.e2e
+
+STATE = 12 << 20
+ALLOWANCE = 2 << 20
+"""For the own parts and the logs of both ranks."""
+
+
+def test_replicas_are_protected_with_twice_their_state_and_come_back_exactly(tmp_path: Path) -> None:
+    fraction = 3.1 * STATE / host_room(0, 1.0).limit
+    policy = f"checkpoint: {{memory_limit_fraction: {fraction:.8f}, interval_steps: 1}}\n"
+    with running(tmp_path, "wide.py", nnodes="1:1", nproc=2, policy=policy, env={"HOLD_AT": "12"}) as run:
+        (node,) = run.cluster.form("a")
+        run.wait_held()
+
+        def kept() -> dict[str, Any] | None:
+            state = json.loads(lmres(run.cluster, "status", "--json"))["nodes"][0]["state"]
+            return state if state and state["safe_step"] else None
+
+        state = wait_until("a step that can be restored", kept)
+        assert (state["buffers"], state["lacks"]) == (2, "replay") and "memory_limit_fraction" in state["shortage"]
+        assert 2 * STATE < state["memory_bytes"] < 2 * STATE + ALLOWANCE
+        os.kill(min(node.worker_pids(1)), signal.SIGKILL)
+        run.assert_bitwise()
+        restored = run.cluster.all_events("checkpoint_restored")
+        assert len(restored) == 2 and all(event["step"] >= state["safe_step"] for event in restored)
+        assert not run.cluster.all_events("protection_off", adapter="vault", parts=["checkpoint"])

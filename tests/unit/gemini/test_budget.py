@@ -1,0 +1,86 @@
+"""The memory budget of a host with 8 GPUs and 2 TB, of which a vault may use half."""
+
+from __future__ import annotations
+
+import pytest
+
+from lmres.gemini.protocol.budget import MemoryNeeds, RankNeed, budget, largest_state, match_sizes, shortage
+from lmres.gemini.protocol.limits import MemoryRoom
+
+GB = 10**9
+OWN = 10**6
+LIMIT = 1000 * GB
+
+
+def host(size: int, *, shards: int, copies: int | None = None, replay: bool = True) -> MemoryNeeds:
+    """Return the needs of 8 ranks. ``copies``: the other host's shards that are not here, None if not known yet."""
+    ranks = tuple(RankNeed(shared=size, own=OWN, content=rank % shards) for rank in range(8))
+    if copies is None:
+        return MemoryNeeds(ranks=ranks, peers=1, replay=replay)
+    held = copies * size + 8 * OWN
+    return MemoryNeeds(ranks=ranks, peers=1, copies=(held,), expected_copies=held, replay=replay)
+
+
+@pytest.mark.parametrize(
+    ("size", "shards", "copies", "buffers", "lacks", "gigabytes"),
+    [
+        (42, 1, 0, 4, "", 168),  # DDP
+        (400, 1, 0, 2, "replay", 800),
+        (42, 2, 0, 4, "", 336),  # HSDP
+        (42, 8, 0, 2, "replay", 672),
+        (15, 8, 8, 4, "", 960),  # FSDP
+        (30, 8, 8, 2, "replay", 960),
+        (42, 8, 8, 2, "copies", 672),
+        (63, 8, 8, 0, "state", 0),
+    ],
+)
+def test_what_fits(size: int, shards: int, copies: int, buffers: int, lacks: str, gigabytes: int) -> None:
+    found = budget(host(size * GB, shards=shards, copies=copies), LIMIT)
+    assert (found.buffers, found.lacks, found.total_bytes // GB) == (buffers, lacks, gigabytes)
+
+
+def test_eight_replicas_of_42_gb_are_protected_with_84() -> None:
+    needs, least = host(42 * GB, shards=1, copies=0), 84 * GB + 2 * 16 * OWN
+    found = budget(needs, least)
+    assert (found.buffers, found.hosts, found.stores_once, found.total_bytes) == (2, 1, True, least)
+    assert budget(needs, least - 1).lacks == "copies"
+
+
+def test_replay_waits_until_the_copies_are_known() -> None:
+    found = budget(host(20 * GB, shards=8), LIMIT)
+    assert (found.buffers, found.lacks) == (2, "")
+    assert budget(host(20 * GB, shards=8, copies=0), LIMIT).buffers == 4
+
+
+def test_small_replicas_keep_a_shared_part_each() -> None:
+    assert not budget(host(15 * GB, shards=1), LIMIT).stores_once
+    assert budget(host(16 * GB, shards=1), LIMIT).stores_once
+
+
+@pytest.mark.parametrize(
+    ("size", "texts"),
+    [
+        (20, ("four buffers", "1192.15 GiB", "at least 0.65", "detection.corruption.replay")),
+        (42, ("312.93 GiB", "1251.73 GiB", "at least 0.68", "checkpoint.replicas")),
+        (200, ("2980.25 GiB", "more memory", "more hosts")),
+    ],
+)
+def test_the_message_says_what_is_needed_what_is_there_and_what_to_change(size: int, texts: tuple[str, ...]) -> None:
+    room = MemoryRoom(available=2 * LIMIT, held=0, fraction=0.5)
+    message = shortage(budget(host(size * GB, shards=8, copies=8), room.limit), room)
+    assert all(text in message for text in (*texts, "931.32 GiB", "checkpoint.memory_limit_fraction 0.5")), message
+
+
+@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize("copies", [0, 1, 2])
+def test_the_largest_state_is_the_largest_that_fits(copies: int, replay: bool) -> None:
+    def lacks(size: int) -> str:
+        ranks = (RankNeed(shared=size, own=0, content=0),)
+        return budget(MemoryNeeds(ranks=ranks, copies=(size,) * copies, replay=replay), LIMIT).lacks
+
+    size = largest_state(LIMIT, copies=copies, replay=replay)
+    assert not lacks(size) and lacks(size + 1)
+
+
+def test_buffers_are_matched_by_their_size() -> None:
+    assert match_sizes([4, 4, 8], [4, 16, 8, 8]) == ([4], [16, 8])
