@@ -50,6 +50,7 @@ def _number(tensor: torch.Tensor) -> torch.Tensor:
     table, rest = values[: rows * width].view(rows, width), values[rows * width :]
     sums = torch.cat([table.sum(0, dtype=values.dtype), table.sum(1, dtype=values.dtype), rest]).long()
     sums.add_(torch.arange(1, len(sums) + 1, device=sums.device), alpha=_ODD[0])
+    low = torch.full((), _LOW_HALF, dtype=torch.int64, device=sums.device)
     for factor in _ODD[1:]:
-        sums.bitwise_xor_((sums >> 32).bitwise_and_(_LOW_HALF)).mul_(factor)
-    return sums.bitwise_xor_((sums >> 32).bitwise_and_(_LOW_HALF)).sum()
+        sums.bitwise_xor_((sums >> 32).bitwise_and_(low)).mul_(factor)
+    return sums.bitwise_xor_((sums >> 32).bitwise_and_(low)).sum()
