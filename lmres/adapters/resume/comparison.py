@@ -13,6 +13,7 @@ import torch
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.contents import LIFE_VARIABLES, ProgramContents, command_numbers, life
 from lmres.adapters.resume.variables import attributes, clocks, verify
+from lmres.adapters.resume.variables.bundles import SAMPLE
 from lmres.adapters.resume.variables.skipped_names import changed_names
 from lmres.adapters.resume.variables.verify import MISSING, Difference, Origins, Values, has_name, variable
 from lmres.adapters.spi.registry import counters
@@ -67,6 +68,9 @@ class Comparison:
         places = {then.items[path] for path in restored}  # another name of a restored tensor is no loss
         lost = [p for p in then.notes["tensors"] if then.items[p].startswith("x.") and then.items[p] not in places]
         found = [f"{verify.readable(p)} cannot hold its tensor" for p in lost if variable(p) in self._assigned]
+        for path in sorted(path for path in self.held.bundled if path.endswith(SAMPLE) and path in restored):
+            if not torch.equal(self.held.tensors[path].cpu(), then.tensor(path)):
+                found.append(f"{verify.readable(path.removesuffix(SAMPLE))} is too large to be restored, and differs")
         # Tensors that never changed are not captured. A set-up that loads a checkpoint makes others.
         for path, sample in {} if self._has_own_start else self._contents.first_samples.items():
             is_constant = path in self.held.tensors and path not in then.notes["tensors"]

@@ -271,6 +271,7 @@ class Restorer:
                 continue
             if is_plain and not self._is_others and (list(place.shape) != shape or (has_moved and is_data)):
                 with torch.inference_mode(place.is_inference()):
+                    place.data = place.new_zeros(0)  # a device may have no room for both
                     place.data = place.new_zeros(shape)
             if list(place.shape) == shape:
                 places[path] = place.detach()
@@ -303,4 +304,4 @@ class Restorer:
 
 
 def _has_nan(tensor: torch.Tensor) -> bool:
-    return type(tensor) is torch.Tensor and tensor.element_size() > 1 and bool(tensor.isnan().any())
+    return type(tensor) is torch.Tensor and tensor.element_size() > 1 and bool(tensor.cpu().isnan().any())

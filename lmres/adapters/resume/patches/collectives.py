@@ -15,7 +15,7 @@ import functools
 import re
 import sys
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any
 
@@ -24,6 +24,7 @@ import torch.distributed as dist
 
 from lmres.adapters.resume.interfaces import LogEngine
 from lmres.adapters.resume.patches import objects
+from lmres.adapters.spi.copies import storage_address
 
 _KEY = "BackendSelect"
 """All operators pass this dispatch key. ``adapters/watch`` records them there, so it counts no suppressed ones."""
@@ -50,9 +51,18 @@ def fill(target: Any, source: Any) -> None:
     size = target.numel()
     if source is None or not source.numel() or not size:
         target.zero_()
-    else:
-        values = source.reshape(-1)[:size]
+        return
+    values = source.reshape(-1)[:size]
+    if target.is_cpu or not target.is_contiguous():
         target.copy_(values.repeat(-(-size // len(values)))[:size].view(target.shape))
+        return
+    # A device has no room for a second gathered layer. The source may be a part of the target.
+    if values.device != target.device or storage_address(values) == storage_address(target):
+        values = values.cpu()
+    flat, count = target.view(-1), len(values)
+    first, whole = flat[:count].copy_(values), size - size % count
+    flat[count:whole].view(-1, count).copy_(first)
+    flat[whole:].copy_(first[: size - whole])
 
 
 class Silence:
@@ -63,7 +73,7 @@ class Silence:
         self._undo = contextlib.ExitStack()
         self._since = 0
         self._work: Any = None
-        """The newest work. C++ does not keep its Python object alive until the caller has it."""
+        """The newest work, until it is used. C++ does not keep its Python object alive until the caller has it."""
         engine.hooks.skipping.append(self._switch)
 
     def covers(self, name: str) -> bool:
@@ -142,8 +152,12 @@ class Silence:
         future.set_result(outputs)
         if not is_from_python:
             return torch._C._distributed_c10d._create_work_from_future(future)
-        self._work = _done_work()(future)
+        self._work = _done_work()(future, self._drop_work)
         return self._work
+
+    def _drop_work(self) -> None:
+        """The work holds the outputs, whose memory the program may free now."""
+        self._work = None
 
 
 @functools.cache
@@ -151,10 +165,15 @@ def _done_work() -> type:
     class DoneWork(dist.Work):  # type: ignore[misc]
         """Unlike torch's work for a future, it accepts a timeout and has a source."""
 
-        def __init__(self, future: Any) -> None:
+        def __init__(self, future: Any, on_use: Callable[[], None]) -> None:
             super().__init__()
-            self.get_future, self.result = lambda: future, future.value
-            self.wait = self.is_completed = self.is_success = lambda *args, **kwargs: True
+
+            def answer(value: Any) -> Any:
+                on_use()
+                return value
+
+            self.get_future, self.result = lambda: answer(future), future.value
+            self.wait = self.is_completed = self.is_success = lambda *args, **kwargs: answer(True)
 
         def _source_rank(self) -> int:
             return int(dist.get_rank() == 0)

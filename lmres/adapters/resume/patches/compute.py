@@ -13,10 +13,11 @@ from torch.compiler import is_compiling
 from lmres.adapters.resume.interfaces import ComputeEngine
 from lmres.adapters.resume.patches import used_forwards
 from lmres.adapters.resume.patches.caught_errors import CaughtErrors
-from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, with_stale_graph
+from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, free_graph, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
 from lmres.adapters.resume.patches.steps import InnerStep
 from lmres.adapters.resume.patches.wrap import layer, shield, stand_in
+from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.import_watch import when_imported
 
 
@@ -47,7 +48,7 @@ class ForwardPatch:
         def __call__(module: Any, *args: Any, **kwargs: Any) -> Any:
             if is_compiling() or engine.inside or threading.get_ident() != main or transformed() is not None:
                 return original(module, *args, **kwargs)
-            if traced() is not None:
+            if traced() is not None or _is_recorded(engine):
                 with engine.ours:
                     return original(module, *args, **kwargs)
             self.begin(module, args, kwargs)
@@ -93,6 +94,11 @@ class ForwardPatch:
             self._within = outer
 
 
+def _is_recorded(engine: ComputeEngine) -> bool:
+    """Return whether a CUDA graph is recorded on the way back. It is replayed in real steps, so nothing is skipped."""
+    return engine.phase in ("real", "skip") and graphs.is_recording()
+
+
 def _is_trained(parameter: Any) -> bool:
     """Programs also run a model without values, to count its operations or its memory."""
     return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
@@ -118,7 +124,7 @@ def _backwards(engine: ComputeEngine, errors: CaughtErrors, inner_step: InnerSte
             caller = sys._getframe(1)
             site = caller.f_code, caller.f_lineno
             errors.begin()
-            if engine.skipping:
+            if engine.skipping and not _is_recorded(engine):
                 result, stepped = fake(*args, **kwargs), inner.get(site)
             else:
                 if site in inner:
@@ -143,12 +149,21 @@ def _backwards(engine: ComputeEngine, errors: CaughtErrors, inner_step: InnerSte
 
         return layer(original, call)
 
+    def no_backward(
+        tensors: Any = (), gradient: Any = None, retain_graph: bool | None = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Free the graph as a real backward does. The program's loss would keep tensors of the size of the logits."""
+        creates_graph = args[0] if args else kwargs.get("create_graph")
+        if not (creates_graph if retain_graph is None else retain_graph):
+            free_graph(engine, tensors)
+
     def no_gradients(outputs: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        no_backward(outputs, *args, **kwargs)
         zeros = (torch.zeros_like(i, requires_grad=False) for i in ([inputs] if torch.is_tensor(inputs) else inputs))
         return tuple(with_stale_graph(engine, each) for each in zeros)
 
     for owner in (torch.Tensor, torch.autograd):
-        owner.backward = backwards(owner.backward, _nothing, is_look=False)
+        owner.backward = backwards(owner.backward, no_backward, is_look=False)
     torch.autograd.grad = backwards(torch.autograd.grad, no_gradients, is_look=True)
 
 

@@ -5,7 +5,8 @@ The others are predicted (``sizes``). One output is kept for each kind of call, 
 
 Small outputs have values of a real one, because the program may need valid ones: it cannot draw from probabilities that
 are all zero. Large ones are zeros. Each call returns new tensors, since the program may keep several and the restore
-then writes different values into them. Large tensors have new memory only in evaluations and in the last steps.
+then writes different values into them. On the CPU, large tensors have new memory only in evaluations and in the last
+steps. On a device nothing is kept between two calls: its memory is scarce, and new zeros cost little there.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from lmres.adapters.resume.interfaces import ComputeEngine
 from lmres.adapters.resume.patches.collectives import alone, fill
 from lmres.adapters.resume.sizes import Sizes, guess, predict
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.autograd import nodes_of, saved_by
 from lmres.adapters.spi.framework import Framework
 from lmres.adapters.spi.registry import managed
 
@@ -154,12 +156,15 @@ class _Tensor:
             tensor = tensor.wait()
         self._shape, self._item_bytes = _shape(tensor), tensor.element_size()
         self._like = self._values = self._memory = None
+        self._device = tensor.device
         if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or tensor.is_nested:
-            self._like = tensor.clone() if self._is_small(self._shape) else torch.zeros_like(tensor)
+            is_dense = tensor.layout == torch.strided and not tensor.is_nested
+            where = "meta" if is_dense and not tensor.is_cpu else None
+            self._like = tensor.clone() if self._is_small(self._shape) else torch.zeros_like(tensor, device=where)
             return
         self._order = tensor.dim_order()  # the program may permute it and then take a view
         self._memory = tensor.new_zeros(0)
-        self._values = tensor.reshape(-1)[: SMALL_BYTES // self._item_bytes].clone()
+        self._values = _on_host(_first_elements(tensor, SMALL_BYTES // self._item_bytes))
 
     def _is_small(self, shape: Sizes) -> bool:
         return bool(math.prod(shape) * self._item_bytes <= SMALL_BYTES)
@@ -171,10 +176,12 @@ class _Tensor:
                 from torch.distributed.tensor import zeros
 
                 return zeros(shape, dtype=like.dtype, device_mesh=like.device_mesh, placements=like.placements)
+            if like.device != self._device:
+                return torch.zeros_like(like, device=self._device)
             return like.clone() if is_near or is_small else like.detach()
         assert self._memory is not None
         size = math.prod(shape)
-        if is_near or is_small:
+        if is_near or is_small or not self._memory.is_cpu:
             memory = self._memory.new_zeros(size)
         else:
             if len(self._memory) < size:
@@ -185,6 +192,19 @@ class _Tensor:
         if is_small and (shape == self._shape or tensor.is_floating_point()):  # indices may not fit other sizes
             fill(tensor, self._values)
         return tensor
+
+
+def _first_elements(tensor: Any, count: int) -> Any:
+    """Return the first elements as a flat tensor. Flattening all of them may copy the whole tensor."""
+    for dimension in range(tensor.dim() if tensor.numel() else 0):
+        needed = -(-count // math.prod(tensor.shape[dimension + 1 :]))
+        tensor = tensor.narrow(dimension, 0, min(needed, tensor.shape[dimension]))
+    return tensor.reshape(-1)[:count]
+
+
+def _on_host(tensor: Any) -> Any:
+    """Return a copy that takes no memory of a device."""
+    return tensor.clone() if tensor.is_cpu or tensor.is_meta else tensor.cpu()
 
 
 class _Stale(torch.autograd.Function):  # type: ignore[misc]
@@ -202,6 +222,16 @@ class _Stale(torch.autograd.Function):  # type: ignore[misc]
 def with_stale_graph(engine: ComputeEngine, tensor: Any) -> Any:
     """Give this tensor a graph and return it. The engine fails if a backward reaches it after fast-forward."""
     return _Stale.apply(torch.zeros((), requires_grad=True), engine, [tensor])
+
+
+def free_graph(engine: ComputeEngine, roots: Any) -> None:
+    """Free the tensors that were saved for a backward from these tensors on a device. The engine fails if a backward
+    needs one after fast-forward."""
+    roots = roots if isinstance(roots, (list, tuple)) else [roots]
+    for node in nodes_of(root for root in roots if torch.is_tensor(root) and not root.is_cpu):
+        for saved in saved_by(node):
+            with contextlib.suppress(RuntimeError):  # it is None, is freed, or has hooks of the program
+                saved.register_hooks(lambda _: None, lambda _: engine.stale_backward())
 
 
 def _take_apart(value: Any, depth: int = 0) -> tuple[list[Any], Build]:
@@ -266,7 +296,7 @@ def _without_trace(module: Any) -> Iterator[None]:
     """Put the module's buffers back, and let its frameworks forget the forward. A buffer that has grown is a cache, and
     stays: an attribute may have its new size."""
     buffers = [
-        (part._buffers, name, buffer, buffer.clone())
+        (part._buffers, name, buffer, _on_host(buffer))
         for part in module.modules()
         for name, buffer in part._buffers.items()
         if type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_meta
@@ -277,7 +307,7 @@ def _without_trace(module: Any) -> Iterator[None]:
         for held, name, buffer, values in buffers:
             if getattr(held.get(name), "shape", None) == values.shape == buffer.shape:
                 held[name] = buffer
-                if not torch.equal(buffer, values):
+                if not torch.equal(buffer.cpu(), values):
                     buffer.copy_(values)
         for framework, part in managed(module):
             framework.release(part)

@@ -3,15 +3,20 @@
 Programs and frameworks use ``p.grad``: they compute its norm, average it between ranks, scale it, or make their own
 step with it. So a parameter that would have a gradient returns zeros of the right type and placement. The real steps
 show which parameters never get a gradient. At the end the captured gradients are restored.
+
+On a device, gradients take memory only while they would in a real step: ``zero_grad`` frees them, and those that lie in
+DDP's buckets stay there.
 """
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import torch
 
 from lmres.adapters.resume.interfaces import ComputeEngine
+from lmres.adapters.resume.patches.scalars import owns_memory
 
 
 class Gradients:
@@ -22,24 +27,45 @@ class Gradients:
         self._owners = [(kind, kind.zero_grad) for kind in (torch.optim.Optimizer, torch.nn.Module)]
         self._with: set[int] = set()
         self._without: set[int] = set()
-        self._shown: list[Any] = []
+        self._shown: dict[int, Any] = {}
+        self._views: dict[int, weakref.ref[Any]] = {}
+        """Gradients on a device that are parts of a larger memory, by parameter. They live while DDP keeps them."""
+        self._to_free: list[Any] = []
+        """The tensors on a device that have a gradient of their own."""
         engine.hooks.skipping.append(self._switch)
 
     def learn(self) -> None:
         """Note after a real backward which parameters have a gradient."""
         for root in self._engine.roots:
             for parameter in root.parameters():
-                (self._without if parameter.grad is None else self._with).add(id(parameter))
+                gradient = parameter.grad
+                (self._without if gradient is None else self._with).add(id(parameter))
+                if type(gradient) is torch.Tensor and not gradient.is_cpu and not gradient.is_sparse:
+                    self._views.pop(id(parameter), None)
+                    if not owns_memory(gradient):
+                        self._views[id(parameter)] = weakref.ref(gradient)
+
+    def _view_of(self, tensor: Any) -> Any:
+        view = self._views[id(tensor)]() if id(tensor) in self._views else None
+        return view if view is not None and (view.shape, view.dtype) == (tensor.shape, tensor.dtype) else None
 
     def _switch(self, skipping: bool) -> None:
         """Replace the attribute, or restore torch's own."""
+
+        def zero_grad(owner: Any, set_to_none: bool = True, *args: Any, **kwargs: Any) -> None:
+            while set_to_none and self._to_free:
+                self._to_free.pop().grad = None
+
         for kind, original in self._owners:
-            kind.zero_grad = _nothing if skipping else original
+            kind.zero_grad = zero_grad if skipping else original
+        self._to_free.clear()
         if skipping:
+            on_devices = (each for root in self._engine.roots for each in root.parameters() if not each.is_cpu)
+            self._to_free += [each for each in on_devices if each.grad is not None and self._view_of(each) is None]
             torch.Tensor.grad = self._zero_gradients(torch.Tensor.grad)
             return
         del torch.Tensor.grad
-        for tensor in self._shown:
+        for tensor in self._shown.values():
             tensor.grad = None
         self._shown.clear()
 
@@ -53,14 +79,13 @@ class Gradients:
                 return gradient
             if id(tensor) in never:
                 return None
+            view = self._view_of(tensor)
             with torch.no_grad():
-                gradient = torch.zeros_like(tensor, requires_grad=False)
+                gradient = torch.zeros_like(tensor, requires_grad=False) if view is None else view.zero_()
+            if view is None and not tensor.is_cpu:
+                self._to_free.append(tensor)
             real.__set__(tensor, gradient)
-            shown.append(tensor)
+            shown[id(tensor)] = tensor
             return gradient
 
         return property(get, real.__set__, real.__delete__)
-
-
-def _nothing(*args: Any, **kwargs: Any) -> None:
-    """Replaces ``zero_grad``: the gradients are zero already."""

@@ -56,8 +56,8 @@ class LiveIterator:
         self.rng_last: list[Noted] = []
         self.generators: list[bytes] = []
         """The states of the loader's own generators when the iterator was created."""
-        self.last_batches: deque[Any] = deque(maxlen=REAL_DELIVERIES)
-        """Kept only while the order may be wrong. A wrapper of the loader may hold them, to fetch ahead."""
+        self.last_batches: deque[list[Callable[[], Any]]] = deque(maxlen=REAL_DELIVERIES)
+        """Weak references to their tensors, while the order may be wrong. The program may hold them, to fetch ahead."""
         self.kept = False  # ``itertools.cycle`` stores its batches
         self.iterator: Callable[[], Any] | None = None
 
@@ -156,7 +156,7 @@ class Loaders:
         return known["rng_last"][index] if 0 <= index < len(known["rng_last"]) else None
 
     def cached(self, loader: Any, indices: Any) -> Any:
-        """Return the cached batch. Small tensors are copied, because the program may write into them or keep them."""
+        """Return the cached batch of this size."""
         size = len(indices) if hasattr(indices, "__len__") else 0
         key = (id(loader), size)
         if key not in self._batches:
@@ -170,8 +170,8 @@ class Loaders:
                     loader.collate_fn,
                     loader.drop_last,
                 )
-                self._batches[key] = fetcher.fetch(indices)
-        return pytree.tree_map_only(torch.Tensor, _copy_if_small, self._batches[key])
+                self._batches[key] = pytree.tree_map_only(torch.Tensor, _Cached, fetcher.fetch(indices))
+        return pytree.tree_map_only(_Cached, _Cached.delivered, self._batches[key])
 
     def notes(self) -> dict[int, Notes]:
         """Return the notes for the captured state: the deliveries, the noted generator states, the loader, the number
@@ -282,15 +282,15 @@ def _is_of_torch(generator: Any) -> bool:
     return isinstance(generator, torch.Generator)
 
 
-def _overwrite(batch: Any, right: Any) -> None:
+def _overwrite(batch: list[Callable[[], Any]], right: Any) -> None:
     """Give the tensors of a batch the values of another one."""
-    for old, new in zip(_leaves(batch), _leaves(right), strict=False):
+    for old, new in zip((each() for each in batch), _tensors(right), strict=False):
         if type(old) is type(new) is torch.Tensor and old.dtype == new.dtype:
             old.data = new.to(old.device)
 
 
-def _leaves(batch: Any) -> list[Any]:
-    return list(pytree.tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch))
+def _tensors(batch: Any) -> list[Any]:
+    return list(filter(torch.is_tensor, pytree.tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)))
 
 
 def _length(loader: Any) -> int:
@@ -329,8 +329,19 @@ def _is_iterable(loader: Any) -> bool:
     return bool(loader._dataset_kind == _DatasetKind.Iterable)
 
 
-def _copy_if_small(tensor: Any) -> Any:
-    return tensor.clone() if tensor.numel() * tensor.element_size() <= SMALL_BYTES else tensor
+class _Cached:
+    """A tensor of a cached batch. It is kept on the host, since a loader may have batches of many sizes."""
+
+    def __init__(self, tensor: Any) -> None:
+        self._device = tensor.device if tensor.is_cuda and type(tensor) is torch.Tensor else None
+        self._tensor = tensor if self._device is None else tensor.cpu()
+
+    def delivered(self) -> Any:
+        """Return the tensor. A small one is copied, because the program may write into it or keep it."""
+        tensor = self._tensor
+        if self._device is not None:
+            return tensor.to(self._device)
+        return tensor.clone() if tensor.numel() * tensor.element_size() <= SMALL_BYTES else tensor
 
 
 class SkippedIterator:
@@ -434,7 +445,7 @@ def install(engine: LoaderEngine) -> Loaders:
         with engine.ours:
             batch = deliver(self)
         if live is not None and loaders.returning and self._auto_collation:  # else it may be a tensor of the data set
-            live.last_batches.append(batch)
+            live.last_batches.append([weakref.ref(each) for each in _tensors(batch)])
         return batch
 
     @functools.wraps(next_index)

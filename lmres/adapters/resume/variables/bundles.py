@@ -4,7 +4,8 @@ Examples are a replay memory, features by sample, the losses of all steps, and a
 tensors of one shape and type become one tensor, a *bundle*. After a restart each gets its part of the bundle.
 
 A container counts as constant while a sample of its items is the same as when the program's loop began: a data set must
-not be copied at each capture. If the tensors need more than ``MAX_BYTES``, only the newest ones are compared.
+not be copied at each capture. If the tensors need more than ``MAX_BYTES``, only the newest ones are compared. On a
+device their elements are captured for that, because a hash would wait for the device.
 """
 
 from __future__ import annotations
@@ -16,13 +17,15 @@ from typing import Any
 import torch
 import xxhash
 
-from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.capture.tensors import bytes_of, quiet
 from lmres.adapters.resume.variables.constants import trace_of, version_of
 
 MAX_BYTES = 64 << 20
 MAX_TENSORS = 1 << 16
 SAMPLED = 8
 """The first and last items of a sample."""
+SAMPLE = ".sample"
+"""The end of the path of what is only compared."""
 
 
 class Bundles:
@@ -48,7 +51,11 @@ class Bundles:
                 continue
             tensors = list(islice((t for t in _tensors(_items(container)) if id(t) not in known), MAX_TENSORS + 1))
             if len(tensors) > MAX_TENSORS or sum(t.numel() * t.element_size() for t in tensors) > MAX_BYTES:
-                samples[f"{path}.sample"] = _hash(_tensors(_sample(container)))
+                newest = list(_tensors(_sample(container)))
+                if on_device := [tensor for tensor in newest if tensor.is_cuda]:
+                    groups[path + SAMPLE] = [_elements(on_device)]
+                else:
+                    samples[path + SAMPLE] = _hash(newest)
                 continue
             for tensor in tensors:
                 kind = f"{path}[{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}]"
@@ -90,6 +97,13 @@ def _signature(container: Any) -> Any:
     sample = _sample(container)
     versions = [(id(t), version_of(t)) for t in _tensors(sample)]
     return len(container), list(map(id, sample)), versions
+
+
+def _elements(tensors: list[Any]) -> Any:
+    """Return the bytes of a few elements of each tensor, on the device of the first."""
+    with quiet():
+        some = [tensor[tuple(slice(None, None, size // 2 | 1) for size in tensor.shape)] for tensor in tensors]
+        return torch.cat([bytes_of(each).to(tensors[0].device) for each in some])
 
 
 def _hash(tensors: Iterable[Any]) -> str:
