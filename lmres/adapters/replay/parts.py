@@ -35,7 +35,9 @@ class ReplayPart:
 
     ``seen``: the arguments of a call as leaves (``Like`` for a tensor), their tree, and their number of elements.
     ``cast``: whether autocast was on in that call, and its type. It may be on only inside of the model.
-    ``gathered``: in how many consecutive turns its parameters were gathered."""
+    ``gathered``: in how many consecutive turns its parameters were gathered.
+    ``device``: the CUDA device that computed that call, or None. ``batch``: the batch size of that step.
+    ``lack``: why there was no room for it in its last turn. ``has_repeated``: its last results there were equal."""
 
     name: str
     module: Any
@@ -44,6 +46,10 @@ class ReplayPart:
     gathered: int = 0
     seen: tuple[list[Any], Any, int] | None = None
     cast: tuple[bool, Any] = (False, None)
+    device: Any = None
+    batch: int = 0
+    lack: str = ""
+    has_repeated: bool = False
 
     def problem_now(self) -> str:
         """Check the part again when its turn comes, because hooks and parameters may have changed. A part whose
@@ -71,10 +77,12 @@ class Like:
 
 @dataclass(slots=True)
 class Parts:
-    """All parts of the program's models. ``batch``: the batch size of the step whose inputs were recorded."""
+    """All parts of the program's models. ``batch``: the largest batch size of the steps whose inputs were recorded.
+    ``present_batch``: that of the last one."""
 
     all: list[ReplayPart] = field(default_factory=list)
     batch: int = 0
+    present_batch: int = 0
 
     @staticmethod
     def of(roots: list[Any]) -> Parts:
@@ -103,7 +111,9 @@ class Parts:
         if numbers and (embedding_size(part.module) is None or any(n.dtype == torch.bool for n in numbers)):
             part.problem = f"an argument is a tensor of {numbers[0].dtype}"
             return
-        part.seen = likes, tree, size
+        part.seen, part.batch = (likes, tree, size), self.present_batch
+        tensors = [*filter(torch.is_tensor, leaves), *part.module.parameters(), *part.module.buffers()]
+        part.device = next((tensor.device for tensor in tensors if tensor.is_cuda), None)
         device = device_of(likes)
         part.cast = torch.is_autocast_enabled(device), torch.get_autocast_dtype(device)
 

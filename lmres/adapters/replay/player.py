@@ -11,6 +11,8 @@ Rules:
 4. The inputs have the largest shapes seen, with a small batch if the part accepts it. So ranks with different batches
    compute the same, and it costs less.
 5. A part that fails is skipped and reported. The program never sees the error.
+6. On a device the host never waits: the digests are reported at a later boundary (``digests``). Only kernels that are
+   known to repeat are compared (``kernels``), and the program's peak of memory is not exceeded (``room``).
 
 A hook on the module records its inputs in the step before its turn. In the first step after a worker start, all modules
 have such hooks.
@@ -20,7 +22,9 @@ from __future__ import annotations
 
 import contextlib
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -28,17 +32,39 @@ import xxhash
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.rng import kept_rng
-from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.replay import machine
+from lmres.adapters.replay import kernels, machine
+from lmres.adapters.replay.digests import LateDigest, digest_of
 from lmres.adapters.replay.parts import Like, Parts, ReplayPart, device_of, embedding_size
+from lmres.adapters.replay.room import NoRoom, Room, Within
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.copies import ReplayGuard
 from lmres.system.torch_names import describe
 
 LARGEST_BATCH = 8
 MAX_REASONS = 3
+RUNS, RUNS_IN_DOUBT = 2, 4
+"""On a device. A part is in doubt in its first turn, and after two of its results have differed."""
+CHANGING = "repeated computations give different results"
 
 Tell = Callable[..., None]
+
+
+@dataclass(slots=True, kw_only=True)
+class _Queued:
+    """A replay whose results a device still computes. ``held``: of the tensors that the module holds. ``times``: events
+    before and after. ``doubted``: the earlier replay whose results differed, if this one is to explain that."""
+
+    step: int
+    index: int
+    description: str
+    held: LateDigest
+    results: list[LateDigest]
+    times: list[Any] = field(default_factory=list)
+    doubted: _Queued | None = None
+
+    @property
+    def is_there(self) -> bool:
+        return all(each.is_there for each in (self.held, *self.results)) and bool(self.times[-1].query())
 
 
 class Player:
@@ -51,6 +77,8 @@ class Player:
         """``learns``: first compute each part once, one per step, to learn which ranks compute the same."""
         self.every = every
         """Steps between two replays. It may change, but on all ranks at the same step."""
+        self.devices: set[Any] = set()
+        """The CUDA devices that compute parts."""
         self._learns = learns
         self._tell = tell
         self._covered = covered
@@ -58,11 +86,25 @@ class Player:
         self._turn: list[ReplayPart] | None = None
         self._learns_from = 0
         self._hooks: list[Any] = []
+        self._queued: deque[_Queued] = deque()
+        self._room = Room()
+        self._device_s = 0.0
 
     def forget(self) -> None:
         """Find the parts again, because the program has other models now."""
         self.end_looking()
         self._parts = self._turn = None
+        self._queued.clear()
+
+    def note_peak(self) -> None:
+        """Note the peak of memory after an optimizer step, before the program logs it and resets it."""
+        for device in self.devices:
+            self._room.note_peak(device)
+
+    def take_device_s(self) -> float:
+        """Return the seconds that devices have spent on replays since the last call."""
+        seconds, self._device_s = self._device_s, 0.0
+        return seconds
 
     @property
     def is_looking(self) -> bool:
@@ -70,7 +112,8 @@ class Player:
 
     def is_due(self, step: int) -> bool:
         """Return whether there is anything to do at this boundary."""
-        return self._turn is None or self._index(step) is not None or self._index(step + 1) is not None
+        has_turn = self._index(step) is not None or self._index(step + 1) is not None
+        return self._turn is None or has_turn or bool(self._queued)
 
     def end_looking(self) -> None:
         """Remove the hooks after the step whose inputs they recorded."""
@@ -91,11 +134,14 @@ class Player:
             more = f"; and {len(problems) - MAX_REASONS} more" if len(problems) > MAX_REASONS else ""
             self._covered(len(self._turn), len(self._parts.all), "; ".join(problems[:MAX_REASONS]) + more)
             self._learns_from = step
+            self.devices = {part.device for part in self._turn} - {None}
         if not self._turn:
             return
+        while self._queued and self._queued[0].is_there:
+            self._arrived(self._queued.popleft(), roots)
         index = self._index(step)
         if index is not None:
-            self._play(step, index)
+            self._play(step, index, roots)
         following = self._index(step + 1)
         if following is not None:
             self._record_inputs([self._turn[following]], arguments)
@@ -111,35 +157,114 @@ class Player:
     def _record_inputs(self, parts: list[ReplayPart], arguments: tuple[Any, Any]) -> None:
         """Record the inputs of these parts in the step that begins now."""
         assert self._parts is not None
-        self._parts.batch = max(self._parts.batch, _batch(arguments))
+        self._parts.present_batch = _batch(arguments)
+        self._parts.batch = max(self._parts.batch, self._parts.present_batch)
         for part in parts:
             if not part.problem:
                 self._hooks.append(_record_next(self._parts, part))
 
-    def _play(self, step: int, index: int) -> None:
+    def _play(self, step: int, index: int, roots: list[Any], doubted: _Queued | None = None) -> None:
+        """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
         assert self._turn is not None
         part = self._turn[index]
-        description, digest, steady = "", "", True
-        if not part.problem:
-            description, digest, steady = self._guarded(part, step)
-        self._tell(step=step, part=index, parts=len(self._turn), what=description, digest=digest, steady=steady)
-
-    def _guarded(self, part: ReplayPart, step: int) -> tuple[str, str, bool]:
-        """Compute the part. If it fails, it is no longer covered."""
-        result = "", "", True
+        result, before = ("", "", True), (part.problem, part.lack)
         try:
-            part.problem = part.problem_now()
-            module = None if part.problem else part.to_compute()
-            if module is not None:
-                with kept_rng(), ReplayGuard(module), _exact():
+            part.problem, part.lack = part.problem or part.problem_now(), ""
+            if not part.problem and part.device is not None:
+                queued = self._queue(part, step, index, roots, RUNS if part.has_repeated else RUNS_IN_DOUBT)
+                if queued is not None:
+                    queued.doubted = doubted
+                    self._queued.append(queued)
+                    self._report_change(part, before)
+                    return
+            elif not part.problem and (module := part.to_compute()) is not None:
+                with kept_rng(), ReplayGuard(module), warnings.catch_warnings(), kernels.deterministic():
+                    warnings.simplefilter("ignore")
                     result = self._compute(part, module, step)
+        except (NoRoom, torch.OutOfMemoryError) as error:  # there may be more at its next turn
+            part.lack = str(error) if isinstance(error, NoRoom) else "the device has no memory left for it"
+        except kernels.NotComparable as error:
+            part.problem = str(error)
         except Exception as error:  # the program's module failed on our inputs; the program must not see this
             pass_on(error)
             part.problem = f"the replay failed: {describe(error):.300}"
-        if part.problem and self._turn is not None and self._parts is not None:
-            left = len([p for p in self._turn if not p.problem])
-            self._covered(left, len(self._parts.all), f"{part.name}: {part.problem}")
-        return result
+        self._report_change(part, before)
+        self._report(step, index, *result)
+
+    def _report(self, step: int, index: int, what: str = "", digest: str = "", steady: bool = True) -> None:
+        assert self._turn is not None
+        self._tell(step=step, part=index, parts=len(self._turn), what=what, digest=digest, steady=steady)
+
+    def _report_change(self, part: ReplayPart, before: tuple[str, str]) -> None:
+        """Report the coverage if this part has left it or is back. ``before``: its ``problem`` and ``lack``."""
+        if self._turn is None or self._parts is None or (part.problem, bool(part.lack)) == (before[0], bool(before[1])):
+            return
+        out = [each for each in self._turn if each.problem or each.lack]
+        shown = [part] if part in out else out[:MAX_REASONS]
+        reason = "; ".join(f"{each.name}: {each.problem or each.lack}" for each in shown)
+        self._covered(len(self._turn) - len(out), len(self._parts.all), reason)
+
+    # -- on a device ---------------------------------------------------------------------------------------------------
+
+    def _queue(self, part: ReplayPart, step: int, index: int, roots: list[Any], runs: int) -> _Queued | None:
+        """Let the device compute the part. Return None if this rank has nothing to compute."""
+        within = Within(self._room.on(part.device, roots))
+        times = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
+        with torch.cuda.device(part.device), kept_rng():
+            times[0].record(torch.cuda.current_stream(part.device))
+            with within, kernels.only_comparable():
+                module = part.to_compute()
+            if module is None:
+                return None
+            held = LateDigest([*_relevant_buffers(module), *(t for _, t in _own(module) if torch.is_tensor(t))])
+            used, first = self._first_run(part, module, step, within)
+            # The others need the same memory as the first.
+            results = [first, *(self._run(part, module, used, step) for _ in range(runs - 1))]
+            times[1].record(torch.cuda.current_stream(part.device))
+        description = self._what(part, module, used, lambda tensors: "")
+        return _Queued(step=step, index=index, description=description, held=held, results=results, times=times)
+
+    def _first_run(self, part: ReplayPart, module: Any, step: int, within: Within) -> tuple[list[Any], LateDigest]:
+        """Return the inputs that the part accepts and that fit, and the result. The few sizes that are tried are the
+        same on all ranks."""
+        assert part.seen is not None
+        leaves, batch = part.seen[0], part.batch
+        small, single = ([_with_batch(leaf, batch, size) for leaf in leaves] for size in (_smaller(batch), 1))
+        try:
+            return small, self._run(part, module, small, step, within)
+        except kernels.NotComparable:
+            raise
+        except Exception as error:
+            pass_on(error)
+            other = single if isinstance(error, NoRoom) else leaves
+            if other == small:
+                raise
+        return other, self._run(part, module, other, step, within)  # the error held the tensors of the first try
+
+    def _run(self, part: ReplayPart, module: Any, leaves: list[Any], step: int, within: Any = None) -> LateDigest:
+        assert part.seen is not None
+        with within or contextlib.nullcontext(), kernels.only_comparable(), ReplayGuard(module):
+            results = list(map(_without_gaps, _results(part, module, leaves, part.seen[1], step)))
+        return LateDigest(results)
+
+    def _arrived(self, queued: _Queued, roots: list[Any]) -> None:
+        """Report a replay. If its results differ, more runs first show whether the part repeats at all."""
+        assert self._turn is not None
+        part, first = self._turn[queued.index], queued.doubted or queued
+        self._device_s += queued.times[0].elapsed_time(queued.times[1]) / 1000
+        if len(set(map(str, queued.results))) == 1:
+            part.has_repeated = True
+            what = f"{first.description}{first.held}"
+            self._report(first.step, first.index, what, str(first.results[-1]), steady=queued is first)
+        elif len(queued.results) == RUNS:
+            part.has_repeated = False
+            self._play(queued.step, queued.index, roots, doubted=queued)
+        else:
+            before, part.problem = (part.problem, part.lack), CHANGING
+            self._report_change(part, before)
+            self._report(first.step, first.index)
+
+    # -- on the CPU ----------------------------------------------------------------------------------------------------
 
     def _compute(self, part: ReplayPart, module: Any, step: int) -> tuple[str, str, bool]:
         """Return what was computed, the digest of the result, and whether the first two results agreed."""
@@ -160,44 +285,56 @@ class Player:
         if not steady:
             results += [self._once(part, module, used, tree, step) for _ in range(2)]
             if results[2] != results[3] or results[2] not in results[:2]:
-                part.problem = "repeated computations give different results"
+                part.problem = CHANGING
                 return "", "", True
-        return self._what(part, module, used), results[-1], steady
+        return self._what(part, module, used, digest_of), results[-1], steady
 
-    def _what(self, part: ReplayPart, module: Any, leaves: list[Any]) -> str:
+    def _once(self, part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: int) -> str:
+        return digest_of(_results(part, module, leaves, tree, step))
+
+    def _what(self, part: ReplayPart, module: Any, leaves: list[Any], digest: Callable[[list[Any]], str]) -> str:
         """Describe the computation. Only ranks with the same description are compared."""
         shapes = ", ".join(_shape(leaf) for leaf in leaves if isinstance(leaf, Like))
         enabled, dtype = part.cast
-        buffers = _digest(list(_relevant_buffers(module)))
+        buffers = digest(list(_relevant_buffers(module)))
         plain = [leaf for leaf in leaves if not isinstance(leaf, Like)]
-        rest = repr((plain, module.training, str(enabled and dtype), buffers, _own_values(module)))
+        own = [(name, digest([leaf]) if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _own(module)]
+        rest = repr((plain, module.training, str(enabled and dtype), buffers, own))
         kind = xxhash.xxh3_64_hexdigest(f"{rest} {machine.kind()}".encode())
         return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{kind}"
 
-    def _once(self, part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: int) -> str:
-        """Compute the part once and return a digest of its outputs and all gradients."""
-        seed = int.from_bytes(xxhash.xxh3_64_digest(f"{step} {part.name}".encode())[:6], "little")
-        torch.default_generator.manual_seed(seed)  # ``torch.manual_seed`` would queue a call for each device not in use
-        if torch.cuda.is_initialized():
-            torch.cuda.manual_seed_all(seed)
-        generated = _Generated(seed, embedding_size(module))
-        inputs = [generated.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
-        args, kwargs = pytree.tree_unflatten(inputs, tree)
-        enabled, dtype = part.cast
-        cast = torch.autocast(device_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
-        # The program may be in a forward of ``torch.utils.checkpoint``, which counts the tensors that are saved.
-        with torch.enable_grad(), cast, torch.autograd.graph.saved_tensors_hooks(_itself, _itself):
-            result = module(*args, **kwargs)
-        outputs = [leaf for leaf in pytree.tree_leaves(result) if torch.is_tensor(leaf)]
-        differentiable = [leaf for leaf in outputs if leaf.requires_grad and leaf.is_floating_point()]
-        wanted = [leaf for leaf in inputs if torch.is_tensor(leaf) and leaf.requires_grad]
-        wanted += [parameter for parameter in module.parameters() if parameter.requires_grad]
-        gradients: tuple[Any, ...] = ()
-        if differentiable and wanted:
-            likes = [Like(tuple(o.shape), o.dtype, o.device, False) for o in differentiable]
-            weights = [generated.like(like, floating=True) for like in likes]
-            gradients = torch.autograd.grad(differentiable, wanted, weights, allow_unused=True)
-        return _digest([*outputs, *gradients])
+
+def _results(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: int) -> list[Any]:
+    """Compute the part once and return its outputs and all gradients."""
+    seed = int.from_bytes(xxhash.xxh3_64_digest(f"{step} {part.name}".encode())[:6], "little")
+    torch.default_generator.manual_seed(seed)  # ``torch.manual_seed`` would queue a call for each device not in use
+    if torch.cuda.is_initialized():
+        torch.cuda.manual_seed_all(seed)
+    generated = _Generated(seed, embedding_size(module))
+    inputs = [generated.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
+    args, kwargs = pytree.tree_unflatten(inputs, tree)
+    enabled, dtype = part.cast
+    cast = torch.autocast(device_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
+    # The program may be in a forward of ``torch.utils.checkpoint``, which counts the tensors that are saved.
+    with torch.enable_grad(), cast, torch.autograd.graph.saved_tensors_hooks(_itself, _itself):
+        result = module(*args, **kwargs)
+    outputs = [leaf for leaf in pytree.tree_leaves(result) if torch.is_tensor(leaf)]
+    if part.device is not None:
+        kernels.check_graph(outputs)
+    differentiable = [leaf for leaf in outputs if leaf.requires_grad and leaf.is_floating_point()]
+    wanted = [leaf for leaf in inputs if torch.is_tensor(leaf) and leaf.requires_grad]
+    wanted += [parameter for parameter in module.parameters() if parameter.requires_grad]
+    gradients: tuple[Any, ...] = ()
+    if differentiable and wanted:
+        likes = [Like(tuple(o.shape), o.dtype, o.device, False) for o in differentiable]
+        weights = [generated.like(like, floating=True) for like in likes]
+        gradients = torch.autograd.grad(differentiable, wanted, weights, allow_unused=True)
+    return [*outputs, *gradients]
+
+
+def _without_gaps(tensor: Any) -> Any:
+    """Make the copy that a checksum needs of such a tensor, while memory is counted."""
+    return tensor if tensor is None or torch.ops.aten.is_non_overlapping_and_dense(tensor) else tensor.contiguous()
 
 
 def _itself(tensor: Any) -> Any:
@@ -236,34 +373,6 @@ class _Generated:
         return tensor.requires_grad_(like.grad)
 
 
-@contextlib.contextmanager
-def _exact() -> Iterator[None]:
-    """Use deterministic kernels where they exist."""
-    before = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
-    cudnn = torch.backends.cudnn
-    flags = cudnn.benchmark, cudnn.deterministic
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            torch.use_deterministic_algorithms(True, warn_only=True)
-            cudnn.benchmark, cudnn.deterministic = False, True
-            yield
-    finally:
-        cudnn.benchmark, cudnn.deterministic = flags
-        torch.use_deterministic_algorithms(before[0], warn_only=before[1])
-
-
-def _digest(tensors: list[Any]) -> str:
-    hasher = xxhash.xxh3_128()
-    with torch.no_grad():
-        for tensor in tensors:
-            if tensor is None:
-                hasher.update(b"none")
-                continue
-            hasher.update(as_bytes(tensor.detach().resolve_conj().resolve_neg().contiguous().cpu()) or b"empty")
-    return hasher.hexdigest()
-
-
 def _relevant_buffers(module: Any) -> Iterator[Any]:
     """Yield the buffers that affect the result. Ranks whose buffers differ are not compared. The running statistics of
     a normalization differ between ranks, but do not affect the result in training."""
@@ -272,7 +381,7 @@ def _relevant_buffers(module: Any) -> Iterator[Any]:
             yield from (buffer for buffer in each._buffers.values() if buffer is not None)
 
 
-def _own_values(module: Any) -> list[Any]:
+def _own(module: Any) -> list[tuple[str, Any]]:
     """Return floating-point numbers, flags and tensors that the modules hold, also in lists and dictionaries. Ranks
     where these differ are not compared. Integers are ignored, because they may be ranks or sizes."""
     values: list[Any] = []
@@ -282,10 +391,8 @@ def _own_values(module: Any) -> list[Any]:
             if name == "training" or (name.startswith("_") and not isinstance(value, float)):
                 continue
             for leaf in pytree.tree_leaves(value):
-                if isinstance(leaf, (bool, float)):
-                    values.append((name, repr(leaf)))
-                elif torch.is_tensor(leaf):
-                    values.append((name, _digest([leaf])))
+                if isinstance(leaf, (bool, float)) or torch.is_tensor(leaf):
+                    values.append((name, leaf))
     return values
 
 

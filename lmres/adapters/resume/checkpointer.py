@@ -368,7 +368,9 @@ class Checkpointer:
     def _replay(self, player: Player, step: int, arguments: tuple[Any, Any]) -> None:
         began = time.perf_counter()
         self._guarded_replay(lambda: player.at_boundary(step, list(self._engine.roots), arguments))
-        self._meter.replay_s += time.perf_counter() - began
+        self._meter.replay_s += time.perf_counter() - began + player.take_device_s()
+        if player.devices:
+            self._engine.after_next_step(player.note_peak)
 
     def _measure(self) -> None:
         """Measure what protection has cost since the last capture."""

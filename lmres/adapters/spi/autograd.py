@@ -21,7 +21,8 @@ def nodes_of(tensors: Iterable[Any]) -> Iterator[Any]:
 
 def saved_by(node: Any) -> Iterator[Any]:
     """Yield torch's ``SavedTensor`` for each tensor that a node keeps for its backward."""
-    for name in _saved_names(type(node)):
+    kind: type = type(node)
+    for name in _saved_names(kind):
         try:
             saved = getattr(node, name)
         except RuntimeError:  # a backward has freed them

@@ -58,7 +58,10 @@ def problem_of(module: Any) -> str:
 def copy_of(module: Any) -> Any:
     """Return a copy of the module whose parameters have the same memory, but no hooks. Raises what ``copy`` raises."""
     own = {id(p): torch.nn.Parameter(p.detach(), requires_grad=p.requires_grad) for p in module.parameters()}
-    return copy.deepcopy(module, dict(own))
+    # A deep copy would allocate on a device without an operation that a guard sees.
+    held = (value for each in module.modules() for value in (*each._buffers.values(), *vars(each).values()))
+    on_devices = {id(value): value for value in held if type(value) is torch.Tensor and value.is_cuda}
+    return copy.deepcopy(module, own | {key: value.detach().clone() for key, value in on_devices.items()})
 
 
 class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]

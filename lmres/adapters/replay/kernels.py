@@ -1,0 +1,143 @@
+"""Let a replay use only kernels that give the same bits on every healthy device, and that do not make the host wait.
+
+Equal results of two runs do not prove that: a kernel with atomic additions may repeat a hundred times, and one that is
+tuned by a benchmark repeats within its process and differs in the next. So on a device only what torch declares
+deterministic is compared:
+
+====================================================== ===============================================================
+kernel                                                 in a replay
+====================================================== ===============================================================
+of torch, with a deterministic version                 that version runs
+of torch, without one (torch warns)                    the part is not covered
+the backward of fused attention                        left out; the rest of the part is compared
+a convolution whose plan a benchmark may have chosen   the part is not covered
+of an extension or of Triton                           the part is not covered
+====================================================== ===============================================================
+
+Torch's switch holds for all threads. In its strict mode a kernel of another thread, such as one that prepares batches
+on the device, would raise into the program. So the switch only warns, and this module treats a warning as an error.
+Fused attention needs a rule of its own: its backward is deterministic only in strict mode, and it warns only once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import warnings
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from lmres.adapters.spi.autograd import nodes_of
+
+_ALERT = "deterministic"
+_NAMESPACES = frozenset({"aten", "prim", "prims", "profiler"})
+_WITHOUT_KERNELS = ("torch.nn.", "torch.utils.checkpoint")
+"""Where torch has autograd functions that only call other code: for hooks, and to compute a forward again."""
+_READS = frozenset({torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape})
+
+
+class NotComparable(Exception):
+    """The part must not be replayed on this device. The message says why."""
+
+
+@contextlib.contextmanager
+def deterministic() -> Iterator[None]:
+    """Use deterministic kernels where they exist."""
+    before = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
+    cudnn = torch.backends.cudnn
+    flags = cudnn.benchmark, cudnn.deterministic
+    try:
+        # The public function also overwrites a setting of Inductor.
+        torch._C._set_deterministic_algorithms(True, warn_only=before[1] or not before[0])
+        cudnn.benchmark, cudnn.deterministic = False, True
+        yield
+    finally:
+        cudnn.benchmark, cudnn.deterministic = flags
+        torch._C._set_deterministic_algorithms(before[0], warn_only=before[1])
+
+
+@contextlib.contextmanager
+def only_comparable() -> Iterator[None]:
+    """Apply the rules of this module. Raises NotComparable."""
+    cudnn, me, alerts = torch.backends.cudnn, threading.get_ident(), []
+    # cuDNN's plans are cached by shapes and by the deterministic flag, however they were chosen.
+    is_tuned = cudnn.benchmark and (cudnn.deterministic or torch.are_deterministic_algorithms_enabled())
+    show = warnings.showwarning
+
+    def note(message: Any, *where: Any) -> None:
+        if threading.get_ident() == me:
+            alerts.extend([str(message)] * (_ALERT in str(message)))
+        elif _ALERT not in str(message):  # the other thread has not asked for deterministic kernels
+            show(message, *where)
+
+    # A thread of autograd would get its own workspace of cuBLAS for our stream, and its warnings would be lost.
+    with warnings.catch_warnings(), torch.autograd.set_multithreading_enabled(False):
+        warnings.filterwarnings("always", f".*{_ALERT}")
+        warnings.showwarning = note  # type: ignore[assignment]
+        with deterministic(), _Kernels(is_tuned=is_tuned):
+            yield
+    if alerts:
+        raise NotComparable(f"{alerts[0].split()[0]} has no deterministic kernel")
+
+
+def check_graph(outputs: Iterable[Any]) -> None:
+    """Raise NotComparable if an autograd function has computed these outputs. It may start kernels that torch does not
+    see."""
+    for node in nodes_of(outputs):
+        function = getattr(node, "_forward_cls", None)
+        if function is not None and not function.__module__.startswith(_WITHOUT_KERNELS):
+            raise NotComparable(f"{function.__name__} may use kernels that are not deterministic")
+        if "CppNode" in node.name():
+            raise NotComparable(f"{node.name()} may use kernels that are not deterministic")
+
+
+class _Kernels(TorchDispatchMode):  # type: ignore[misc]
+    """Checks each operation before it runs. ``is_tuned``: convolutions may use plans that a benchmark has chosen."""
+
+    def __init__(self, *, is_tuned: bool) -> None:
+        super().__init__()
+        self._is_tuned = is_tuned
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name = kwargs or {}, func.overloadpacket.__name__
+        if func.namespace not in _NAMESPACES:
+            raise NotComparable(f"{func} may use kernels that are not deterministic")
+        if self._is_tuned and "convolution" in name:
+            raise NotComparable("cudnn.benchmark may choose another kernel on each rank")
+        if _waits(func, name, args, kwargs):
+            raise NotComparable(f"it makes the host wait for the device ({func})")
+        if "attention" in name and name.endswith("backward"):
+            return _instead_of_attention(func, *args[:4])
+        if name == "native_dropout" and args[2] is not False and args[1] < 1:
+            return _dropout(*args[:2])
+        return func(*args, **kwargs)
+
+
+def _dropout(tensor: Any, share: float) -> tuple[Any, Any]:
+    """Torch's fused dropout names no generator. This one draws from the one that the replay seeds and restores."""
+    mask = torch.empty_like(tensor, dtype=torch.bool).bernoulli_(1 - share)
+    return (tensor * mask).mul_(1 / (1 - share)), mask
+
+
+def _instead_of_attention(func: Any, incoming: Any, query: Any, key: Any, value: Any) -> tuple[Any, ...]:
+    """Return tensors of the gradients' shapes, so that the layers before and after are still compared."""
+    found = [(incoming if incoming.shape == query.shape else query).clone(), key.clone(), value.clone()]
+    return *found, *[None] * (len(func._schema.returns) - len(found))
+
+
+def _waits(func: Any, name: str, args: Any, kwargs: Any) -> bool:
+    """Return whether the host would wait for the device in this operation."""
+    if name == "copy_":
+        return args[0].is_cpu != args[1].is_cpu and not (args[2] if len(args) > 2 else kwargs.get("non_blocking"))
+    if name == "_to_copy":
+        target = kwargs.get("device") or args[0].device
+        return args[0].is_cpu != (target.type == "cpu") and not kwargs.get("non_blocking")
+    if name == "index":  # only a mask decides about the shape
+        return not args[0].is_cpu and any(each is not None and each.element_size() == 1 for each in args[1])
+    if _READS.isdisjoint(func.tags) or kwargs.get("output_size") is not None:
+        return False
+    return any(torch.is_tensor(leaf) and not leaf.is_cpu for leaf in pytree.tree_leaves(args))

@@ -1,0 +1,55 @@
+"""The way back needs no more device memory than the program itself, and ends bit for bit as the clean run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.contract.resume_kit import Life, Nursery, Trial
+from tests.device import kit
+
+MOST = 1.02
+STEP = 7
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", kit.ON_DEVICE["PYTHONPATH"])
+        made = Nursery(modules=["torch.distributed.fsdp", "fakecuda"])
+    yield made
+    made.close()
+
+
+def peak(life: Life) -> int:
+    return max(int(text.rpartition("PEAK")[2].split()[0]) for text in life.err)
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks"),
+    [
+        ("ddp inside keeps varying", 1),
+        ("ddp accumulates", 1),
+        ("ddp wide reads", 1),
+        ("ddp wide views reads", 1),
+        ("ddp wide views late", 1),
+        ("ddp permuted shuffles", 1),
+        ("ddp loader", 1),
+        ("fsdp wide varying reads", 2),
+        ("hsdp inside varying", 4),
+    ],
+)
+def test_the_way_back_fits_where_the_program_fits(nursery: Nursery, tmp_path: Path, words: str, ranks: int) -> None:
+    trial = Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), *words.split(), ranks=ranks)
+    clean, recorded = trial.clean(), trial.recorded(STEP)
+    resumed = trial.resumed(STEP, env={"LIMIT": str(int(MOST * peak(clean)))})
+    assert resumed.codes == [0] * ranks, (resumed.noted("failure"), resumed.err)
+    assert resumed.level == ("exact", "")
+    assert resumed.last_words == recorded.last_words == clean.last_words
+    assert max(peak(recorded), peak(resumed)) <= MOST * peak(clean)
+
+
+def test_a_container_that_is_too_large_to_be_captured_is_compared(nursery: Nursery, tmp_path: Path) -> None:
+    Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), "ddp", "hoards").is_state(STEP, "hoard is too large")
