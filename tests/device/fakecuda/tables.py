@@ -111,8 +111,8 @@ def _add_guard() -> None:
     """torch takes a guard from Python only for the device type PrivateUse1. Move it from there."""
 
     class Guard(torch._C._acc.DeviceGuard):
-        def type_(self) -> Any:
-            return torch._C._autograd.DeviceType.CUDA
+        def type_(self, cuda: Any = torch._C._autograd.DeviceType.CUDA) -> Any:
+            return cuda  # C++ asks also while the interpreter ends, when this module has no globals any more
 
     torch._C._acc.register_python_privateuseone_device_guard(_forever(Guard()))
     guards = _guards()

@@ -68,6 +68,13 @@ class WorkNCCL(dist.Work):
             _held.append(self)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
+        """Python reaches the real one through ``Work.wait``, which a program may have wrapped. C++ does not, and passes
+        a timeout of 0."""
+        if timeout == timedelta(0):
+            return self._wait(None)
+        return dist.Work.wait(torch._C._distributed_c10d.PythonCallbackWork(lambda _: self._wait(timeout)))
+
+    def _wait(self, timeout: timedelta | None) -> bool:
         """Make the caller's stream wait. The host waits only for a barrier, or if it gives a timeout."""
         self.synchronize()
         if timeout and not self.kernel.ended.wait(timeout.total_seconds()):
