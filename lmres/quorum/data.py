@@ -62,7 +62,8 @@ class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[m
             return iter(super().__iter__())
         order = list(range(len(self.dataset)))
         if self.shuffle:
-            order = torch.randperm(len(order), generator=torch.Generator().manual_seed(self.seed + self.epoch)).tolist()
+            generator = torch.Generator().manual_seed(self.seed + self.epoch)
+            order = torch.randperm(len(order), generator=generator, device="cpu").tolist()
         self._passes += 1
         return _Pass(self._assigner, order, (self.epoch, self._passes))
 

@@ -54,7 +54,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore
         group = _Gradients(manager)
         # A new replica could not follow if the buckets were ordered anew after the first step.
         settings["find_unused_parameters"] = True
-        make_refillable(settings)
+        make_refillable(module, settings)
         super().__init__(module, process_group=group, **settings)
         group.serve(self)
 

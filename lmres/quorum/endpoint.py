@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from lmres.errors import ConfigError
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import EpochMember
@@ -78,7 +78,7 @@ def join_replicas(
     pulses: tuple[str, ...] = (heartbeat.address,)
     if place.local_store is not None:
         life, pulses = _introduce(place, place.local_store, life, heartbeat.address)
-        local = GlooGroup(dist.PrefixStore("local", place.local_store), place.rank, place.ranks)
+        local = DeviceGroup(dist.PrefixStore("local", place.local_store), place.rank, place.ranks)
     me = EpochMember(slot=place.slot, life=life, pulses=pulses)
     groups = f"{root}groups/"
     membership = Membership(

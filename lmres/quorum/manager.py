@@ -7,7 +7,6 @@ the others begin a step.
 from __future__ import annotations
 
 import atexit
-import functools
 import logging
 import os
 import re
@@ -23,6 +22,7 @@ import torch.distributed as dist
 from lmres.adapters.runtime import agent_link as attached
 from lmres.errors import ConfigError, ProgramError
 from lmres.quorum.checkpointing import CheckpointTransport
+from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import in_backward
@@ -224,7 +224,7 @@ class Manager:
             Reduction(
                 tensor=tensor,
                 options=reducing(dist.ReduceOp.SUM if is_mean else reduce_op),
-                restore=functools.partial(tensor.copy_, tensor.clone()),
+                restore=restorer(tensor),
                 scale=lambda living: 1.0 / living if is_mean else 1.0,
                 answer=LaterWork([tensor], self.reductions.finish),
                 value=tensor,

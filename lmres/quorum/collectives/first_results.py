@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import torch
 
 from lmres.adapters.capture.tensors import as_bytes, bytes_of
+from lmres.quorum.collectives.device import overwrite
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import overwrite
 
 PIECE_BYTES = MAX_TENSOR_BYTES = 1 << 18
 """Larger tensors, such as the model's first parameters, are not needed: they are replaced by the others' state."""

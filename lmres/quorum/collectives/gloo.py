@@ -134,6 +134,11 @@ class GlooGroup:
     def start(self, collective: str, *args: Any) -> Any:
         """Start a collective, such as ``allreduce``. Raises GroupBroken if the group can not start any more, and gloo's
         own RuntimeError if it refuses the arguments."""
+        work = self._launch(collective, *args)
+        self._running.append(work)
+        return work
+
+    def _launch(self, collective: str, *args: Any) -> Any:
         if self._cut.is_set():
             raise GroupBroken("the group was cut")
         try:
@@ -142,10 +147,7 @@ class GlooGroup:
             if not self.is_broken:
                 raise
             raise GroupBroken(str(error)) from error
-        if collective in ("send", "recv"):
-            work = _InThread(work)
-        self._running.append(work)
-        return work
+        return _InThread(work) if collective in ("send", "recv") else work
 
     def leave(self) -> None:
         """End the group. Afterwards nothing writes to the tensors of its collectives."""
@@ -177,10 +179,13 @@ class GlooGroup:
                 else:
                     refusal = refusal or error
         self._running = [work for work in self._running if work not in works]
-        if refusal is not None:
-            raise refusal
-        if problem is not None:
-            raise GroupBroken(str(problem)) from problem
+        try:
+            if refusal is not None:
+                raise refusal
+            if problem is not None:
+                raise GroupBroken(str(problem)) from problem
+        finally:
+            del problem, refusal  # else a cycle keeps the frames of all callers, with their tensors
 
     def _wait(self, work: Any, end_s: float, meanwhile: Callable[[], None] | None) -> None:
         while not self._cut.is_set():

@@ -5,7 +5,8 @@ passes them on at once, but answers all of them together, in a callback at the e
 reducer's own. Until then each parameter's ``grad`` still holds the local gradient. So if a replica dies, the buckets
 are filled again from there, without having kept a copy.
 
-This needs ``gradient_as_bucket_view=False``, because otherwise ``grad`` lies in the bucket.
+With ``gradient_as_bucket_view=True``, ``grad`` lies in the bucket. On the CPU that setting is turned off. On a GPU that
+would take memory for a second set of gradients, so each bucket is copied to the host instead.
 
 Reentrant activation checkpointing runs backwards within the backward, each with its own callbacks. The reducer queues
 its callback with the last bucket, so the group does that too.
@@ -13,13 +14,16 @@ its callback with the last bucket, so the group does that too.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from typing import Any
 
 import torch
 from torch._C._distributed_c10d import Work
 from torch.distributed import distributed_c10d
+from torch.utils._python_dispatch import TorchDispatchMode
 
+from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup, in_backward
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
@@ -61,13 +65,14 @@ class GradientGroup(ProgramGroup):
             self._buckets, self._layout, self._elements_left = 0, [], self._elements
         (tensor,) = tensors
         if tensor.is_floating_point():
-            restore, scale = functools.partial(self._fill, tensor, self._buckets), self._missing
+            is_view, scale = self.ddp.gradient_as_bucket_view, self._missing
+            restore = restorer(tensor) if is_view else functools.partial(self._fill, tensor, self._buckets)
             self._buckets += 1
             self._elements_left -= tensor.numel()
             if self._elements_left <= 0:
                 torch.autograd.Variable._execution_engine.queue_callback(self._reductions.finish)
         else:  # the map of used parameters
-            restore, scale = functools.partial(tensor.copy_, tensor.clone()), lambda living: 1.0
+            restore, scale = restorer(tensor), lambda living: 1.0
         return self._reductions.start(
             Reduction(
                 tensor=tensor, options=opts, restore=restore, scale=scale, answer=LaterWork(tensors), value=tensors
@@ -99,8 +104,9 @@ class GradientGroup(ProgramGroup):
 
     def _fill(self, flat: torch.Tensor, index: int) -> None:
         """Fill a bucket as the reducer did."""
-        if not self._layout:  # once for each repeat, because torch allocates all gradients
-            self._layout = [bucket.parameters() for bucket in self.ddp.reducer._get_zeros_like_grad_buckets()]
+        if not self._layout:
+            with _WithoutZeros() if flat.is_cuda else contextlib.nullcontext():
+                self._layout = [bucket.parameters() for bucket in self.ddp.reducer._get_zeros_like_grad_buckets()]
         offset = 0
         for parameter in self._layout[index]:
             part = flat.as_strided(parameter.shape, parameter.stride(), offset)
@@ -111,9 +117,17 @@ class GradientGroup(ProgramGroup):
             offset += parameter.numel()
 
 
-def make_refillable(settings: dict[str, Any]) -> None:
+class _WithoutZeros(TorchDispatchMode):  # type: ignore[misc]
+    """The reducer shows its buckets only with new zeros for all gradients. In this mode it allocates none."""
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return args[0] if function is torch.ops.aten.zeros_like.default else function(*args, **(kwargs or {}))
+
+
+def make_refillable(module: torch.nn.Module, settings: dict[str, Any]) -> None:
     """Change the arguments of a DDP module, so that its buckets can be filled again after a death."""
-    settings["gradient_as_bucket_view"] = False
+    if not any(parameter.is_cuda for parameter in module.parameters()):
+        settings["gradient_as_bucket_view"] = False
     settings.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
     settings.pop("lazy_bucket_allocation", None)  # they must stay until the others have the result
 

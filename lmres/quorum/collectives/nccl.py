@@ -6,12 +6,15 @@ member that has not aborted yet. So a gloo group of the same members carries eve
 * *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end.
 * *Gate.* The host waits until the kernels have ended, then for a barrier of gloo. A member aborts only after it has cut
   its connections. So if the barrier ends, no member had aborted, and the optimizer may use the result.
+* *Stuck.* A GPU may hang within a kernel of NCCL. Then all members wait alike. So if all have launched a kernel and it
+  does not end, they abort it and repeat the unit. A member whose kernel does not end even then has the faulty GPU.
 * *New start.* Each epoch has new communicators. If one member can not create its own, all members use gloo.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -25,13 +28,17 @@ import torch
 import torch.distributed as dist
 
 from lmres.errors import LmresError
-from lmres.quorum.collectives.gloo import FOREVER, GlooGroup, GroupBroken, reducing
+from lmres.quorum.collectives.device import aside, behind
+from lmres.quorum.collectives.device_group import Deferred, DeviceGroup
+from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, reducing
 
 log = logging.getLogger("lmres")
 
 START_S = 120.0
 """How long NCCL may take to create a communicator."""
 ABORT_S = 60.0
+STUCK_S, STUCK_BYTES_PER_S = 60.0, 1e7
+"""A kernel that all members have launched is stuck after ``STUCK_S`` more than a very slow network needs for it."""
 _LAUNCH_S = 1.0
 _POLL_S = 0.0001
 _WATCHDOG = (
@@ -96,6 +103,7 @@ class Communicator:
 @dataclass(frozen=True, slots=True, eq=False)
 class _Kernel:
     has_ended: Callable[[], bool]
+    nbytes: int
 
 
 class NcclUse:
@@ -110,8 +118,8 @@ class NcclUse:
         os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
 
 
-class NcclGroup(GlooGroup):
-    """See ``GlooGroup``. ``in_thread`` runs a function in a thread with the given name."""
+class NcclGroup(DeviceGroup):
+    """See ``DeviceGroup``. ``in_thread`` runs a function in a thread with the given name."""
 
     def __init__(
         self,
@@ -128,27 +136,49 @@ class NcclGroup(GlooGroup):
         self._device: torch.device | None = None
         self._communicator: Communicator | None = None
         self._launching = threading.Lock()
+        self._kernels: list[Any] = []
+        """The works of kernels that no ``wait`` has had yet."""
+        self._all_launched: Any = None
+        """A barrier that ends when all members have launched the kernels of the present ``wait``."""
 
     def start(self, collective: str, *args: Any) -> Any:
         communicator = self._communicator_for(args[0]) if collective == "allreduce" else None
         if communicator is None:
             return super().start(collective, *args)
         (tensor,), options = args
+        launch = functools.partial(self._all_reduce, communicator, tensor, options.reduceOp)
+        if tensor.is_cuda:
+            with behind(tensor.device) as stream:
+                work: Any = self._defer(Deferred(launch, tensor.device, stream.record_event()))
+        else:
+            work = launch()
+            self._running.append(work)
+        self._kernels.append(work)
+        return work
+
+    def _all_reduce(self, communicator: Communicator, tensor: torch.Tensor, operation: Any) -> _Kernel:
         with self._launching:
             if self._cut.is_set():
                 raise GroupBroken("the group was cut")
             try:
-                kernel = _Kernel(communicator.all_reduce(tensor, options.reduceOp))
+                return _Kernel(communicator.all_reduce(tensor, operation), tensor.nbytes)
             except dist.DistBackendError as error:
                 self.cut()
                 raise GroupBroken(str(error)) from error
-        self._running.append(kernel)
-        return kernel
 
     def wait(self, works: list[Any], end_s: float = math.inf, meanwhile: Callable[[], None] | None = None) -> None:
+        others = [kernel for kernel in self._kernels if kernel not in works]
+        if len(others) == len(self._kernels):
+            super().wait(works, end_s, meanwhile)
+            return
+        self._kernels = others
+        try:
+            self._all_launched = self.start("barrier")
+        except GroupBroken:
+            self.cut()  # the kernels must end nevertheless
         super().wait(works, end_s, meanwhile)
-        if any(isinstance(work, _Kernel) for work in works):
-            super().wait([self.start("barrier")], end_s, meanwhile)
+        gate = self.start("barrier")
+        super().wait([self._all_launched, gate], end_s, meanwhile)
 
     def free(self) -> None:
         super().free()
@@ -158,7 +188,13 @@ class NcclGroup(GlooGroup):
         if not isinstance(work, _Kernel):
             super()._wait(work, end_s, meanwhile)
             return
+        allowed_s, stuck_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S, math.inf
         while not work.has_ended() and not self._cut.wait(_POLL_S):
+            if stuck_s == math.inf and self._all_launched.is_completed():
+                stuck_s = time.monotonic() + allowed_s
+            if time.monotonic() > stuck_s:
+                log.warning("an all-reduce of NCCL has not ended within %.0f s, so the replicas repeat it", allowed_s)
+                self.cut()
             if self._communicator is None or self._communicator.has_failed():
                 self.cut()
             self._while_waiting(end_s, meanwhile)
@@ -187,13 +223,15 @@ class NcclGroup(GlooGroup):
         def serve(communicator: Communicator) -> None:
             """Connect, which blocks if a member dies. Abort here too: one abort may wait for that of another group."""
             try:
-                first.append(communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM))
+                with aside(device):
+                    first.append(communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM))
             except Exception as error:
                 errors.append(error)
             self._cut.wait()
             if self._launching.acquire(timeout=_LAUNCH_S):  # a launch that is stuck needs the abort
                 self._launching.release()
-            communicator.abort()
+            with aside(device):
+                communicator.abort()
 
         try:
             communicator = Communicator(self._store, self.rank, self.size, device)
@@ -216,6 +254,6 @@ class NcclGroup(GlooGroup):
         raise GroupBroken("NCCL does not start")
 
     def _is_true_for_all(self, is_true: bool) -> bool:
-        vote = torch.tensor(int(is_true))
+        vote = torch.tensor(int(is_true), device="cpu")
         self.wait([self.start("allreduce", [vote], reducing(dist.ReduceOp.MIN))])
         return bool(vote)

@@ -23,6 +23,7 @@ another, and all ranks here must get the same.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -35,10 +36,11 @@ from torch._C._distributed_c10d import Work
 from lmres.adapters.resume.patches.collectives import is_collective
 from lmres.adapters.runtime.any_source import may_come_from_any
 from lmres.errors import ProgramError
+from lmres.quorum.collectives.device import HostCopy, overwrite, writable
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.reductions import LaterWork
 from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.units import Units, overwrite, writable
+from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import players
 
 _LIVING_ONLY = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
@@ -125,13 +127,18 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 with writable(tensor) as memory:
                     memory.mul_(self._slots)  # the sum if all replicas had this gradient
             return _done(tensors)
-        mine = [t.detach().clone() for t in tensors]
+        mine, attempts = [HostCopy(t) for t in tensors], itertools.count()
 
         def attempt(group: GlooGroup) -> None:
             is_of_living = any(opts.reduceOp == each for each in _LIVING_ONLY)  # ``in`` never finds a reduceOp
+            is_repeated = next(attempts) > 0
             for tensor, own in zip(tensors, mine, strict=True):
-                weight = 1.0 if is_of_living else self._weight(group, own)
-                overwrite(tensor, own * weight if weight != 1.0 else own)
+                if is_repeated:
+                    own.restore(tensor)
+                weight = 1.0 if is_of_living else self._weight(group, tensor)
+                if weight != 1.0 and tensor.dtype is not torch.bool:
+                    with writable(tensor) as memory:
+                        memory.mul_(weight)
             group.wait([group.start("allreduce", tensors, opts)])
 
         self._run(attempt, tensors)
@@ -253,7 +260,6 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def _run(self, attempt: Callable[[GlooGroup], None], writes: list[torch.Tensor]) -> None:
         units, first = self.units, self.replicas.first_results
-        units.await_inputs(writes)
         units.begin(writes)
         if first is not None and first.take(units.group, units.begun, writes):
             units.finished = units.begun

@@ -70,6 +70,7 @@ def exchange(control: GlooGroup, mine: MemberProgress) -> tuple[MemberProgress, 
     row = torch.tensor(
         [mine.holds, mine.can_give, mine.step, mine.log_bytes, mine.needs_step, mine.precopy, *counts],
         dtype=torch.int64,
+        device="cpu",  # the program may have made a GPU the default
     )
     everyone = [torch.zeros_like(row) for _ in range(control.size)]
     control.wait([control.start("allgather", [everyone], [row])])

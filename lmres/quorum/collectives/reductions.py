@@ -80,7 +80,6 @@ class Reductions:
 
     def start(self, reduction: Reduction) -> LaterWork:
         """Start to reduce a tensor at once."""
-        self._units.await_inputs([reduction.tensor])
         if not self._open:
             self._units.begin([])
         self._units.writes.append(reduction.tensor)

@@ -25,13 +25,14 @@ import torch.distributed as dist
 
 from lmres.errors import ProgramError
 from lmres.quorum.collectives import gloo, transport
+from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.reconfigure import MAX_GROUPS, Reconfiguration, ReconfigurationResult, exchange
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Contributors, Presence, Units, overwrite
+from lmres.quorum.collectives.units import Contributors, Presence, Units
 from lmres.quorum.epoch import (
     Agreement,
     Epoch,
@@ -319,7 +320,7 @@ class Replicas:
         now = self._now
         if units.group not in now.groups:
             lives = [now.epoch.members[i].life for i in now.present]
-            create: Callable[..., GlooGroup] = GlooGroup
+            create: Callable[..., GlooGroup] = DeviceGroup
             if self.nccl is not None and len(lives) > 1:
                 create = functools.partial(NcclGroup, use=self.nccl, in_thread=self.start_thread)
             group = self._connect(now, f"group{units.group}", create, lives.index(self.me.life), len(lives))
@@ -373,7 +374,7 @@ class Replicas:
         """
         if self.local is None:
             return list(values)
-        found = torch.tensor(values, dtype=torch.int64)
+        found = torch.tensor(values, dtype=torch.int64, device="cpu")
         if meets:
             self.run_within("allreduce", ([found], _MAXIMUM))
         else:
@@ -666,7 +667,7 @@ class Replicas:
         seen. If not, they try again together."""
         has_joined = result is not None and result.has_joined
         step = result.place.step if result is not None and result.place is not None else -1
-        mine = torch.tensor([self._met.epoch.number, int(has_joined), step])
+        mine = torch.tensor([self._met.epoch.number, int(has_joined), step], device="cpu")
         everyone = [torch.zeros_like(mine) for _ in range(local.size)]
         local.wait([local.start("allgather", [everyone], [mine])])
         found = {tuple(each.tolist()) for each in everyone}
@@ -715,13 +716,9 @@ class Replicas:
             if order.sender == control.rank:
                 for receiver in order.receivers:
                     with self._serving(now, receiver):
-                        transport.send(control, receiver, list(units.result), self.secret)
+                        transport.send(control, receiver, units.result(), self.secret)
             elif control.rank in order.receivers:
-                results = transport.receive(control, order.sender, self.secret)
-                for written, result in zip(units.writes, results, strict=True):
-                    overwrite(written, result)
-                units.end()
-                units.keep()
+                units.take(transport.receive(control, order.sender, self.secret))
         now.present, self._owes_step = agreed.present, agreed.owes_step
         now.takes_part = control.rank in agreed.present
         if control.rank == agreed.sender:

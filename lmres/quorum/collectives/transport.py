@@ -99,7 +99,8 @@ class _Packer(pickle.Pickler):
     def _add(self, found: Any) -> None:
         start = self.size
         for tensor in found.tensors if isinstance(found, Joined) else [found]:
-            self._append(bytes_of(tensor.detach()))
+            is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of all those
+            self._append(bytes_of(tensor.detach().cpu() if is_strided else tensor.detach()))
         shape, dtype = ((self.size - start,), torch.uint8) if isinstance(found, Joined) else (found.shape, found.dtype)
         self.places.append((start, shape, dtype))
         self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8))
@@ -209,9 +210,9 @@ class IncomingObject:
         within_s: float = math.inf,
     ) -> None:
         self._group, self._sender, self._end_s = group, sender, time.monotonic() + within_s
-        size = torch.zeros(1, dtype=torch.int64)
+        size = torch.zeros(1, dtype=torch.int64, device="cpu")
         _wait(group, group.start("recv", [size], sender, 0), self._end_s)
-        head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8)))
+        head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8, device="cpu")))
         digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
         if not hmac.compare_digest(digest, _digest(secret, head)):
             raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
@@ -241,7 +242,7 @@ class IncomingObject:
             self._parts.popleft()
         if not self._is_complete:
             self._is_complete = True
-            self._transfer("send", torch.zeros(1))
+            self._transfer("send", torch.zeros(1, device="cpu"))
 
     def _transfer(self, direction: str, tensor: torch.Tensor) -> torch.Tensor:
         self._wait(self._group.start(direction, [tensor], self._sender, 0))

@@ -4,29 +4,16 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Protocol
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any, Protocol
 
 import torch
 
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.nccl import NcclUse
+from lmres.quorum.collectives.device import HostCopy, aside, overwrite
+from lmres.quorum.collectives.gloo import GroupBroken
 
 log = logging.getLogger("lmres")
-
-
-@contextmanager
-def writable(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    """Yield the tensor's memory. Autograd does not see what is written there, as in torch's own collectives."""
-    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-        yield tensor if tensor.is_sparse else tensor.data
-
-
-def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
-    """Copy values into a tensor, which may require a gradient or come from ``inference_mode``."""
-    with writable(tensor) as memory:
-        memory.copy_(values)
 
 
 class Contributors:
@@ -91,8 +78,6 @@ class Presence:
 class UnitOwner(Protocol):
     """What units need of this process among its replicas (see ``Replicas``)."""
 
-    local: GlooGroup | None
-    nccl: NcclUse | None
     presence: Presence
     contributors: Contributors
     can_give: bool
@@ -114,14 +99,7 @@ class Units:
         self.begun = 0
         self.finished = 0
         self.writes: list[torch.Tensor] = []
-        self.result: list[torch.Tensor] = []
-
-    def await_inputs(self, tensors: list[torch.Tensor]) -> None:
-        """Wait until the GPU has computed these tensors, if it may need another rank of this replica for that.
-
-        NCCL can not abort a kernel that has not begun. While this process waits here, a thread can meet the others."""
-        if tensors and tensors[0].is_cuda and self.replicas.nccl is not None and self.replicas.local is not None:
-            torch.cuda.current_stream(tensors[0].device).synchronize()
+        self._kept: list[HostCopy] = []
 
     def begin(self, writes: list[torch.Tensor]) -> None:
         self.begun += 1
@@ -141,7 +119,8 @@ class Units:
                 except Exception:  # gloo refuses the collective, on all replicas alike
                     self.begun = self.finished
                     raise
-            self.keep()
+            self._keep()
+            self.writes = []  # the program may free them
 
     def end(self) -> None:
         """Note that the unit that has begun is finished."""
@@ -149,13 +128,30 @@ class Units:
         self.replicas.can_give = False  # a newcomer would begin with an earlier unit than the others
         self.replicas.contributors.note(self.replicas.slots)
 
-    def keep(self) -> None:
+    def result(self) -> list[torch.Tensor]:
+        """Return the result of the last finished unit, in the host's memory."""
+        return [each.values() for each in self._kept]
+
+    def take(self, results: Sequence[torch.Tensor]) -> None:
+        """Finish the unit that has begun with the result of another replica. Any thread may call it. The GPU has
+        computed the inputs, or the other replica could not have finished. Later work may wait for another rank."""
+        with aside(self.writes[0].device) if self.writes else nullcontext():
+            for written, result in zip(self.writes, results, strict=True):
+                overwrite(written, result)
+            self.end()
+            self._keep()
+            self.result()
+
+    def _keep(self) -> None:
         """Copy the result: a replica that lacks it may ask for it until the next unit is finished.
 
         The copy is in the host's memory. A GPU may wait for another rank of this replica, which waits for that one."""
-        if [(t.shape, t.dtype, t.layout) for t in self.result] != [(t.shape, t.dtype, t.layout) for t in self.writes]:
-            self.result = [
-                torch.empty_like(t, device="cpu", pin_memory=t.is_cuda and not t.is_sparse) for t in self.writes
-            ]
-        for kept, written in zip(self.result, self.writes, strict=True):
-            overwrite(kept, written)
+        memories: Sequence[torch.Tensor | None] = self.result()
+        self._kept = []
+        if _kinds(memories) != _kinds(self.writes):
+            memories = [None] * len(self.writes)
+        self._kept = [HostCopy(*pair) for pair in zip(self.writes, memories, strict=True)]
+
+
+def _kinds(tensors: Sequence[Any]) -> list[tuple[object, ...]]:
+    return [(each.shape, each.dtype, each.layout) for each in tensors]

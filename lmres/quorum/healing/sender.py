@@ -125,4 +125,4 @@ def stored_state(stored: Restored, log: memoryview, newcomer: MemberProgress, fa
 
 def _as_tensor(memory: memoryview | bytes | bytearray) -> torch.Tensor:
     """Return a copy of these bytes."""
-    return torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0)
+    return torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0, device="cpu")

@@ -150,7 +150,11 @@ class UpdateTarget:
             for place, (values, state) in update.added.items():
                 parameter = parameters[place]
                 local_part(parameter).copy_(values)
-                self._states[update.optimizer, place] = _put_state(optimizer.state[parameter], state, parameter)
+                group = update.settings[place[0]]
+                counts_on = parameter.device if group.get("fused") or group.get("capturable") else "cpu"
+                self._states[update.optimizer, place] = _put_state(
+                    optimizer.state[parameter], state, parameter, counts_on
+                )
             for part in _parts(update.gradients):
                 wait(list(part.values()))
                 self._step(optimizer, update, {place: (parameters[place], each) for place, each in part.items()})
@@ -161,11 +165,10 @@ class UpdateTarget:
         states = {}
         for place, (parameter, gradient) in part.items():
             shard = local_part(parameter)
-            is_alike = (gradient.device, gradient.stride()) == (shard.device, shard.stride())
-            shard.grad = gradient if is_alike else torch.empty_like(shard).copy_(gradient)
+            shard.grad = _fitted(gradient, shard)
             groups[place[0]]["params"].append(shard)
             states[shard] = self._states[update.optimizer, place]
-            self._last.append((parameter, shard.grad))
+            self._last.append((parameter, gradient if shard.is_cuda else shard.grad))  # a GPU may have no room for all
         of_scaler = pytree.tree_map_only(torch.Tensor, lambda each: each.to(shard.device), update.of_scaler)
         twin = object.__new__(type(optimizer))
         vars(twin).update(vars(optimizer), param_groups=groups, state=states, **of_scaler)
@@ -175,7 +178,14 @@ class UpdateTarget:
         """Give the parameters their last gradients. No update may be received afterwards, because it would be received
         into their memory."""
         for parameter, gradient in self._last:
-            parameter.grad = _like(parameter, gradient.detach())
+            parameter.grad = None  # first, to make room
+            parameter.grad = _like(parameter, _fitted(gradient.detach(), local_part(parameter)))
+
+
+def _fitted(gradient: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
+    """Return a gradient with the device and the strides of its parameter."""
+    is_alike = (gradient.device, gradient.stride()) == (shard.device, shard.stride())
+    return gradient if is_alike else torch.empty_like(shard).copy_(gradient)
 
 
 def _parts(gradients: Mapping[_Place, torch.Tensor]) -> Iterator[dict[_Place, torch.Tensor]]:
@@ -189,9 +199,12 @@ def _parts(gradients: Mapping[_Place, torch.Tensor]) -> Iterator[dict[_Place, to
         yield part
 
 
-def _put_state(state: dict[str, Any], received: Mapping[str, Any], parameter: torch.Tensor) -> dict[str, Any]:
+def _put_state(
+    state: dict[str, Any], received: Mapping[str, Any], parameter: torch.Tensor, counts_on: torch.device | str
+) -> dict[str, Any]:
     """Write the received optimizer state of a parameter into its ``state``, and return the local shards. Tensors may
-    be missing there, for example if a gradient scaler has skipped the only real step."""
+    be missing there, for example if a gradient scaler has skipped the only real step. ``counts_on``: the device on
+    which this optimizer keeps its scalars."""
     for key, value in received.items():
         if not isinstance(value, torch.Tensor):
             state[key] = value
@@ -201,7 +214,7 @@ def _put_state(state: dict[str, Any], received: Mapping[str, Any], parameter: to
             if value.dim() and value.shape == local_part(parameter).shape:
                 state[key] = torch.empty_like(parameter, dtype=value.dtype)
             else:
-                state[key] = torch.empty_like(value, device=parameter.device if value.dim() else value.device)
+                state[key] = torch.empty_like(value, device=parameter.device if value.dim() else counts_on)
         local_part(state[key]).copy_(value)
     return {key: _local(state[key]) for key in received}
 

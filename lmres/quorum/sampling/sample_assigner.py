@@ -36,7 +36,7 @@ class SampleAssigner:
         self._step = -1
         self._drawn = 0
         self.is_idle = False
-        self._tally = torch.zeros(MAX_SLOTS, dtype=torch.int64)
+        self._tally = torch.zeros(MAX_SLOTS, dtype=torch.int64, device="cpu")
         self._counted: LaterWork | None = None
         manager.register_state_dict_fn("sampler", self._load, self._state)
         manager.assigner = self
@@ -94,7 +94,7 @@ class SampleAssigner:
 
     def _call_roll(self) -> None:
         """Find out who begins the first step."""
-        present = torch.zeros(MAX_SLOTS, dtype=torch.int64)
+        present = torch.zeros(MAX_SLOTS, dtype=torch.int64, device="cpu")
         present[self._manager.replicas.slot] = 1
         self._manager.allreduce(present, reduce_op=dist.ReduceOp.SUM).wait()
         self._pool = replace(self._pool, members=tuple(present.nonzero().flatten().tolist()))

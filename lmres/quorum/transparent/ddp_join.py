@@ -56,7 +56,7 @@ class JoinBlock:
     def newest_rank(self, ddp: Any) -> int:
         """Return the living rank that has trained longest. torch's own choice fails if the last one has died."""
         group = ddp.process_group
-        order = torch.tensor([group.rank() - self._idle * group.size()])
+        order = torch.tensor([group.rank() - self._idle * group.size()], device="cpu")
         dist.all_reduce(order, dist.ReduceOp.MAX, group)
         with self._engine.ours:
             return int(order) % int(group.size())

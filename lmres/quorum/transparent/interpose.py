@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import parse_qs, urlparse
 
@@ -83,12 +84,22 @@ def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any,
     return unpickle(data, data.numel(), *args, **settings)
 
 
+@contextlib.contextmanager
+def _as_backends(kind: type[ProgramGroup]) -> Iterator[None]:
+    """Let torch create this class in place of its backends. The program may have replaced those since ``install``."""
+    ordinary = {name: getattr(distributed_c10d, name, None) for name in _BACKENDS}
+    ProgramGroup.Options = getattr(ordinary["ProcessGroupNCCL"], "Options", None)
+    vars(distributed_c10d).update(dict.fromkeys(_BACKENDS, kind))
+    try:
+        yield
+    finally:
+        vars(distributed_c10d).update(ordinary)
+
+
 def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> None:
     """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""
-    ordinary = {name: getattr(distributed_c10d, name, None) for name in _BACKENDS}
-    ProgramGroup.Options = getattr(ordinary["ProcessGroupNCCL"], "Options", None)
     _use_store(store, rank, size)
     create_group = distributed_c10d._new_process_group_helper
     create_ddp = DistributedDataParallel.__init__
@@ -99,12 +110,10 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
     def create_fitting(
         size: int, rank: int, ranks: list[int], backend: Any, store: Any, *args: Any, **more: Any
     ) -> Any:
-        is_within = is_within_replica(ranks, replicas)
-        if is_within:
-            store = dist.PrefixStore(replicas.me.life, store)
-        for name, kind in ordinary.items():
-            setattr(distributed_c10d, name, kind if is_within else elastic)
-        return create_group(size, rank, ranks, backend, store, *args, **more)
+        if is_within_replica(ranks, replicas):
+            return create_group(size, rank, ranks, backend, dist.PrefixStore(replicas.me.life, store), *args, **more)
+        with _as_backends(elastic):
+            return create_group(size, rank, ranks, backend, store, *args, **more)
 
     @functools.wraps(create_ddp)
     def create_elastic(self: Any, *args: Any, **settings: Any) -> None:
@@ -120,7 +129,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
             group = dist.new_group(dist.get_process_group_ranks(wanted), use_local_synchronization=True)
         finally:
             elastic = ProgramGroup
-        make_refillable(call.arguments)
+        make_refillable(call.arguments["module"], call.arguments)
         if mesh is None:
             call.arguments["process_group"] = group
         else:

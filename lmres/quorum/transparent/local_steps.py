@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions, local_part
 from lmres.quorum.collectives.replicas import Replicas
@@ -41,7 +42,7 @@ class LocalSteps:
         self._reductions = Reductions(replicas, replicas.new_group())
         self._is_diloco, self._every = algorithm == "diloco", every
         self._outer: Any = WeakTensorKeyDictionary()
-        """For each parameter its last common value, and its momentum."""
+        """For each parameter its last common value, and its momentum. They are on the host: a GPU may have no room."""
         replicas.trains_alone, replicas.enters_every = True, every
 
     def state_dict(self) -> dict[str, Any]:
@@ -64,7 +65,8 @@ class LocalSteps:
         models = self._trained()
         parameters = list(_tensors("parameters", models).values())
         buffers = [each for each in _tensors("buffers", models).values() if each.is_floating_point()]
-        self._average([local_part(each) for each in (*parameters, *buffers)])
+        tensors = [local_part(each) for each in (*parameters, *buffers)]
+        self._reduce(tensors, dist.AllreduceOptions(), scale=lambda living: 1 / living)
         self._join_ranks(models.values())
         if self._is_diloco:
             self._move(parameters)
@@ -81,37 +83,33 @@ class LocalSteps:
         model that the program has dropped at another time on each rank."""
         models = self._models()
         notes = [[age in models, age in models and self._is_common(models[age])] for age in range(MAX_MODELS)]
-        (agreed,) = self._reduced([torch.tensor(notes, dtype=torch.int32)], reducing(dist.ReduceOp.MIN))
+        agreed = torch.tensor(notes, dtype=torch.int32, device="cpu")
+        self._reduce([agreed], reducing(dist.ReduceOp.MIN))
         denied = self._replicas.max_of_ranks(*(not note for note in agreed.flatten().tolist()))
         is_dropped, has_changed = denied[::2], denied[1::2]
         return {age: model for age, model in models.items() if has_changed[age] and not is_dropped[age]}
 
     def _is_common(self, model: torch.nn.Module) -> bool:
         """Return whether this model is still what all replicas have in common."""
-        return all(p in self._outer and torch.equal(self._outer[p][0], local_part(p)) for p in model.parameters())
+        return all(
+            p in self._outer and torch.equal(self._outer[p][0].to(p.device), local_part(p)) for p in model.parameters()
+        )
 
-    def _average(self, tensors: Sequence[torch.Tensor]) -> None:
-        means = self._reduced(tensors, dist.AllreduceOptions(), scale=lambda living: 1 / living)
-        for tensor, mean in zip(tensors, means, strict=True):
-            tensor.copy_(mean)
-
-    def _reduced(
+    def _reduce(
         self, tensors: Sequence[torch.Tensor], options: Any, scale: Callable[[int], float] = lambda living: 1.0
-    ) -> list[torch.Tensor]:
-        results = [tensor.clone() for tensor in tensors]
-        for tensor, result in zip(tensors, results, strict=True):
+    ) -> None:
+        for tensor in tensors:
             self._reductions.start(
                 Reduction(
-                    tensor=result,
+                    tensor=tensor,
                     options=options,
-                    restore=functools.partial(result.copy_, tensor),
+                    restore=restorer(tensor),
                     scale=scale,
                     answer=LaterWork(),
                     value=None,
                 )
             )
         self._reductions.finish()
-        return results
 
     def _join_ranks(self, models: Iterable[torch.nn.Module]) -> None:
         """Give the ranks of this replica the same parameters, if they had the same before. A replica that has died
@@ -128,10 +126,13 @@ class LocalSteps:
         for parameter in parameters:
             mean = local_part(parameter)
             if parameter not in self._outer:
-                self._outer[parameter] = mean.clone(), torch.zeros_like(mean)
+                self._outer[parameter] = mean.to("cpu", copy=True), torch.zeros_like(mean, device="cpu")
                 continue
-            common, momentum = self._outer[parameter]
+            kept = self._outer[parameter]
+            common, momentum = (each.to(mean.device) for each in kept)
             outer_step([mean].copy, [common], functools.partial(_nesterov, mean, common - mean, momentum))
+            for place, moved in zip(kept, (common, momentum), strict=True):
+                place.copy_(moved)  # nothing to do on the CPU
 
 
 def _nesterov(parameter: torch.Tensor, gradient: torch.Tensor, momentum: torch.Tensor) -> bool:

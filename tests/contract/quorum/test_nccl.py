@@ -61,6 +61,25 @@ def test_a_result_is_not_used_if_another_member_has_aborted(monkeypatch: pytest.
     assert not failing
 
 
+def test_a_kernel_that_all_have_launched_and_that_does_not_end_is_repeated(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    stuck = [0, 1]
+
+    class StuckOnce(CpuCommunicator):
+        def kernel(self, group: GlooGroup, tensor: torch.Tensor, operation: Any) -> None:
+            if len(tensor) == 1 or self.rank not in stuck:
+                return super().kernel(group, tensor, operation)
+            stuck.remove(self.rank)
+            assert self._aborted.wait(60), "waited for the abort"
+            tensor.fill_(math.nan)
+            return monkeypatch.setattr(nccl, "STUCK_S", 60.0)
+
+    monkeypatch.setattr(nccl, "STUCK_S", 0.1)
+    assert sums(StuckOnce, monkeypatch) == [[3, 3]] * 2
+    assert mentions(caplog.text, "NCCL", "not ended")
+
+
 def test_all_use_gloo_if_one_can_not_start(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     class Refused(CpuCommunicator):
         def all_reduce(self, tensor: torch.Tensor, operation: Any) -> Any:
