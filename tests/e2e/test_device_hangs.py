@@ -38,13 +38,12 @@ def assert_named(run: Run, generation: int, rank: int) -> str:
     started = run.cluster.all_events("generation_started", generation=generation)
     (node,) = {e["node_id"] for e in started if rank in e["ranks"]}
     plan = run.cluster.all_events("plan_committed", to_generation=generation + 1)[0]
-    faults = [
-        e for e in run.cluster.all_events("fault_detected", generation=generation) if e["failure_class"] == "hang"
-    ]
+    faults = run.cluster.all_events("fault_detected", generation=generation)
     assert plan["failure_class"] == "hang", f"{plan}\n{run.logs()}"
-    assert faults, run.logs()
-    for fault in faults:
-        assert (fault["verdict"], fault["suspects"]) == ("attributed", [{"node_id": node, "rank": rank}]), fault
+    assert any(fault["failure_class"] == "hang" for fault in faults), run.logs()
+    assert all(fault["verdict"] == "attributed" for fault in faults if fault["failure_class"] == "hang"), faults
+    named = {(s["node_id"], s["rank"]) for e in faults if e["failure_class"] != "straggler" for s in e["suspects"]}
+    assert named == {(node, rank)}, faults
     print(plan["reason"])
     return str(plan["reason"])
 

@@ -8,16 +8,19 @@ from dataclasses import dataclass, field
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
 from lmres.rendezvous.protocol.planner.hang_reports import (
+    ABORTED,
     alarmed,
     is_wanted,
     localized,
     reported_workers,
+    timed_out,
     unseen,
     witness,
 )
 from lmres.rendezvous.protocol.records import Done
 from lmres.rendezvous.protocol.rounds import Note
 from lmres.rendezvous.protocol.view import View
+from lmres.scout.hangs.localize import Localized
 from lmres.scout.hangs.report import HangReport
 
 WHOLE_NODE = frozenset({"node_lost", "drain", "node_unhealthy"})
@@ -102,6 +105,11 @@ def plan_note(plan: Plan) -> Note:
     )
 
 
+def _awaits_reports(view: View, head: Plan) -> bool:
+    done = frozenset(view.by_node(Done, head.generation))
+    return not view.plans_after(head.generation) and bool(unseen(view, head, done))
+
+
 @dataclass(slots=True)
 class EventDeriver:
     """Reports each new fact in the records once, and each plan after the faults that led to it.
@@ -165,29 +173,36 @@ class EventDeriver:
             self._once(f"gone {cause.incarnation}", note)
 
     def _read_faults(self, view: View, generation: int) -> None:
-        for e in view.evidence(generation):
-            key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
-            self._once(key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=e.attributed))
-        self._read_hang_reports(view, generation)
+        """Report the evidence, and what the reports on the workers show.
 
-    def _read_hang_reports(self, view: View, generation: int) -> None:
-        """Report the result of an alarm, or of ranks that failed because they called different collectives.
-
-        It is reported when all agents have sent their reports, or when a plan was made.
+        These count when all agents have sent theirs, or when a plan was made. An abort without a known reason waits for
+        them, because NCCL's watchdog aborts healthy ranks.
         """
         head = view.get(Plan, generation)
-        if head is None or not self.watched or head.action == "stop" or not is_wanted(view, head):
-            return
-        if not view.plans_after(generation) and unseen(view, head, frozenset(view.by_node(Done, generation))):
-            return
+        if head is not None and not (self.watched and head.action != "stop" and is_wanted(view, head)):
+            head = None
+        is_early = head is not None and _awaits_reports(view, head)
+        timeout = timed_out(view, head) if head is not None and not is_early else None
+        for e in view.evidence(generation):
+            if is_early and e.weight == "ambiguous" and e.cause.exit_status in ABORTED:
+                continue
+            key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
+            attributed = e.attributed and (timeout is None or e.reaction != "recover")
+            self._once(key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed))
+        if head is not None and not is_early:
+            self._read_hang_reports(view, head, timeout)
+
+    def _read_hang_reports(self, view: View, head: Plan, timeout: Localized | None) -> None:
+        """Report the result of an alarm, or why ranks failed: for a desync, or for the ``timeout`` of their backend."""
         found = localized(view, head)
-        if found.excused:
-            return
-        if alarmed(view, head) is None and found.failure_class != "collective_desync":
+        is_desync = found.failure_class == "collective_desync" and not found.excused
+        if timeout is not None and not is_desync:
+            found = timeout
+        elif found.excused or (alarmed(view, head) is None and not is_desync):
             return
         blamed, seen = witness(view, head, found), reported_workers(view, head).values()
-        note = fault_note(blamed.cause, "primary", "", generation, attributed=blamed.attributed, seen=seen)
-        self._once(f"seen {generation}", note)
+        note = fault_note(blamed.cause, "primary", "", head.generation, attributed=blamed.attributed, seen=seen)
+        self._once(f"seen {head.generation}", note)
 
     def _read_unfit(self, view: View, head: Plan) -> None:
         for node in head.active:

@@ -467,7 +467,7 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
         return _run_on(rules, head)
     first = blame.first_cause(found)
     if rules.watched and (first is None or first.weight != "primary"):
-        seen = _look(rules, head, done, found)
+        seen = _look(rules, head, done, is_vague=first is not None)
         if isinstance(seen, Wait):
             return seen
         found += seen
@@ -539,14 +539,12 @@ def _made(rules: _Rules, head: Plan, first: blame.FaultWitness | None) -> int:
     return max(rules.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
 
 
-def _look(
-    rules: _Rules, head: Plan, done: frozenset[str], vague: list[blame.FaultWitness]
-) -> Wait | list[blame.FaultWitness]:
-    """Find the cause in the workers' own progress marks, if there is an alarm or only ``vague`` evidence.
+def _look(rules: _Rules, head: Plan, done: frozenset[str], *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
+    """Find the cause in the workers' own progress marks, if there is an alarm or the evidence is vague (``is_vague``).
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
     """
-    alarm, is_vague = hang_reports.alarmed(rules.view, head), bool(vague)
+    alarm = hang_reports.alarmed(rules.view, head)
     if alarm is None and not is_vague:
         return []
     names = tuple(n for n in hang_reports.unseen(rules.view, head, done) if n not in rules.observed.sightings_overdue)
@@ -554,7 +552,7 @@ def _look(
         what = "workers lost the connection to a peer" if is_vague else "a worker makes no progress"
         reason = f"{what}; waiting for reports on the workers of {', '.join(names)}"
         return Wait(reason=reason, freeze=is_vague, unseen=names)
-    found = hang_reports.behind_failures(rules.view, head, vague) if vague else hang_reports.localized(rules.view, head)
+    found = hang_reports.behind_failures(rules.view, head) if is_vague else hang_reports.localized(rules.view, head)
     if found is None or found.excused:
         return []
     return [hang_reports.witness(rules.view, head, found)]

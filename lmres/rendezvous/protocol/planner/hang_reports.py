@@ -12,7 +12,6 @@ Agents have ``LOOK_MS`` to report. The ranks of an agent that does not report co
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterable
 
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
@@ -22,7 +21,7 @@ from lmres.scout.hangs.localize import Localized, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport, WorkerObservation
 
 LOOK_MS = 2_000
-_ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
+ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
 
 
 def alarmed(view: View, head: Plan) -> int | None:
@@ -65,19 +64,25 @@ def localized(view: View, head: Plan) -> Localized:
     return localize(reports.values(), unheard=_unheard(view, head, reports))
 
 
-def behind_failures(view: View, head: Plan, failures: Iterable[FaultWitness]) -> Localized | None:
-    """Return the desync or the hang of which these vague failures are a consequence, if the reports show one.
-
-    A node without a report may be lost, which its heartbeat will show. So a hang needs the reports of all.
-    """
+def behind_failures(view: View, head: Plan) -> Localized | None:
+    """Return the desync or the hang of which vague failures are a consequence, if the reports show one."""
     found = localized(view, head)
-    if found.failure_class == "collective_desync" and not found.excused:
-        return found
+    return found if found.failure_class == "collective_desync" and not found.excused else timed_out(view, head)
+
+
+def timed_out(view: View, head: Plan) -> Localized | None:
+    """Return the hang for which the backend has ended workers, unless a failure explains itself.
+
+    A node without a report may be lost, which its heartbeat will show. So this needs the reports of all.
+    """
+    failures = [e for e in view.evidence(head.generation) if e.reaction == "recover"]
+    ranks = {e.cause.rank for e in failures if e.weight == "secondary" or e.cause.exit_status in ABORTED}
+    if not ranks or any(e.weight == "primary" for e in failures):
+        return None
     reports = reported_workers(view, head)
     if _unheard(view, head, reports):
         return None
-    timed_out = (w.cause.rank for w in failures if w.weight == "secondary" or w.cause.exit_status in _ABORTED)
-    return localize_timeout(reports.values(), {rank for rank in timed_out if rank is not None})
+    return localize_timeout(reports.values(), {rank for rank in ranks if rank is not None})
 
 
 def _unheard(view: View, head: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
