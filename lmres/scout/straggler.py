@@ -16,6 +16,17 @@ without waiting for other ranks and without file access. It consists of computin
 6. Two cases are reported without replacing a node (``lmres.rendezvous.agent.detectors.hang_monitor``): with two ranks
    it is only known that they differ, and a slot that is slow with a second node too is not slow because of its node.
 
+On GPUs the times come from events on the device, so the late rank is the one whose GPU waits least for the others. But
+a healthy rank can be late too: if it alone reads its loss, only its host cannot run ahead of the GPU. So rules 2 and 4
+compare like with like:
+
+7. A late rank is slow if its kernels take ``slowdown`` times as long as the others', or its host's work does. That must
+   explain a delay of at least 5 ms and a fifth of the others' work. The cause is the device, the host or the input.
+8. Hosts are compared phase by phase, and extra time counts only as far as it delays that phase on the GPU. A host that
+   runs ahead is held by the full launch queue in some phase, which must not make up for a difference in another one.
+9. Hosts that never wait for their GPU can stay apart at equal speed. So no host is slow while steps take about as long
+   as when no rank was late.
+
 Slow connections are not judged. In a ring or a tree all ranks wait equally long for the slowest link, and a longer wait
 of all ranks may be another phase of the training. ``RankPace`` counts from the start of the workers; if a counter goes
 back, a new window begins.
@@ -23,12 +34,12 @@ back, a new window begins.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from lmres.scout.hangs.report import RankPace
+from lmres.scout.hangs.report import WORK_PHASES, RankPace
 
 WINDOW_STEPS = 10
 WINDOW_MS = 1_000
@@ -36,7 +47,14 @@ LEAST_US = 5_000
 LEAST_SHARE = 0.2
 AGAIN_MS = 60_000
 
-SlowCause = Literal["compute", "input"]
+SlowCause = Literal["compute", "input", "device", "host"]
+_ACTIVITY: dict[SlowCause, str] = {
+    "compute": "computing",
+    "input": "waiting for its data",
+    "device": "computing on its GPU",
+    "host": "computing on its host",
+}
+_LOADER = WORK_PHASES.index("loader")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,13 +69,24 @@ class FoundStraggler:
     detail: str
 
 
+class _Times(NamedTuple):
+    """Microseconds per step in one window. Without a GPU, ``stream`` and ``host`` are empty."""
+
+    work: float
+    busy: float
+    data: float
+    waiting: float
+    kernels: float
+    stream: Sequence[float]
+    host: Sequence[float]
+
+
 @dataclass(slots=True)
 class _Track:
     """The measurements of one rank over the current series of slow windows."""
 
     streak: int = 0
-    excess_busy_us: float = 0.0
-    excess_input_us: float = 0.0
+    excess_us: dict[SlowCause, float] = field(default_factory=dict)
     work_us: float = 0.0
     usual_us: float = 0.0
     reported_ms: int | None = None
@@ -65,7 +94,7 @@ class _Track:
 
     @property
     def cause(self) -> SlowCause:
-        return "input" if self.excess_input_us > self.excess_busy_us else "compute"
+        return max(self.excess_us, key=self.excess_us.__getitem__, default="compute")
 
 
 @dataclass(slots=True)
@@ -78,13 +107,15 @@ class StragglerJudge:
     _begin: dict[int, RankPace] = field(default_factory=dict)
     _last: dict[int, RankPace] = field(default_factory=dict)
     _begin_ms: int = 0
+    _level_step_us: float = 0.0
+    """How long a step took in the last window in which no rank was late."""
     _tracks: dict[int, _Track] = field(default_factory=dict)
 
     def see(self, paces: Mapping[str, Iterable[RankPace]], now_ms: int) -> tuple[FoundStraggler, ...]:
         """Add the newest pace of each rank, by node. Return new verdicts, ordered by rank."""
         nodes = {p.rank: node_id for node_id, of_node in paces.items() for p in of_node}
         newest = {p.rank: p for of_node in paces.values() for p in of_node}
-        if len(newest) < max(2, self.ranks):
+        if len(newest) < max(2, self.ranks) or len({p.device is None for p in newest.values()}) > 1:
             return ()
         if newest.keys() != self._begin.keys() or any(_went_back(self._last[r], p) for r, p in newest.items()):
             self._open(newest, now_ms)
@@ -103,22 +134,45 @@ class StragglerJudge:
 
     def _judge(self, paces: Mapping[int, RankPace]) -> None:
         """Close a window: update each rank's series of slow windows."""
-        busy = {r: _per_step(self._begin[r], p, p.busy_us - self._begin[r].busy_us) for r, p in paces.items()}
-        data = {r: _per_step(self._begin[r], p, p.input_us - self._begin[r].input_us) for r, p in paces.items()}
-        work = {r: busy[r] + data[r] for r in paces}
-        medians = (_Others(work), _Others(busy), _Others(data))
+        times = {r: _per_step(self._begin[r], p) for r, p in paces.items()}
+        usual = _of_others(times)
+        step_us = median(t.work + t.waiting for t in times.values())
         for rank in sorted(paces):
             track = self._tracks.setdefault(rank, _Track())
-            usual, usual_busy, usual_data = (m.median_without(rank) for m in medians)
-            track.work_us, track.usual_us = work[rank], usual
-            least = max(LEAST_US, LEAST_SHARE * usual)
-            if work[rank] < self.slowdown * usual or work[rank] - usual < least:
-                track.streak, track.excess_busy_us, track.excess_input_us = 0, 0.0, 0.0
-                track.recovered = True
+            track.work_us, track.usual_us = times[rank].work, usual[rank].work
+            if paces[rank].device is None:
+                excess = self._excess(times[rank], usual[rank])
+            else:
+                excess = self._excess_on_device(times[rank], usual[rank], step_us)
+            if not excess:
+                track.streak, track.excess_us, track.recovered = 0, {}, True
                 continue
             track.streak += 1
-            track.excess_busy_us += busy[rank] - usual_busy
-            track.excess_input_us += data[rank] - usual_data
+            for cause, spent_us in excess.items():
+                track.excess_us[cause] = track.excess_us.get(cause, 0.0) + spent_us
+        if all(times[r].work - usual[r].work < _least(usual[r]) for r in paces):
+            self._level_step_us = step_us
+
+    def _excess(self, mine: _Times, usual: _Times) -> dict[SlowCause, float]:
+        """Return a slow rank's extra time by cause; nothing if it is not slow."""
+        if mine.work < self.slowdown * usual.work or mine.work - usual.work < _least(usual):
+            return {}
+        return {"compute": mine.busy - usual.busy, "input": mine.data - usual.data}
+
+    def _excess_on_device(self, mine: _Times, usual: _Times, step_us: float) -> dict[SlowCause, float]:
+        """The same for a rank with a GPU."""
+        kernels = max(0.0, mine.kernels - usual.kernels)
+        host = [max(0.0, a - b) for a, b in zip(mine.host, usual.host, strict=True)]
+        felt = [min(extra, max(0.0, a - b)) for extra, a, b in zip(host, mine.stream, usual.stream, strict=True)]
+        late = min(mine.work - usual.work, kernels + sum(felt))
+        if late < _least(usual):
+            return {}
+        if mine.kernels >= self.slowdown * usual.kernels and kernels >= max(LEAST_US, LEAST_SHARE * late):
+            return {"device": late}
+        is_level = self._level_step_us / 2 < step_us < self._level_step_us + late / 3
+        if is_level or sum(mine.host) < self.slowdown * (sum(mine.host) - sum(host)) or sum(felt) < _least(usual):
+            return {}
+        return {"host": sum(felt) - felt[_LOADER], "input": felt[_LOADER]}
 
     def _verdicts(self, nodes: Mapping[int, str], now_ms: int) -> tuple[FoundStraggler, ...]:
         slow = [r for r, t in sorted(self._tracks.items()) if t.streak >= self.windows]
@@ -146,14 +200,29 @@ class StragglerJudge:
         cause = tracks[0].cause
         name = f"rank {rank} on {node_id}" if rank is not None else f"each of the {len(ranks)} ranks of node {node_id}"
         times = f", {work / usual:.1f} times as long" if usual > 0 else ""
-        activity = "waiting for its data" if cause == "input" else "computing"
         detail = (
             f"{name} works {work / 1000:.1f} ms per step, the others {usual / 1000:.1f} ms{times}, "
-            f"in {min(t.streak for t in tracks)} windows in a row; the extra time is spent on {activity}"
+            f"in {min(t.streak for t in tracks)} windows in a row; the extra time is spent on {_ACTIVITY[cause]}"
         )
         return FoundStraggler(
             node_id=node_id, rank=rank, cause=cause, work_us=round(work), usual_us=round(usual), detail=detail
         )
+
+
+def _least(usual: _Times) -> float:
+    return max(LEAST_US, LEAST_SHARE * usual.work)
+
+
+def _of_others(times: Mapping[int, _Times]) -> dict[int, _Times]:
+    """Return, for each rank, the medians of the other ranks' times."""
+    rows = [(t.work, t.busy, t.data, t.waiting, t.kernels, *t.stream, *t.host) for t in times.values()]
+    columns = [_Others(dict(zip(times, column, strict=True))) for column in zip(*rows, strict=True)]
+    return {rank: _times([column.median_without(rank) for column in columns]) for rank in times}
+
+
+def _times(row: Sequence[float]) -> _Times:
+    work, busy, data, waiting, kernels, *phases = row
+    return _Times(work, busy, data, waiting, kernels, phases[: len(WORK_PHASES)], phases[len(WORK_PHASES) :])
 
 
 class _Others:
@@ -173,9 +242,18 @@ class _Others:
         return at(n // 2) if n % 2 else (at(n // 2 - 1) + at(n // 2)) / 2
 
 
+def _counters(pace: RankPace) -> tuple[int, ...]:
+    """Return a pace's times in the order of ``_Times``."""
+    times, device = (pace.busy_us + pace.input_us, pace.busy_us, pace.input_us, pace.waiting_us), pace.device
+    return (*times, 0) if device is None else (*times, device.kernels_us, *device.stream_us, *device.host_us)
+
+
 def _went_back(before: RankPace, now: RankPace) -> bool:
+    if (before.device is None) != (now.device is None):
+        return True
     return now.steps < before.steps or now.busy_us < before.busy_us or now.input_us < before.input_us
 
 
-def _per_step(before: RankPace, now: RankPace, spent_us: int) -> float:
-    return spent_us / (now.steps - before.steps)
+def _per_step(before: RankPace, now: RankPace) -> _Times:
+    steps = now.steps - before.steps
+    return _times([(b - a) / steps for a, b in zip(_counters(before), _counters(now), strict=True)])

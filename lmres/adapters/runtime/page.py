@@ -20,7 +20,9 @@ at        content
 160       once the main module has ended: the completed steps at that time, plus 1
 168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
 176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
-256       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
+256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
+          of waiting, of kernels, of the stream in 5 phases, of the host in 5 phases
+512       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
           operations that the device has started, plus 1 (0 if the group has none on a device)
 ========= ==========================================================================================================
 
@@ -57,10 +59,12 @@ IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT, RETURNED_AT = 128, 136, 144, 152
 QUEUED_AT = 168
 DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
 DEVICE_AT = 176
+PACE = struct.Struct("@13Q")
+PACE_AT = 256
 
 MAX_GROUPS = 16
-GROUP_AT = 256
-GROUP_BYTES = 4080
+GROUP_AT = 512
+GROUP_BYTES = 4064
 GROUP = struct.Struct("@QQQ")  # written to the ring, entered, left
 NAME_BYTES, RANKS_BYTES = 64, 512
 GROUP_TEXTS = struct.Struct(f"@{NAME_BYTES}s{RANKS_BYTES}s")

@@ -2,7 +2,8 @@
 
 Rules:
 
-1. A record is a few stores into shared memory: no system call, no message, about a microsecond.
+1. A record is a few stores into shared memory: no system call, no message, about a microsecond. On a GPU, a
+   change of phase also records an event (``device_pace``).
 2. Only the main thread has phases. Activity of other threads is no progress, except that of a backward's threads, for
    which the main thread waits.
 3. Phases nest. Time counts for the innermost phase that waits, loads input or accesses files, whatever is nested in it.
@@ -57,12 +58,15 @@ from lmres.adapters.runtime.page import (
     TIMES,
     TIMES_AT,
 )
+from lmres.adapters.watch.device_pace import DevicePacer
 from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.scout.hangs.report import PHASES
 
 START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)
 assert PHASES == ("start", "user", "forward", "backward", "optimizer", "collective", "loader", "checkpoint_io", "end")
 _NOT_TIMED = 0
+_BLOCKED_NS = 1_000_000
+"""A collective that takes the host this long has blocked it. Shorter ones get no event beside their span."""
 _LEARNING = (FORWARD, BACKWARD, OPTIMIZER)
 
 _OURS = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))) + os.sep  # noqa: PTH100, PTH120
@@ -97,6 +101,7 @@ class WorkerWatch:
         self.parts: list[Any] = []
         """Objects that must live as long as the watch."""
         self.device = DeviceTimeline(session.page, self.started)
+        self._pacer = DevicePacer(session.page, self.device)
         self._page = session.page
         self._events = session.events
         self._on_off = on_off
@@ -180,6 +185,8 @@ class WorkerWatch:
             self.codes.append(code)
             self._timed.append(code if code >= COLLECTIVE else timed)
             EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, code, now)
+            if self.device.on and not timed and code != COLLECTIVE:
+                self._pacer.mark(code)
         except Exception as error:
             self.failed(error)
 
@@ -192,9 +199,11 @@ class WorkerWatch:
                 self._spend(timed, now - self._since)
             elif backward_ns:
                 self._wait_of_backward(backward_ns, now)
-            self._since = now
+            waited_ns, self._since = now - self._since, now
             del self.codes[depth:], self._timed[depth:]
             EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, self.codes[-1], now)
+            if self.device.on and not self._timed[-1] and (timed != COLLECTIVE or waited_ns >= _BLOCKED_NS):
+                self._pacer.mark(self.codes[-1], waited_ns if timed == COLLECTIVE else 0)
         except Exception as error:
             self.failed(error)
 

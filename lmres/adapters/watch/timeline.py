@@ -49,7 +49,8 @@ class Span:
     """One call on the device's timeline. A ``MARK`` has one event, which is its beginning and its end.
 
     ``queued_ns`` and ``returned_ns``: the host's clock before and after the call. ``begin_ns`` and ``end_ns``: the
-    device's clock, from an arbitrary origin; they are set for listeners.
+    device's clock, from an arbitrary origin; they are set for listeners. ``pending_ns``: the host's clock when the
+    last event was last known not to have completed.
     """
 
     def __init__(self, kind: int, device: int, group: Any, number: int, tag: Any) -> None:
@@ -58,7 +59,7 @@ class Span:
         self.begin: Any = None
         self.end: Any = None
         self.is_listed = self.is_void = False
-        self.queued_ns = self.returned_ns = time.monotonic_ns()
+        self.queued_ns = self.returned_ns = self.pending_ns = time.monotonic_ns()
         self.begin_ns = self.end_ns = 0
 
 
@@ -127,6 +128,7 @@ class DeviceTimeline:
                 self._list(span)
             span.begin = self._record(span)
             if kind == MARK:
+                span.returned_ns = time.monotonic_ns()
                 span.end = span.begin
         except BaseException as error:
             self._interrupted(span, error)
@@ -258,8 +260,10 @@ class DeviceTimeline:
             return True
         if span.device != self._current:
             self._use(span.device)
-        end = span.end
+        asked_ns, end = time.monotonic_ns(), span.end
         has_ended = end is not None and end.query()
+        if end is not None and not has_ended:
+            span.pending_ns = asked_ns
         if self._passed % 2 == 0:
             if not has_ended and (span.begin is None or span.kind == MARK or not span.begin.query()):
                 return False

@@ -72,6 +72,8 @@ class PageView:
     saved_ns: int = 0
     in_exit_handlers: bool = False
     device: DeviceObservation | None = None
+    device_pace: tuple[int, ...] = ()
+    """The words of ``page.PACE``; empty unless events on a device measure the pace."""
 
 
 class ProgressPage:
@@ -176,6 +178,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         page.NOTE.unpack_from(data, at)[0]
         for at in (page.IN_LOOP_AT, page.FIRST_BATCH_AT, page.SAVES_AT, page.SAVED_AT, page.RETURNED_AT)
     )
+    pace = page.PACE.unpack_from(data, page.PACE_AT)
     return PageView(
         pid=writer,
         step=step,
@@ -196,6 +199,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         saved_ns=saved_ns,
         in_exit_handlers=returned == step + 1 and PHASES[phase] != "end",
         device=_device(data),
+        device_pace=pace if pace[0] else (),
     )
 
 

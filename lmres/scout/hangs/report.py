@@ -21,6 +21,7 @@ PHASES: tuple[Phase, ...] = (
     "checkpoint_io",
     "end",
 )
+WORK_PHASES: tuple[Phase, ...] = ("user", "forward", "backward", "optimizer", "loader")
 
 MAX_RECENT = 16
 MAX_STACK_LINES = 40
@@ -115,12 +116,31 @@ class HangReport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DevicePace:
+    """What events on a rank's GPU have measured, in microseconds (``lmres.adapters.watch.stream_times``).
+
+    ``kernels_us``: the GPU had work that the host had finished to queue. For each of ``WORK_PHASES``: ``stream_us``,
+    how long it took on the GPU's clock without waiting for other ranks, and ``host_us``, the host's work in it.
+    """
+
+    kernels_us: int
+    stream_us: tuple[int, ...]
+    host_us: tuple[int, ...]
+
+    def __post_init__(self) -> None:
+        if not len(self.stream_us) == len(self.host_us) == len(WORK_PHASES):
+            raise ValueError(f"{len(self.stream_us)} and {len(self.host_us)} phases, expected {len(WORK_PHASES)}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RankPace:
     """Time that a rank has spent since its workers started, in microseconds, and its number of steps. ``busy_us``
-    excludes waiting for other ranks (``waiting_us``), waiting for data, and file access."""
+    excludes waiting for other ranks (``waiting_us``), waiting for data, and file access. With ``device``, steps and
+    times are those of the GPU."""
 
     rank: int
     steps: int
     busy_us: int
     input_us: int
     waiting_us: int
+    device: DevicePace | None = None

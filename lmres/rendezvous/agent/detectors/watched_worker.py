@@ -8,7 +8,7 @@ from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.stacks import read_stacks
-from lmres.scout.hangs.report import RankPace, WorkerObservation
+from lmres.scout.hangs.report import WORK_PHASES, DevicePace, RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, teaches, timeout_ms, way_back_ms
 
 _SURE_STATES = frozenset("TtZX")
@@ -150,6 +150,8 @@ class WatchedWorker:
         first, now = self._first, self.view
         if first is None or now is None or not now.armed:
             return None
+        if now.device_pace:
+            return _on_device(self.worker.place.rank, now.device_pace)
         waiting = now.collective_ns - first.collective_ns
         data = now.loader_ns - first.loader_ns
         files = now.io_ns - first.io_ns
@@ -191,6 +193,21 @@ class WatchedWorker:
         if self._stack is None or self._stack[0] != _count(self.view):
             self._stack = _count(self.view), read_stacks(attached.pid, *channel)
         return self._stack[1]
+
+
+def _on_device(rank: int, words: tuple[int, ...]) -> RankPace:
+    """Return the pace that events on the rank's device have measured."""
+    waiting, kernels, *phases = (ns // 1000 for ns in words[1:])
+    stream, host = tuple(phases[: len(WORK_PHASES)]), tuple(phases[len(WORK_PHASES) :])
+    data = stream[WORK_PHASES.index("loader")]
+    return RankPace(
+        rank=rank,
+        steps=words[0] - 1,
+        busy_us=sum(stream) - data,
+        input_us=data,
+        waiting_us=waiting,
+        device=DevicePace(kernels_us=kernels, stream_us=stream, host_us=host),
+    )
 
 
 def _count(view: PageView) -> int:

@@ -1,0 +1,103 @@
+"""Measure a GPU rank's pace with events on the device's timeline, and write it to the page.
+
+The program's threads only record events. The timeline's poller reads them, and ``stream_times`` has the rules. Only the
+stream that computes is measured: the one of the backward and the optimizer. It waits for other ranks in the timeline's
+spans, and for other streams in ``Stream.wait_event``, which is how FSDP waits for its collectives.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, NamedTuple
+
+import torch
+from torch.compiler import is_compiling
+
+from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PACE, PACE_AT
+from lmres.adapters.runtime.untraced import untraced
+from lmres.adapters.watch.stream_times import WAITING, StreamTimes
+from lmres.adapters.watch.timeline import MARK, DeviceTimeline, Span
+from lmres.scout.hangs.report import PHASES, WORK_PHASES
+
+_WORK = tuple(WORK_PHASES.index(phase) if phase in WORK_PHASES else WAITING for phase in PHASES)
+_LEARNING = (WORK_PHASES.index("backward"), WORK_PHASES.index("optimizer"))
+_BEFORE_WAIT, _AFTER_WAIT = "before a wait", "after a wait"
+
+
+class _Change(NamedTuple):
+    """The tag of an event at which the main thread enters a phase. ``dropped``: the timeline's count."""
+
+    phase: int
+    waited_ns: int
+    step: int
+    dropped: int
+
+
+class DevicePacer:
+    """Record the events of one worker, and add up their times."""
+
+    def __init__(self, page: Any, timeline: DeviceTimeline) -> None:
+        self._page = page
+        self._timeline = timeline
+        self._is_listening = False
+        # Only the poller changes these.
+        self._times = StreamTimes()
+        self._stream: Any = None
+        self._began: _Change | None = None
+
+    def mark(self, code: int, waited_ns: int = 0) -> None:
+        """Record that the main thread is now in this phase, after it has waited so long for other ranks."""
+        timeline = self._timeline
+        if not self._is_listening:
+            self._is_listening = True
+            timeline.listeners.append(self._completed)
+            self._mark_stream_waits()
+        step = COUNTERS.unpack_from(self._page, COUNTERS_AT)[0]
+        timeline.mark(_Change(_WORK[code], waited_ns, step, timeline.dropped))
+
+    def _mark_stream_waits(self) -> None:
+        original, timeline = torch.cuda.Stream.wait_event, self._timeline
+
+        @functools.wraps(original)
+        def wait_event(stream: Any, *args: Any, **kwargs: Any) -> Any:
+            is_measured = not is_compiling() and timeline.on and stream == self._stream
+            if not is_measured:
+                return original(stream, *args, **kwargs)
+            timeline.mark(_BEFORE_WAIT)
+            result = original(stream, *args, **kwargs)
+            timeline.mark(_AFTER_WAIT)
+            return result
+
+        untraced(wait_event.__code__, all_below=True)
+        torch.cuda.Stream.wait_event = wait_event
+
+    def _completed(self, span: Span) -> None:
+        times = self._times
+        times.align(span.queued_ns, span.begin_ns)
+        times.align(span.pending_ns, span.end_ns)
+        if isinstance(span.tag, _Change):
+            self._changed(span, span.tag)
+        elif span.stream == self._stream:
+            if span.tag != _AFTER_WAIT:
+                times.event(span.queued_ns, span.queued_ns, span.begin_ns)
+            if span.kind != MARK or span.tag in (_BEFORE_WAIT, _AFTER_WAIT):
+                times.waited(span.returned_ns, span.end_ns)
+
+    def _changed(self, span: Span, change: _Change) -> None:
+        times, began = self._times, self._began
+        is_measured = span.stream == self._stream
+        if not is_measured and began is not None and change.phase not in _LEARNING:
+            return
+        times.event(span.queued_ns, span.returned_ns, span.end_ns, waited_ns=change.waited_ns)
+        times.phase = change.phase
+        if began is None or not is_measured or change.dropped != began.dropped:
+            times.next_step(0)
+        elif change.step != began.step:
+            times.next_step(change.step - began.step)
+        else:
+            return
+        self._stream, self._began, total = span.stream, change, times.total
+        PACE.pack_into(self._page, PACE_AT, total.steps + 1, total.waiting, total.kernels, *total.stream, *total.host)
+
+
+untraced(DevicePacer.mark.__code__, all_below=True)

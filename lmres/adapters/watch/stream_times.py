@@ -1,0 +1,119 @@
+"""Split the steps of a GPU rank into waiting for other ranks, kernels, and the host's work. This is pure.
+
+The host's clock alone cannot do it: the host runs ahead of the device, and waits for it in ``.item()``, in blocking
+copies and in a full launch queue. So the stream that computes gets an event at each change of phase and around each
+wait. For each event two times are known: when the host queued it, and when the device reached it. Between two events:
+
+1. If the stream waits there for a collective or another stream, the time is *waiting*. Collectives that overlap with
+   kernels do not stop the stream, so they do not count. All other time of the stream belongs to the phase.
+2. From when the host has queued the second event, the device has all its work. That time is *kernels*.
+3. The *host's* time counts from when the device reached the first event, because until then the host may have waited
+   for it. If the host has gone on before that, it has not waited, and all its time counts.
+4. Rule 3 gives too little for a host that is a bit ahead and does not wait. So a phase counts as long as it often did
+   in recent steps, if the host has spent that much time in it.
+
+A host that is held by a full launch queue gets too much time in one phase. ``lmres.scout.straggler`` allows for that.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+
+from lmres.scout.hangs.report import WORK_PHASES
+
+WAITING = len(WORK_PHASES)
+"""In place of a phase: the host waits for other ranks or for files."""
+RECENT_STEPS, MOST_STEPS = 20, 256
+RECENT_NS = 2_000_000_000
+_LOADER = WORK_PHASES.index("loader")
+_DRIFT = 10_000
+"""The two clocks drift apart by less than one part in this many."""
+
+
+def _by_phase() -> list[int]:
+    return [0] * len(WORK_PHASES)
+
+
+@dataclass(slots=True)
+class Times:
+    """Nanoseconds spent in ``steps`` steps. The lists follow ``WORK_PHASES``."""
+
+    steps: int = 0
+    waiting: int = 0
+    kernels: int = 0
+    stream: list[int] = field(default_factory=_by_phase)
+    host: list[int] = field(default_factory=_by_phase)
+
+
+class StreamTimes:
+    """Add up the times between the events of one stream. They must be given in the host's order."""
+
+    def __init__(self) -> None:
+        self.total = Times()
+        """Of all complete steps."""
+        self.phase = WAITING
+        """What the host does after the last event: an index into ``WORK_PHASES``, or ``WAITING``."""
+        self._step: Times | None = None
+        self._elapsed = _by_phase()
+        self._recent: deque[tuple[int, list[int]]] = deque(maxlen=MOST_STEPS)
+        self._last: tuple[int, int] | None = None
+        self._offset: tuple[int, int] | None = None
+        """The host's clock minus the device's, and the device's time at which that was known."""
+
+    def align(self, host_ns: int, device_ns: int) -> None:
+        """Learn that the device reached an event after ``host_ns``. The closest of these bounds aligns the clocks."""
+        offset = host_ns - device_ns
+        if self._offset is None or offset > self._offset_at(device_ns):
+            self._offset = (offset, device_ns)
+
+    def event(self, queued_ns: int, returned_ns: int, device_ns: int, *, waited_ns: int = 0) -> None:
+        """Add the time up to an event, which the host has recorded from ``queued_ns`` to ``returned_ns``.
+
+        ``waited_ns``: for this long before that, the host itself has waited for other ranks.
+        """
+        self.align(queued_ns, device_ns)
+        if self.phase == WAITING or self._last is None or self._step is None:
+            self.waited(returned_ns, device_ns)
+            return
+        (began_ns, since_ns), step, offset = self._last, self._step, self._offset_at(device_ns)
+        device_ns = max(device_ns, since_ns)
+        reached_ns, ended_ns = since_ns + offset, max(began_ns, queued_ns - waited_ns)
+        idle = min(device_ns - since_ns, max(0, queued_ns - max(reached_ns, ended_ns)))
+        step.waiting += idle
+        step.stream[self.phase] += device_ns - since_ns - idle
+        step.kernels += max(0, device_ns + offset - max(reached_ns, queued_ns))
+        may_have_waited = began_ns < reached_ns <= ended_ns and self.phase != _LOADER
+        step.host[self.phase] += ended_ns - (reached_ns if may_have_waited else began_ns)
+        self._elapsed[self.phase] += ended_ns - began_ns
+        self._last = (max(began_ns, returned_ns), device_ns)
+
+    def waited(self, returned_ns: int, device_ns: int) -> None:
+        """Add the time up to an event that ends a wait of the stream."""
+        began_ns, since_ns = self._last or (returned_ns, device_ns)
+        if self._step is not None:
+            self._step.waiting += max(0, device_ns - since_ns)
+        self._last = (max(began_ns, returned_ns), max(since_ns, device_ns))
+
+    def next_step(self, completed: int) -> None:
+        """Begin a step at the last event. ``completed``: steps since the last call; 0 drops what has been measured."""
+        step, elapsed, total = self._step, self._elapsed, self.total
+        self._step, self._elapsed = Times(), _by_phase()
+        if step is None or self._last is None or completed <= 0:
+            return
+        now, recent = self._last[1], self._recent
+        recent.append((now, step.host))
+        while len(recent) > RECENT_STEPS and now - recent[0][0] > RECENT_NS:
+            recent.popleft()
+        total.steps += completed
+        total.waiting += step.waiting
+        total.kernels += step.kernels
+        for phase, host in enumerate(step.host):
+            often = sorted(earlier[phase] for _, earlier in recent)[(len(recent) - 1) * 3 // 4]
+            total.host[phase] += max(host, min(often, elapsed[phase]))
+            total.stream[phase] += step.stream[phase]
+
+    def _offset_at(self, device_ns: int) -> int:
+        assert self._offset is not None
+        offset, known_ns = self._offset
+        return offset - abs(device_ns - known_ns) // _DRIFT
