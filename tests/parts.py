@@ -57,6 +57,7 @@ NEEDS = {
 ALONE = {
     "contract/test_watch.py::test_time_waiting_for_others_is_separate",
     "e2e/test_device_hangs.py",
+    "e2e/test_device_stragglers.py",
     "e2e/test_drill.py",
     "e2e/test_end.py::test_a_teardown_that_never_ends_is_a_hang",
     "e2e/test_end.py::test_an_upload_after_the_end_is_reported_and_not_ended",

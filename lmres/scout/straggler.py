@@ -20,8 +20,9 @@ On GPUs the times come from events on the device, so the late rank is the one wh
 a healthy rank can be late too: if it alone reads its loss, only its host cannot run ahead of the GPU. So rules 2 and 4
 compare like with like:
 
-7. A late rank is slow if its kernels take ``slowdown`` times as long as the others', or its host's work does. That must
-   explain a delay of at least 5 ms and a fifth of the others' work. The cause is the device, the host or the input.
+7. A late rank is slow if its kernels take ``slowdown`` times as long as the others', or its host's work does, or that
+   work makes its whole step so much longer. It must explain a delay of at least 5 ms and a fifth of the others' work.
+   The cause is the device, the host or the input.
 8. Hosts are compared phase by phase, and extra time counts only as far as it delays that phase on the GPU. A host that
    runs ahead is held by the full launch queue in some phase, which must not make up for a difference in another one.
 9. Hosts that never wait for their GPU can stay apart at equal speed. So no host is slow while steps take about as long
@@ -70,7 +71,7 @@ class FoundStraggler:
 
 
 class _Times(NamedTuple):
-    """Microseconds per step in one window. Without a GPU, ``stream`` and ``host`` are empty."""
+    """Microseconds per step in one window. Without a GPU, the times by phase are empty."""
 
     work: float
     busy: float
@@ -79,6 +80,7 @@ class _Times(NamedTuple):
     kernels: float
     stream: Sequence[float]
     host: Sequence[float]
+    held: Sequence[float]
 
 
 @dataclass(slots=True)
@@ -162,15 +164,16 @@ class StragglerJudge:
     def _excess_on_device(self, mine: _Times, usual: _Times, step_us: float) -> dict[SlowCause, float]:
         """The same for a rank with a GPU."""
         kernels = max(0.0, mine.kernels - usual.kernels)
-        host = [max(0.0, a - b) for a, b in zip(mine.host, usual.host, strict=True)]
+        host = [_extra_on_host(mine, usual, phase) for phase in range(len(WORK_PHASES))]
         felt = [min(extra, max(0.0, a - b)) for extra, a, b in zip(host, mine.stream, usual.stream, strict=True)]
         late = min(mine.work - usual.work, kernels + sum(felt))
         if late < _least(usual):
             return {}
         if mine.kernels >= self.slowdown * usual.kernels and kernels >= max(LEAST_US, LEAST_SHARE * late):
             return {"device": late}
-        is_level = self._level_step_us / 2 < step_us < self._level_step_us + late / 3
-        if is_level or sum(mine.host) < self.slowdown * (sum(mine.host) - sum(host)) or sum(felt) < _least(usual):
+        is_slower = sum(mine.host) >= self.slowdown * (sum(mine.host) - sum(host))
+        needed = _least(usual) if is_slower else max(_least(usual), (self.slowdown - 1) * usual.work)
+        if sum(felt) < needed or self._level_step_us / 2 < step_us < self._level_step_us + late / 3:
             return {}
         return {"host": sum(felt) - felt[_LOADER], "input": felt[_LOADER]}
 
@@ -209,20 +212,28 @@ class StragglerJudge:
         )
 
 
+def _extra_on_host(mine: _Times, usual: _Times, phase: int) -> float:
+    """Return how much longer a host works in a phase than the others. If they seem to be held by their GPUs, they may
+    have worked instead. So that time is believed only as far as they are held longer than this host."""
+    extra = mine.host[phase] - usual.host[phase]
+    return max(0.0, extra - usual.held[phase], min(extra, usual.held[phase] - mine.held[phase]))
+
+
 def _least(usual: _Times) -> float:
     return max(LEAST_US, LEAST_SHARE * usual.work)
 
 
 def _of_others(times: Mapping[int, _Times]) -> dict[int, _Times]:
     """Return, for each rank, the medians of the other ranks' times."""
-    rows = [(t.work, t.busy, t.data, t.waiting, t.kernels, *t.stream, *t.host) for t in times.values()]
+    rows = [(t.work, t.busy, t.data, t.waiting, t.kernels, *t.stream, *t.host, *t.held) for t in times.values()]
     columns = [_Others(dict(zip(times, column, strict=True))) for column in zip(*rows, strict=True)]
     return {rank: _times([column.median_without(rank) for column in columns]) for rank in times}
 
 
 def _times(row: Sequence[float]) -> _Times:
     work, busy, data, waiting, kernels, *phases = row
-    return _Times(work, busy, data, waiting, kernels, phases[: len(WORK_PHASES)], phases[len(WORK_PHASES) :])
+    count = len(WORK_PHASES)
+    return _Times(work, busy, data, waiting, kernels, phases[:count], phases[count : 2 * count], phases[2 * count :])
 
 
 class _Others:
@@ -245,7 +256,11 @@ class _Others:
 def _counters(pace: RankPace) -> tuple[int, ...]:
     """Return a pace's times in the order of ``_Times``."""
     times, device = (pace.busy_us + pace.input_us, pace.busy_us, pace.input_us, pace.waiting_us), pace.device
-    return (*times, 0) if device is None else (*times, device.kernels_us, *device.stream_us, *device.host_us)
+    return (
+        (*times, 0)
+        if device is None
+        else (*times, device.kernels_us, *device.stream_us, *device.host_us, *device.held_us)
+    )
 
 
 def _went_back(before: RankPace, now: RankPace) -> bool:

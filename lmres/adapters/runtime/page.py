@@ -21,7 +21,7 @@ at        content
 168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
 176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
 256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
-          of waiting, of kernels, of the stream in 5 phases, of the host in 5 phases
+          of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held
 512       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
           operations that the device has started, plus 1 (0 if the group has none on a device)
 ========= ==========================================================================================================
@@ -59,7 +59,7 @@ IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT, RETURNED_AT = 128, 136, 144, 152
 QUEUED_AT = 168
 DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
 DEVICE_AT = 176
-PACE = struct.Struct("@13Q")
+PACE = struct.Struct("@18Q")
 PACE_AT = 256
 
 MAX_GROUPS = 16

@@ -97,7 +97,8 @@ class DevicePacer:
         else:
             return
         self._stream, self._began, total = span.stream, change, times.total
-        PACE.pack_into(self._page, PACE_AT, total.steps + 1, total.waiting, total.kernels, *total.stream, *total.host)
+        phases = (*total.stream, *total.host, *total.held)
+        PACE.pack_into(self._page, PACE_AT, total.steps + 1, total.waiting, total.kernels, *phases)
 
 
 untraced(DevicePacer.mark.__code__, all_below=True)

@@ -10,7 +10,8 @@ wait. For each event two times are known: when the host queued it, and when the 
 3. The *host's* time counts from when the device reached the first event, because until then the host may have waited
    for it. If the host has gone on before that, it has not waited, and all its time counts.
 4. Rule 3 gives too little for a host that is a bit ahead and does not wait. So a phase counts as long as it often did
-   in recent steps, if the host has spent that much time in it.
+   in recent steps, if the host has spent that much time in it. While the host spends as long in it as in the first
+   step, when no host was ahead yet, it also counts as long as then.
 
 A host that is held by a full launch queue gets too much time in one phase. ``lmres.scout.straggler`` allows for that.
 """
@@ -27,6 +28,7 @@ WAITING = len(WORK_PHASES)
 RECENT_STEPS, MOST_STEPS = 20, 256
 RECENT_NS = 2_000_000_000
 _LOADER = WORK_PHASES.index("loader")
+_ALIKE = 0.15
 _DRIFT = 10_000
 """The two clocks drift apart by less than one part in this many."""
 
@@ -44,6 +46,8 @@ class Times:
     kernels: int = 0
     stream: list[int] = field(default_factory=_by_phase)
     host: list[int] = field(default_factory=_by_phase)
+    held: list[int] = field(default_factory=_by_phase)
+    """The rest of the host's time, in which it may have waited for its device."""
 
 
 class StreamTimes:
@@ -55,7 +59,7 @@ class StreamTimes:
         self.phase = WAITING
         """What the host does after the last event: an index into ``WORK_PHASES``, or ``WAITING``."""
         self._step: Times | None = None
-        self._elapsed = _by_phase()
+        self._first: Times | None = None
         self._recent: deque[tuple[int, list[int]]] = deque(maxlen=MOST_STEPS)
         self._last: tuple[int, int] | None = None
         self._offset: tuple[int, int] | None = None
@@ -83,9 +87,9 @@ class StreamTimes:
         step.waiting += idle
         step.stream[self.phase] += device_ns - since_ns - idle
         step.kernels += max(0, device_ns + offset - max(reached_ns, queued_ns))
-        may_have_waited = began_ns < reached_ns <= ended_ns and self.phase != _LOADER
-        step.host[self.phase] += ended_ns - (reached_ns if may_have_waited else began_ns)
-        self._elapsed[self.phase] += ended_ns - began_ns
+        held = reached_ns - began_ns if began_ns < reached_ns <= ended_ns and self.phase != _LOADER else 0
+        step.host[self.phase] += ended_ns - began_ns - held
+        step.held[self.phase] += held
         self._last = (max(began_ns, returned_ns), device_ns)
 
     def waited(self, returned_ns: int, device_ns: int) -> None:
@@ -97,20 +101,24 @@ class StreamTimes:
 
     def next_step(self, completed: int) -> None:
         """Begin a step at the last event. ``completed``: steps since the last call; 0 drops what has been measured."""
-        step, elapsed, total = self._step, self._elapsed, self.total
-        self._step, self._elapsed = Times(), _by_phase()
+        step, total, self._step = self._step, self.total, Times()
         if step is None or self._last is None or completed <= 0:
             return
         now, recent = self._last[1], self._recent
+        first = self._first = self._first or step
         recent.append((now, step.host))
         while len(recent) > RECENT_STEPS and now - recent[0][0] > RECENT_NS:
             recent.popleft()
         total.steps += completed
         total.waiting += step.waiting
         total.kernels += step.kernels
-        for phase, host in enumerate(step.host):
+        for phase, (host, held) in enumerate(zip(step.host, step.held, strict=True)):
             often = sorted(earlier[phase] for _, earlier in recent)[(len(recent) - 1) * 3 // 4]
-            total.host[phase] += max(host, min(often, elapsed[phase]))
+            if abs(host + held - first.host[phase] - first.held[phase]) < _ALIKE * (host + held):
+                often = max(often, first.host[phase])
+            more = min(held, max(0, often - host))
+            total.host[phase] += host + more
+            total.held[phase] += held - more
             total.stream[phase] += step.stream[phase]
 
     def _offset_at(self, device_ns: int) -> int:

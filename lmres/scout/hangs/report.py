@@ -120,16 +120,19 @@ class DevicePace:
     """What events on a rank's GPU have measured, in microseconds (``lmres.adapters.watch.stream_times``).
 
     ``kernels_us``: the GPU had work that the host had finished to queue. For each of ``WORK_PHASES``: ``stream_us``,
-    how long it took on the GPU's clock without waiting for other ranks, and ``host_us``, the host's work in it.
+    how long it took on the GPU's clock without waiting for other ranks, ``host_us``, the host's work in it, and
+    ``held_us``, the rest of the host's time, in which it may have waited for its GPU.
     """
 
     kernels_us: int
     stream_us: tuple[int, ...]
     host_us: tuple[int, ...]
+    held_us: tuple[int, ...]
 
     def __post_init__(self) -> None:
-        if not len(self.stream_us) == len(self.host_us) == len(WORK_PHASES):
-            raise ValueError(f"{len(self.stream_us)} and {len(self.host_us)} phases, expected {len(WORK_PHASES)}")
+        for times in (self.stream_us, self.host_us, self.held_us):
+            if len(times) != len(WORK_PHASES):
+                raise ValueError(f"times of {len(times)} phases, expected {len(WORK_PHASES)}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

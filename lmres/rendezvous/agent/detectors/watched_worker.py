@@ -198,7 +198,8 @@ class WatchedWorker:
 def _on_device(rank: int, words: tuple[int, ...]) -> RankPace:
     """Return the pace that events on the rank's device have measured."""
     waiting, kernels, *phases = (ns // 1000 for ns in words[1:])
-    stream, host = tuple(phases[: len(WORK_PHASES)]), tuple(phases[len(WORK_PHASES) :])
+    count = len(WORK_PHASES)
+    stream, host, held = (tuple(phases[at : at + count]) for at in range(0, len(phases), count))
     data = stream[WORK_PHASES.index("loader")]
     return RankPace(
         rank=rank,
@@ -206,7 +207,7 @@ def _on_device(rank: int, words: tuple[int, ...]) -> RankPace:
         busy_us=sum(stream) - data,
         input_us=data,
         waiting_us=waiting,
-        device=DevicePace(kernels_us=kernels, stream_us=stream, host_us=host),
+        device=DevicePace(kernels_us=kernels, stream_us=stream, host_us=host, held_us=held),
     )
 
 
