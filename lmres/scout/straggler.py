@@ -20,9 +20,8 @@ On GPUs the times come from events on the device, so the late rank is the one wh
 a healthy rank can be late too: if it alone reads its loss, only its host cannot run ahead of the GPU. So rules 2 and 4
 compare like with like:
 
-7. A late rank is slow if its kernels take ``slowdown`` times as long as the others', or its host's work does, or that
-   work makes its whole step so much longer. It must explain a delay of at least 5 ms and a fifth of the others' work.
-   The cause is the device, the host or the input.
+7. A late rank is slow if its kernels take ``slowdown`` times as long as the others', or its host's work does. That must
+   explain a delay of at least 5 ms and a fifth of the others' work. The cause is the device, the host or the input.
 8. Hosts are compared phase by phase, and extra time counts only as far as it delays that phase on the GPU. A host that
    runs ahead is held by the full launch queue in some phase, which must not make up for a difference in another one.
 9. Hosts that never wait for their GPU can stay apart at equal speed. So no host is slow while steps take about as long
@@ -171,9 +170,11 @@ class StragglerJudge:
             return {}
         if mine.kernels >= self.slowdown * usual.kernels and kernels >= max(LEAST_US, LEAST_SHARE * late):
             return {"device": late}
-        is_slower = sum(mine.host) >= self.slowdown * (sum(mine.host) - sum(host))
-        needed = _least(usual) if is_slower else max(_least(usual), (self.slowdown - 1) * usual.work)
-        if sum(felt) < needed or self._level_step_us / 2 < step_us < self._level_step_us + late / 3:
+        # A slow host also works while its GPU finishes the last step, which looks as if it were held.
+        hidden = sum(min(extra, max(0.0, a - b)) for extra, a, b in zip(felt, mine.held, usual.held, strict=True))
+        if sum(mine.host) + hidden < self.slowdown * (sum(mine.host) - sum(host)) or sum(felt) < _least(usual):
+            return {}
+        if self._level_step_us / 2 < step_us < self._level_step_us + late / 3:
             return {}
         return {"host": sum(felt) - felt[_LOADER], "input": felt[_LOADER]}
 

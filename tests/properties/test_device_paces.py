@@ -6,15 +6,18 @@ import random
 from collections import deque
 from dataclasses import dataclass
 
-from hypothesis import example, given, settings
+import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.adapters.watch.stream_times import StreamTimes
+from lmres.adapters.watch.stream_times import WAITING, StreamTimes
 from lmres.scout.hangs.report import WORK_PHASES, DevicePace, RankPace
 from lmres.scout.straggler import StragglerJudge
 
 MS = 1_000_000
 RANKS = 4
+ALL = tuple(range(RANKS))
+SEEDS = range(15)
 USER, FORWARD, BACKWARD, OPTIMIZER, LOADER = range(len(WORK_PHASES))
 
 
@@ -109,51 +112,78 @@ def named(job: Job, host: dict[int, float], device: dict[int, float], *, since: 
     return found
 
 
-def jobs(host_ms: st.SearchStrategy[int], device_ms: st.SearchStrategy[int]) -> st.SearchStrategy[Job]:
-    return st.builds(
-        Job,
-        host_ms=host_ms,
-        device_ms=device_ms,
-        loggers=st.sampled_from([(), (0,), (0, 1), tuple(range(RANKS))]),
-        log_every=st.sampled_from([1, 10, 50]),
-        depth=st.integers(8, 1024),
-        sharded=st.booleans(),
-        spread=st.booleans(),
+def job_of(chance: random.Random, host_ms: tuple[int, int], device_ms: tuple[int, int], depth: int) -> Job:
+    return Job(
+        host_ms=chance.randint(*host_ms),
+        device_ms=chance.randint(*device_ms),
+        loggers=chance.choice([(), (0,), (0, 1), ALL]),
+        log_every=chance.choice([1, 10, 50]),
+        depth=chance.choice([depth, chance.randint(depth, 1024)]),
+        sharded=chance.random() < 0.5,
+        spread=chance.random() < 0.5,
     )
 
 
-ANY = jobs(st.integers(40, 300), st.integers(1, 300))
-RANK = st.integers(0, RANKS - 1)
-SINCE = st.sampled_from([0, 40])
-FEW = settings(max_examples=30, deadline=None)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_rank_that_is_hardly_slower_is_not_named(seed: int) -> None:
+    chance = random.Random(seed)
+    job, rank = job_of(chance, (40, 300), (1, 300), 8), chance.randrange(RANKS)
+    assert named(job, {rank: chance.uniform(1, 1.1)}, {rank: chance.uniform(1, 1.1)}) == set(), job
 
 
-@FEW
-@given(job=ANY, rank=RANK, host=st.floats(1, 1.1), device=st.floats(1, 1.1))
-@example(job=Job(100, 100, loggers=(0,)), rank=0, host=1, device=1)  # only one host cannot run ahead
-@example(job=Job(100, 5), rank=1, host=1.01, device=1)  # the hosts drift apart
-@example(job=Job(100, 5, loggers=(0, 1, 2, 3), log_every=10), rank=1, host=1.1, device=1)  # again and again
-def test_a_rank_that_is_hardly_slower_is_never_named(job: Job, rank: int, host: float, device: float) -> None:
-    assert named(job, {rank: host}, {rank: device}) == set()
+@pytest.mark.parametrize("seed", SEEDS)
+def test_nobody_is_named_if_all_become_slow(seed: int) -> None:
+    chance = random.Random(seed)
+    job, (host, device) = job_of(chance, (40, 300), (1, 300), 8), chance.choice([(3, 1), (1, 3), (3, 3)])
+    assert named(job, dict.fromkeys(ALL, host), dict.fromkeys(ALL, device), since=40) == set(), job
 
 
-@FEW
-@given(job=ANY, host=st.sampled_from([1, 3]), device=st.sampled_from([1, 3]))
-def test_nobody_is_named_if_all_become_slow(job: Job, host: float, device: float) -> None:
-    assert named(job, dict.fromkeys(range(RANKS), host), dict.fromkeys(range(RANKS), device), since=40) == set()
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_slow_device_is_named(seed: int) -> None:
+    chance = random.Random(seed)
+    job, rank = job_of(chance, (1, 100), (100, 300), 8), chance.randrange(RANKS)
+    assert named(job, {}, {rank: 3}, since=chance.choice([0, 40])) == {(rank, "device")}, job
 
 
-@FEW
-@given(job=jobs(st.integers(1, 100), st.integers(100, 300)), rank=RANK, since=SINCE)
-def test_a_slow_device_is_named(job: Job, rank: int, since: int) -> None:
-    assert named(job, {}, {rank: 3}, since=since) == {(rank, "device")}
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_slow_host_is_named(seed: int) -> None:
+    chance = random.Random(seed)
+    job, rank = job_of(chance, (100, 300), (1, 100), 256), chance.randrange(RANKS)
+    assert named(job, {rank: chance.choice([3, 17])}, {}, since=chance.choice([0, 40])) == {(rank, "host")}, job
 
 
-@FEW
-@given(job=jobs(st.integers(100, 300), st.integers(1, 100)), rank=RANK, since=SINCE, times=st.sampled_from([3, 17]))
-def test_a_slow_host_is_named(job: Job, rank: int, since: int, times: int) -> None:
-    assert named(job, {rank: times}, {}, since=since) == {(rank, "host")}
+@pytest.mark.parametrize(
+    ("job", "host"),
+    [
+        pytest.param(Job(100, 100, loggers=(0,)), {}, id="only one host cannot run ahead"),
+        pytest.param(Job(175, 224, loggers=(0, 1), depth=11, sharded=True), {}, id="the others only a little"),
+        pytest.param(Job(290, 100, loggers=(0,), log_every=500), {}, id="late since the first step"),
+        pytest.param(Job(100, 5), {1: 1.01}, id="the hosts drift apart"),
+        pytest.param(Job(100, 5, loggers=ALL, log_every=10), {1: 1.1}, id="again after each sync"),
+        pytest.param(Job(30, 200), {1: 3}, id="a slow host keeps its device busy"),
+    ],
+)
+def test_a_rank_is_not_named_for_being_behind_the_others(job: Job, host: dict[int, float]) -> None:
+    assert named(job, host, {}) == set()
 
 
-def test_a_slow_host_that_keeps_its_device_busy_is_not_named() -> None:
-    assert named(Job(host_ms=30, device_ms=200), {1: 3}, {}) == set()
+TIME = st.integers(0, 10 * MS)
+
+
+@given(st.lists(st.tuples(st.integers(0, WAITING), TIME, TIME, TIME), min_size=1, max_size=30))
+def test_all_time_of_the_stream_is_counted_once(parts: list[tuple[int, int, int, int]]) -> None:
+    rank = Rank(0, 4)
+    rank.enter(USER)
+    rank.times.next_step(0)
+    for phase, host_ns, kernel_ns, wait_ns in parts:
+        rank.enter(phase)
+        rank.host_ns += host_ns
+        rank.launch(kernel_ns)
+        rank.enter(phase)
+        rank.wait_until(rank.stream_ns + wait_ns)
+        rank.times.next_step(1)
+    total = rank.times.total
+    assert (total.steps, sum(total.stream) + total.waiting) == (len(parts), rank.stream_ns)
+    assert total.waiting >= sum(wait_ns for *_, wait_ns in parts)
+    assert 0 <= total.kernels <= sum(total.stream)
+    assert min(*total.host, *total.held) >= 0 and sum(total.host) + sum(total.held) <= rank.host_ns

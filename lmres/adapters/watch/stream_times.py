@@ -10,8 +10,8 @@ wait. For each event two times are known: when the host queued it, and when the 
 3. The *host's* time counts from when the device reached the first event, because until then the host may have waited
    for it. If the host has gone on before that, it has not waited, and all its time counts.
 4. Rule 3 gives too little for a host that is a bit ahead and does not wait. So a phase counts as long as it often did
-   in recent steps, if the host has spent that much time in it. While the host spends as long in it as in the first
-   step, when no host was ahead yet, it also counts as long as then.
+   in recent steps, if the host has spent that much time in it. And while that time stays the same, the work does not
+   shrink: the host has only come further ahead.
 
 A host that is held by a full launch queue gets too much time in one phase. ``lmres.scout.straggler`` allows for that.
 """
@@ -59,7 +59,8 @@ class StreamTimes:
         self.phase = WAITING
         """What the host does after the last event: an index into ``WORK_PHASES``, or ``WAITING``."""
         self._step: Times | None = None
-        self._first: Times | None = None
+        self._steady = [(0, 0)] * len(WORK_PHASES)
+        """For each phase: the host's whole time and its work, in the step since which the first has stayed alike."""
         self._recent: deque[tuple[int, list[int]]] = deque(maxlen=MOST_STEPS)
         self._last: tuple[int, int] | None = None
         self._offset: tuple[int, int] | None = None
@@ -105,7 +106,6 @@ class StreamTimes:
         if step is None or self._last is None or completed <= 0:
             return
         now, recent = self._last[1], self._recent
-        first = self._first = self._first or step
         recent.append((now, step.host))
         while len(recent) > RECENT_STEPS and now - recent[0][0] > RECENT_NS:
             recent.popleft()
@@ -114,9 +114,9 @@ class StreamTimes:
         total.kernels += step.kernels
         for phase, (host, held) in enumerate(zip(step.host, step.held, strict=True)):
             often = sorted(earlier[phase] for _, earlier in recent)[(len(recent) - 1) * 3 // 4]
-            if abs(host + held - first.host[phase] - first.held[phase]) < _ALIKE * (host + held):
-                often = max(often, first.host[phase])
-            more = min(held, max(0, often - host))
+            if abs(host + held - self._steady[phase][0]) > _ALIKE * (host + held):
+                self._steady[phase] = (host + held, host)
+            more = min(held, max(host, often, self._steady[phase][1]) - host)
             total.host[phase] += host + more
             total.held[phase] += held - more
             total.stream[phase] += step.stream[phase]

@@ -21,7 +21,15 @@ from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.process import WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.reports import Reported
-from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, Phase, RankPace, WorkerObservation
+from lmres.scout.hangs.report import (
+    DevicePace,
+    GroupObservation,
+    HangReport,
+    OpMark,
+    Phase,
+    RankPace,
+    WorkerObservation,
+)
 from lmres.scout.hangs.timeout import History
 from lmres.store.tcp import wire
 from tests.contract.test_worker_group import context
@@ -387,6 +395,19 @@ def test_paces_count_from_the_first_step() -> None:
     assert scene.hang_monitor.paces[0] == RankPace(
         rank=0, steps=10, busy_us=550_000, input_us=100_000, waiting_us=300_000
     )
+
+
+def test_on_a_gpu_the_pace_is_what_its_events_have_measured() -> None:
+    scene = Scene()
+    scene.go(250, 0, 1)
+    page = scene.workers[0].progress
+    assert page.view is not None
+    page.view = replace(page.view, device_pace=(8, *range(1_000, 18_000, 1_000)))
+    scene.hang_monitor.turn(scene.now_ms + 1_000)
+    device = DevicePace(
+        kernels_us=2, stream_us=(3, 4, 5, 6, 7), host_us=(8, 9, 10, 11, 12), held_us=(13, 14, 15, 16, 17)
+    )
+    assert scene.hang_monitor.paces[0] == RankPace(rank=0, steps=7, busy_us=18, input_us=7, waiting_us=1, device=device)
 
 
 def goes_slowly(scene: Scene, ranks: int) -> None:

@@ -1,0 +1,80 @@
+"""The pace that a worker writes to its page, with real collectives on the simulated device."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.device import kit
+
+WATCHED = """
+    import itertools, time, types
+    from lmres.adapters.runtime import page
+    from lmres.adapters.watch import install
+    from lmres.rendezvous.workers.progress import decode
+
+    memory = bytearray(page.PAGE_BYTES)
+    page.HEAD.pack_into(memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
+    watch = install.build(types.SimpleNamespace(page=memory, events=itertools.count(1), send=lambda line: None))
+    dist.init_process_group("nccl")
+    x, model = torch.ones(8, device="cuda"), torch.nn.Linear(8, 8).cuda()
+    dist.all_reduce(x)
+
+    def end_step(step):
+        page.COUNTERS.pack_into(memory, page.COUNTERS_AT, step, 0)
+        model(x)
+
+    def pace_after(steps):
+        end = time.monotonic() + 60
+        while (pace := decode(bytes(memory), bytes(memory)).device_pace)[:1] != (steps + 1,):
+            assert time.monotonic() < end, f"waited for {steps} measured steps: {pace}"
+            time.sleep(0.02)
+        assert watch.on and watch.device.on
+        assert not any(fakecuda.host_syncs("adapters/watch/", main=main) for main in (True, False))
+        return pace
+
+    end_step(0)
+    pace_after(0)
+"""
+HELD = """
+    gate = fakecuda.hang() if dist.get_rank() == 1 else None
+    side = torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    CALL
+    end_step(1)
+    if gate:  # rank 0 waits from before it is released until at least 0.3 s later
+        dist.barrier(host_group)
+        time.sleep(0.3)
+        gate.set()
+    else:
+        while decode(bytes(memory), bytes(memory)).device.state != "waits":
+            time.sleep(0.02)
+        dist.barrier(host_group)
+    _, waiting, kernels, *_ = pace_after(1)
+    assert (kernels if gate else waiting) >= 0.2e9, (waiting, kernels)
+    dist.barrier(host_group)
+"""
+CALLS = {
+    "on its stream": "dist.all_reduce(x)",
+    "for a work": "dist.all_reduce(x, async_op=True).wait()",
+    "for a stream": "with torch.cuda.stream(side): dist.all_reduce(x)\n    torch.cuda.current_stream().wait_stream(side)",
+}
+
+
+@pytest.mark.parametrize("how", CALLS)
+def test_the_time_of_one_devices_kernel_is_waiting_on_the_other(how: str) -> None:
+    group = '    host_group = dist.new_group(backend="gloo")\n'
+    kit.run_ranks(WATCHED + group + HELD.replace("CALL", CALLS[how]), 2)
+
+
+def test_a_compiled_function_stays_one_graph() -> None:
+    compiled = """
+    graphs = []
+    inner = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.ReLU()).cuda()
+    model = torch.compile(inner, backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True)
+    with torch.no_grad():
+        for step in range(1, 4):
+            end_step(step)
+    pace_after(3)
+    assert len(graphs) == 1, graphs
+    """
+    kit.run_ranks(WATCHED + compiled, 2)
