@@ -37,8 +37,8 @@ WATCHED = """
 """
 HELD = """
     gate = fakecuda.hang() if dist.get_rank() == 1 else None
-    side = torch.cuda.Stream()
-    side.wait_stream(torch.cuda.current_stream())
+    main, side = torch.cuda.current_stream(), torch.cuda.Stream()
+    side.wait_stream(main)
     CALL
     end_step(1)
     if gate:  # rank 0 waits from before it is released until at least 0.3 s later
@@ -56,7 +56,7 @@ HELD = """
 CALLS = {
     "on its stream": "dist.all_reduce(x)",
     "for a work": "dist.all_reduce(x, async_op=True).wait()",
-    "for a stream": "with torch.cuda.stream(side): dist.all_reduce(x)\n    torch.cuda.current_stream().wait_stream(side)",
+    "for a stream": "with torch.cuda.stream(side): dist.all_reduce(x)\n    main.wait_stream(side)",
 }
 
 
