@@ -46,6 +46,8 @@ WINDOW_MS = 1_000
 LEAST_US = 5_000
 LEAST_SHARE = 0.2
 AGAIN_MS = 60_000
+PEERS = 32
+"""A late rank with a GPU is compared with each of at most this many others."""
 
 SlowCause = Literal["compute", "input", "device", "host"]
 _ACTIVITY: dict[SlowCause, str] = {
@@ -76,10 +78,10 @@ class _Times(NamedTuple):
     busy: float
     data: float
     waiting: float
-    kernels: float
-    stream: Sequence[float]
-    host: Sequence[float]
-    held: Sequence[float]
+    kernels: float = 0.0
+    stream: Sequence[float] = ()
+    host: Sequence[float] = ()
+    held: Sequence[float] = ()
 
 
 @dataclass(slots=True)
@@ -136,43 +138,46 @@ class StragglerJudge:
     def _judge(self, paces: Mapping[int, RankPace]) -> None:
         """Close a window: update each rank's series of slow windows."""
         times = {r: _per_step(self._begin[r], p) for r, p in paces.items()}
-        usual = _of_others(times)
+        columns = [_Others({r: getattr(t, name) for r, t in times.items()}) for name in ("work", "busy", "data")]
         step_us = median(t.work + t.waiting for t in times.values())
-        for rank in sorted(paces):
+        some = sorted(times)[:: 1 + len(times) // PEERS]
+        is_level = True
+        for rank, mine in sorted(times.items()):
             track = self._tracks.setdefault(rank, _Track())
-            track.work_us, track.usual_us = times[rank].work, usual[rank].work
-            if paces[rank].device is None:
-                excess = self._excess(times[rank], usual[rank])
-            else:
-                excess = self._excess_on_device(times[rank], usual[rank], step_us)
+            usual, usual_busy, usual_data = (column.median_without(rank) for column in columns)
+            track.work_us, track.usual_us = mine.work, usual
+            is_late = mine.work - usual >= _least(usual)
+            is_level = is_level and not is_late
+            excess: dict[SlowCause, float] = {}
+            if is_late and paces[rank].device is not None:
+                excess = self._excess_on_device(mine, [times[r] for r in some if r != rank], usual, step_us)
+            elif is_late and mine.work >= self.slowdown * usual:
+                excess = {"compute": mine.busy - usual_busy, "input": mine.data - usual_data}
             if not excess:
                 track.streak, track.excess_us, track.recovered = 0, {}, True
                 continue
             track.streak += 1
             for cause, spent_us in excess.items():
                 track.excess_us[cause] = track.excess_us.get(cause, 0.0) + spent_us
-        if all(times[r].work - usual[r].work < _least(usual[r]) for r in paces):
+        if is_level:
             self._level_step_us = step_us
 
-    def _excess(self, mine: _Times, usual: _Times) -> dict[SlowCause, float]:
-        """Return a slow rank's extra time by cause; nothing if it is not slow."""
-        if mine.work < self.slowdown * usual.work or mine.work - usual.work < _least(usual):
+    def _excess_on_device(
+        self, mine: _Times, peers: Sequence[_Times], usual_us: float, step_us: float
+    ) -> dict[SlowCause, float]:
+        """Return the extra time of a late rank with a GPU, by cause; nothing if it is not slow."""
+        phases, usual_kernels = range(len(WORK_PHASES)), median(peer.kernels for peer in peers)
+        kernels = max(0.0, mine.kernels - usual_kernels)
+        host = [median(_extra_on_host(mine, peer, at) for peer in peers) for at in phases]
+        felt = [min(host[at], max(0.0, median(mine.stream[at] - peer.stream[at] for peer in peers))) for at in phases]
+        late = min(mine.work - usual_us, kernels + sum(felt))
+        if late < _least(usual_us):
             return {}
-        return {"compute": mine.busy - usual.busy, "input": mine.data - usual.data}
-
-    def _excess_on_device(self, mine: _Times, usual: _Times, step_us: float) -> dict[SlowCause, float]:
-        """The same for a rank with a GPU."""
-        kernels = max(0.0, mine.kernels - usual.kernels)
-        host = [_extra_on_host(mine, usual, phase) for phase in range(len(WORK_PHASES))]
-        felt = [min(extra, max(0.0, a - b)) for extra, a, b in zip(host, mine.stream, usual.stream, strict=True)]
-        late = min(mine.work - usual.work, kernels + sum(felt))
-        if late < _least(usual):
-            return {}
-        if mine.kernels >= self.slowdown * usual.kernels and kernels >= max(LEAST_US, LEAST_SHARE * late):
+        if mine.kernels >= self.slowdown * usual_kernels and kernels >= max(LEAST_US, LEAST_SHARE * late):
             return {"device": late}
         # A slow host also works while its GPU finishes the last step, which looks as if it were held.
-        hidden = sum(min(extra, max(0.0, a - b)) for extra, a, b in zip(felt, mine.held, usual.held, strict=True))
-        if sum(mine.host) + hidden < self.slowdown * (sum(mine.host) - sum(host)) or sum(felt) < _least(usual):
+        hidden = sum(min(felt[at], max(0.0, median(mine.held[at] - peer.held[at] for peer in peers))) for at in phases)
+        if sum(mine.host) + hidden < self.slowdown * (sum(mine.host) - sum(host)) or sum(felt) < _least(usual_us):
             return {}
         if self._level_step_us / 2 < step_us < self._level_step_us + late / 3:
             return {}
@@ -213,28 +218,15 @@ class StragglerJudge:
         )
 
 
-def _extra_on_host(mine: _Times, usual: _Times, phase: int) -> float:
-    """Return how much longer a host works in a phase than the others. If they seem to be held by their GPUs, they may
-    have worked instead. So that time is believed only as far as they are held longer than this host."""
-    extra = mine.host[phase] - usual.host[phase]
-    return max(0.0, extra - usual.held[phase], min(extra, usual.held[phase] - mine.held[phase]))
+def _extra_on_host(mine: _Times, peer: _Times, phase: int) -> float:
+    """Return how much longer a host works in a phase than another. If that one seems to be held by its GPU, it may have
+    worked instead. So this time is believed only as far as it is held longer than the first."""
+    extra = mine.host[phase] - peer.host[phase]
+    return max(0.0, extra - peer.held[phase], min(extra, peer.held[phase] - mine.held[phase]))
 
 
-def _least(usual: _Times) -> float:
-    return max(LEAST_US, LEAST_SHARE * usual.work)
-
-
-def _of_others(times: Mapping[int, _Times]) -> dict[int, _Times]:
-    """Return, for each rank, the medians of the other ranks' times."""
-    rows = [(t.work, t.busy, t.data, t.waiting, t.kernels, *t.stream, *t.host, *t.held) for t in times.values()]
-    columns = [_Others(dict(zip(times, column, strict=True))) for column in zip(*rows, strict=True)]
-    return {rank: _times([column.median_without(rank) for column in columns]) for rank in times}
-
-
-def _times(row: Sequence[float]) -> _Times:
-    work, busy, data, waiting, kernels, *phases = row
-    count = len(WORK_PHASES)
-    return _Times(work, busy, data, waiting, kernels, phases[:count], phases[count : 2 * count], phases[2 * count :])
+def _least(usual_us: float) -> float:
+    return max(LEAST_US, LEAST_SHARE * usual_us)
 
 
 class _Others:
@@ -254,16 +246,6 @@ class _Others:
         return at(n // 2) if n % 2 else (at(n // 2 - 1) + at(n // 2)) / 2
 
 
-def _counters(pace: RankPace) -> tuple[int, ...]:
-    """Return a pace's times in the order of ``_Times``."""
-    times, device = (pace.busy_us + pace.input_us, pace.busy_us, pace.input_us, pace.waiting_us), pace.device
-    return (
-        (*times, 0)
-        if device is None
-        else (*times, device.kernels_us, *device.stream_us, *device.host_us, *device.held_us)
-    )
-
-
 def _went_back(before: RankPace, now: RankPace) -> bool:
     if (before.device is None) != (now.device is None):
         return True
@@ -271,5 +253,13 @@ def _went_back(before: RankPace, now: RankPace) -> bool:
 
 
 def _per_step(before: RankPace, now: RankPace) -> _Times:
-    steps = now.steps - before.steps
-    return _times([(b - a) / steps for a, b in zip(_counters(before), _counters(now), strict=True)])
+    def spent(first: Sequence[int], second: Sequence[int]) -> list[float]:
+        return [(b - a) / (now.steps - before.steps) for a, b in zip(first, second, strict=True)]
+
+    busy, data, waiting = spent(*((p.busy_us, p.input_us, p.waiting_us) for p in (before, now)))
+    was, device = before.device, now.device
+    if was is None or device is None:
+        return _Times(busy + data, busy, data, waiting)
+    (kernels,) = spent([was.kernels_us], [device.kernels_us])
+    stream, host = spent(was.stream_us, device.stream_us), spent(was.host_us, device.host_us)
+    return _Times(busy + data, busy, data, waiting, kernels, stream, host, spent(was.held_us, device.held_us))

@@ -41,16 +41,15 @@ HELD = """
     side.wait_stream(main)
     CALL
     end_step(1)
-    if gate:  # rank 0 waits from before it is released until at least 0.3 s later
-        dist.barrier(host_group)
-        time.sleep(0.3)
+    end = time.monotonic() + 60
+    while decode(bytes(memory), bytes(memory)).device.quiet_ms < 500:
+        assert time.monotonic() < end, "waited for the device to stand still"
+        time.sleep(0.02)
+    dist.barrier(host_group)
+    if gate:
         gate.set()
-    else:
-        while decode(bytes(memory), bytes(memory)).device.state != "waits":
-            time.sleep(0.02)
-        dist.barrier(host_group)
     _, waiting, kernels, *_ = pace_after(1)
-    assert (kernels if gate else waiting) >= 0.2e9, (waiting, kernels)
+    assert kernels > waiting if gate else waiting > kernels, (waiting, kernels)
     dist.barrier(host_group)
 """
 CALLS = {

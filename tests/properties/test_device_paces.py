@@ -167,6 +167,24 @@ def test_a_rank_is_not_named_for_being_behind_the_others(job: Job, host: dict[in
     assert named(job, host, {}) == set()
 
 
+def test_a_slow_host_is_found_among_many_ranks_of_which_half_wait_for_their_loss() -> None:
+    def pace(rank: int, steps: int) -> RankPace:
+        stream, host, held = (110, 150, 0) if rank == 1 else (50, 50, 110) if rank % 2 == 0 else (0, 50, 0)
+        user = [(steps * 1000 * ms, *(steps * 25_000,) * 2, 0, 0) for ms in (stream, host)]
+        device = DevicePace(
+            kernels_us=steps * 50_000, stream_us=user[0], host_us=user[1], held_us=(steps * 1000 * held, 0, 0, 0, 0)
+        )
+        busy_us = sum(user[0])
+        waiting_us = steps * 160_000 - busy_us
+        return RankPace(rank=rank, steps=steps, busy_us=busy_us, input_us=0, waiting_us=waiting_us, device=device)
+
+    for ranks in (3, 64, 1001):
+        judge = StragglerJudge(ranks=ranks, slowdown=1.5, windows=1)
+        for steps in (0, 10):
+            found = judge.see({str(rank): (pace(rank, steps),) for rank in range(ranks)}, steps * 160)
+        assert [(slow.rank, slow.cause) for slow in found] == [(1, "host")]
+
+
 TIME = st.integers(0, 10 * MS)
 
 

@@ -58,7 +58,6 @@ class DevicePacer:
     def _mark_stream_waits(self) -> None:
         original, timeline = torch.cuda.Stream.wait_event, self._timeline
 
-        @functools.wraps(original)
         def wait_event(stream: Any, *args: Any, **kwargs: Any) -> Any:
             is_measured = not is_compiling() and timeline.on and stream == self._stream
             if not is_measured:
@@ -69,7 +68,7 @@ class DevicePacer:
             return result
 
         untraced(wait_event.__code__, all_below=True)
-        torch.cuda.Stream.wait_event = wait_event
+        torch.cuda.Stream.wait_event = functools.wraps(original)(wait_event)
 
     def _completed(self, span: Span) -> None:
         times = self._times
