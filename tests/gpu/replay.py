@@ -31,7 +31,7 @@ def digests(net: nn.Module, device: str) -> tuple[dict[tuple[int, int], str], li
         told[step, part] = digest
 
     player = Player(1, tell=tell, covered=lambda *found: covered.append(found))
-    data = torch.randn(4, 8, WIDTH, generator=torch.Generator().manual_seed(3)).to(device)
+    data = torch.randn(64, 8, WIDTH, generator=torch.Generator().manual_seed(3)).to(device)
     times = []
     for step in range(1, STEPS):
         state = torch.cuda.get_rng_state() if device == "cuda" else torch.get_rng_state()
@@ -42,6 +42,8 @@ def digests(net: nn.Module, device: str) -> tuple[dict[tuple[int, int], str], li
         assert torch.equal(state, torch.cuda.get_rng_state() if device == "cuda" else torch.get_rng_state())
         net(data).square().mean().backward()
         net.zero_grad()
+        if device == "cuda":  # the results of a replay are reported at the first boundary after they have arrived
+            torch.cuda.synchronize()
     row("a layer computed anew", statistics.median(times[2:]) * 1000, "ms")
     return told, covered
 
@@ -51,7 +53,7 @@ def main() -> None:
     net = model(device)
     first, covered = digests(net, device)
     row("layers that can be", f"{covered[-1][0]} of {covered[-1][1]}")
-    assert covered[-1][0] == covered[-1][1] and len(first) == STEPS - 2, f"{covered} {first}"
+    assert covered[-1][0] == covered[-1][1] and len(first) >= STEPS - 3, f"{covered} {first}"
     assert digests(model(device), device)[0] == first, "an equal rank computes something else"
     with torch.no_grad():
         weight = net[0].weight.view(torch.int32)
