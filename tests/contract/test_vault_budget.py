@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,7 +16,17 @@ from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.restore import RestoreChoice, choose
-from tests.contract.vault_kit import BOUND_S, Node, log_bytes, own_bytes, shared_bytes, until, wait_grant
+from tests.contract.vault_kit import (
+    BOUND_S,
+    Node,
+    kill,
+    log_bytes,
+    own_bytes,
+    shared_bytes,
+    start_writer,
+    until,
+    wait_grant,
+)
 from tests.open_files import open_files
 
 SIZE = 2 << 20
@@ -37,7 +49,6 @@ class Hosts:
         self.workers: list[WorkerVault] = []
         self.generation = 0
         self.peers = 1
-        self.own = OWN
 
     def start(self, name: str) -> Node:
         node = Node(self.folder, name, memory_limit_fraction=0.5, **self.options)
@@ -324,6 +335,38 @@ def test_a_step_that_the_storing_rank_skips_does_not_block_the_next(hosts_of) ->
     hosts.capture(hosts.workers[0], 3)
     hosts.capture(hosts.workers[1], 3)
     hosts.train(4, 5)
+
+
+@pytest.mark.parametrize(("shard", "parts"), [(ddp, 2), (ddp, 4), (fsdp, 8)])
+def test_ranks_that_never_wait_and_skip_steps_at_random_stay_protected(hosts_of, shard, parts: int) -> None:
+    hosts = hosts_of(2, 2, ROOM * parts, shard)
+    hosts.begin()
+    chance, steps, safe = random.Random(parts), itertools.count(1), set()
+
+    def train() -> bool:
+        step = next(steps)
+        for worker in chance.sample(hosts.workers, len(hosts.workers)):
+            skips = step < 30 and chance.random() < 0.1  # not for ever: each miss doubles the gate's distance
+            if not skips and worker.poll_grant(step) is not None:
+                hosts.capture(worker, step)
+        safe.add(hosts.nodes[0].safe_step())
+        return len(safe) > 4 and max(safe) > 30
+
+    until(train, "steps become safe again and again", 3 * BOUND_S)
+    assert hosts.restart() >= max(safe)
+    assert not any(node.told("corruption") or node.told("refused") for node in hosts.nodes)
+
+
+def test_a_killed_worker_leaves_its_buffers_to_the_next(hosts_of) -> None:
+    (node,) = hosts_of(1, 1, ROOM * 2, ddp).nodes
+    for generation in (1, 2, 3):
+        node.assign(generation, 0)
+        writer = start_writer(node, rank=0, generation=generation, first=1, size=SIZE)
+        try:
+            until(lambda: node.safe_step() > 2, "some steps are safe")
+        finally:
+            kill(writer)
+        assert node.status()["allocated_bytes"] == 2 * (SIZE + OWN)
 
 
 def test_files_hold_the_shared_part_once_and_restore_every_rank(hosts_of, tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from lmres.gemini.memory import host_room
+from tests.device import kit
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import running
 from tests.e2e.test_cli import lmres
@@ -22,10 +23,12 @@ ALLOWANCE = 2 << 20
 """For the own parts and the logs of both ranks."""
 
 
-def test_replicas_are_protected_with_twice_their_state_and_come_back_exactly(tmp_path: Path) -> None:
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_replicas_are_protected_with_twice_their_state_and_come_back_exactly(tmp_path: Path, device: str) -> None:
     fraction = 3.1 * STATE / host_room(0, 1.0).limit
     policy = f"checkpoint: {{memory_limit_fraction: {fraction:.8f}, interval_steps: 1}}\n"
-    with running(tmp_path, "wide.py", nnodes="1:1", nproc=2, policy=policy, env={"HOLD_AT": "12"}) as run:
+    env = {**kit.ON_DEVICE, "HOLD_AT": "12"}
+    with running(tmp_path, "wide.py", device, nnodes="1:1", nproc=2, policy=policy, env=env) as run:
         (node,) = run.cluster.form("a")
         run.wait_held()
 

@@ -1,4 +1,6 @@
-"""DDP with a state of 12 MiB, so that the ranks' own parts are small beside it."""
+"""``wide.py cpu|cuda``: DDP with a state of 12 MiB, so that the ranks' own parts are small beside it."""
+
+import sys
 
 import torch
 import torch.distributed as dist
@@ -6,16 +8,20 @@ from common import finish, pace
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-dist.init_process_group("gloo")
+DEVICE = sys.argv[1]
+if DEVICE == "cuda":
+    import fakecuda  # noqa: F401
+
+dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
 torch.manual_seed(1)
-model = DistributedDataParallel(nn.Linear(1024, 1024, bias=False))
+model = DistributedDataParallel(nn.Linear(1024, 1024, bias=False).to(DEVICE))
 optimizer = torch.optim.AdamW(model.parameters())
 torch.manual_seed(100 + dist.get_rank())
 for step in range(1, 25):
     optimizer.zero_grad()
-    model(torch.randn(2, 1024)).square().mean().backward()
+    model(torch.randn(2, 1024).to(DEVICE)).square().mean().backward()
     optimizer.step()
     pace(step)
 dist.barrier()
-finish(model.module, optimizer)
+finish(model.module.cpu(), torch.optim.SGD(model.module.parameters()))  # the parameters depend on all of the state
 dist.destroy_process_group()
