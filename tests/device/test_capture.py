@@ -31,3 +31,15 @@ def test_protected_steps_add_no_sync_no_registration_and_little_memory(kind: str
         assert {5, 6, 7, 8, 9, 20, 21, 22} <= set(found["sealed"])
         if habit == "zero":
             assert found["own_bytes"] < 256 * 1024 + GRADIENT_BYTES, "gradients that are zero take no room"
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "a_failed_program_finishes_its_capture",
+        "a_failed_program_does_not_wait_for_a_device_that_hangs",
+        "growing_batches_leave_the_shared_part_as_it_is",
+    ],
+)
+def test_odd_steps(case: str) -> None:
+    kit.run(kit.PROGRAMS / "odd_steps.py", case)

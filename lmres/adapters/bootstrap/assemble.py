@@ -28,6 +28,7 @@ from lmres.adapters.resume.patches import (
 )
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.writes import outputs, suppress, tensorboard
+from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.spi.engine import Position
@@ -53,6 +54,8 @@ class Attachment:
             self.suppressor.say(f"lmres: the program failed during fast-forward, after step {self.engine.steps}")
         self.engine.end_return()
         self.engine.before_step()
+        if self.engine.checkpointer is not None and not graphs.is_recording():
+            self.checkpointer.settle()
 
 
 def build(

@@ -150,8 +150,9 @@ class _Restore:
         return [(index, item) for index, (_, item) in zip(indices, captured, strict=True)]
 
     def wait_for_devices(self) -> None:
-        for index in devices_in_use(self._into):
-            torch.cuda.synchronize(index)
+        """Wait for the devices of the tensors. The current one may be another, on which this would create a context."""
+        for device in {tensor.device for tensor in self._into if tensor.is_cuda}:
+            torch.cuda.synchronize(device)
 
     @contextlib.contextmanager
     def _optional(self) -> Iterator[None]:

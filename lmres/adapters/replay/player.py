@@ -236,7 +236,7 @@ class Player:
             raise
         except Exception as error:
             pass_on(error)
-            other = single if isinstance(error, NoRoom) else leaves
+            other = single if isinstance(error, (NoRoom, torch.OutOfMemoryError)) else leaves
             if other == small:
                 raise
         return other, self._run(part, module, other, step, within)  # the error held the tensors of the first try

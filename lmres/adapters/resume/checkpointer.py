@@ -55,7 +55,10 @@ MAX_LATE = 4096
 UNKNOWN = -1
 """What rank 0 tells if it does not know where the program begins."""
 GROWS_AFTER = 3
-"""After so many requests for memory, the state is assumed to grow with each step."""
+"""After so many requests for more memory, a part of the state is assumed to grow with each step."""
+SETTLE_S = 3.0
+"""How long a program that has failed waits for its device to finish a capture. The device may hang."""
+_POLL_S = 0.005
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +121,7 @@ class Checkpointer:
         self._steps = self._logged = 0
         self._intervals = (0, 0)
         self._reserved: tuple[int, int] | None = None
-        self._reservations = 0
+        self._reservations = self._shared_growths = 0
         self._pending: _Capture | None = None
         self._first_guesses: list[Guess] | None = None
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
@@ -412,6 +415,13 @@ class Checkpointer:
         if self._pending is not None:
             self._guarded(self._seal_if_done)
 
+    def settle(self) -> None:
+        """Seal the capture that a device still works on, if that ends soon. Call it after ``before_step``."""
+        end_s = time.monotonic() + SETTLE_S
+        while self._pending is not None and time.monotonic() < end_s:
+            time.sleep(_POLL_S)
+            self._guarded(self._seal_if_done)
+
     def _withdraw(self, steps: Sequence[int]) -> None:
         pending = self._pending
         if pending is not None and pending.step in steps:
@@ -504,9 +514,11 @@ class Checkpointer:
         """Request memory with some reserve, or twice the size if the state keeps growing (LBFGS collects a history).
         ``varying_bytes`` of the own part get more room, since new memory would have to be pinned again."""
         self._reservations += 1
-        grows = self._reservations > GROWS_AFTER
-        shared_bytes *= 2 if grows else 1
-        own = int(own_bytes * (2 if grows else RESERVE_ROOM)) + varying_bytes + RESERVE_EXTRA_BYTES
+        if self._reserved is None or shared_bytes > self._reserved[0]:  # it is the larger part by far, as a rule
+            self._shared_growths += 1
+            shared_bytes *= 2 if self._shared_growths > GROWS_AFTER else 1
+        room = 2 if self._reservations > GROWS_AFTER else RESERVE_ROOM
+        own = int(own_bytes * room) + varying_bytes + RESERVE_EXTRA_BYTES
         self._reserved = (shared_bytes, own)
         self._vault.reserve(shared_bytes=shared_bytes, own_bytes=own, layout=layout)
 

@@ -157,7 +157,7 @@ def untracked_changes_are_found():
         lambda p: setattr(p, "data", p.data + 1),
     )
     for change in changes:
-        model = holder(torch.randn(1024).cuda())
+        model = holder(torch.linspace(1, 2, 1024).cuda())
         slot = Slot(State(roots=(model,)))
         pending = slot.start()
         change(model[0])
@@ -268,6 +268,15 @@ def a_restore_is_ordered_with_side_streams():
     with torch.cuda.stream(side):
         assert model[0].cpu().eq(1).all()
     assert torch.equal(torch.rand(4, device="cuda").cpu(), drawn)
+
+
+@case
+def a_restore_leaves_a_device_alone_that_has_none_of_its_tensors():
+    torch.cuda.init()
+    slot = Slot(State(roots=(holder(torch.ones(9)),)))
+    slot.start().finish()
+    apply(slot.state, slot.image())
+    assert fakecuda.host_syncs() == 0, fakecuda.syncs
 
 
 @case

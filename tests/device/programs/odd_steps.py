@@ -1,0 +1,64 @@
+"""``odd_steps.py CASE``: protected steps of a program that fails or grows. Runs the function of that name."""
+
+import sys
+import threading
+
+import fakecuda
+import torch
+from protected_steps import NOTES, WIDTH, protect
+from torch import nn
+
+from lmres.adapters.resume import checkpointer
+
+
+def train(attachment, sizes):
+    """Make a step with a batch of each size. Return the model and a batch."""
+    model = nn.Linear(WIDTH, WIDTH).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    for size in sizes:
+        batch = torch.ones(size, WIDTH, device="cuda")
+        model(batch).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        torch.cuda.synchronize()
+        attachment.checkpointer._copier._wait_for_threads()
+    return model, batch
+
+
+def fail_during_a_capture(attachment):
+    """Begin a capture whose stream waits for the gate that is returned."""
+    model, batch = train(attachment, [4] * 6)
+    with torch.cuda.stream(attachment.checkpointer._copier._stream(batch.device)):
+        gate = fakecuda.hang()
+    model(batch)
+    assert 6 not in NOTES.sealed
+    return model, gate
+
+
+def a_failed_program_finishes_its_capture():
+    checkpointer.SETTLE_S = 60
+    attachment = protect()
+    _model, gate = fail_during_a_capture(attachment)
+    threading.Timer(0.2, gate.set).start()
+    attachment.settle()
+    assert NOTES.sealed[-1] == 6 and not NOTES.problems, NOTES
+
+
+def a_failed_program_does_not_wait_for_a_device_that_hangs():
+    checkpointer.SETTLE_S = 0.05
+    attachment = protect()
+    _model, gate = fail_during_a_capture(attachment)
+    attachment.settle()
+    gate.set()
+    assert NOTES.sealed[-1] == 5 and not NOTES.problems, NOTES
+
+
+def growing_batches_leave_the_shared_part_as_it_is():
+    attachment = protect()
+    train(attachment, [4**power for power in range(3, 7) for _ in range(3)] + [12_000] * 3)
+    assert attachment.checkpointer._reservations > checkpointer.GROWS_AFTER
+    assert len(NOTES.memories[0]) < 1.1 * WIDTH * WIDTH * 4
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]]()
