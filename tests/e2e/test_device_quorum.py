@@ -44,10 +44,11 @@ def assert_as_without_lmres(run: Run, folder: Path, kind: str, **env: str) -> No
     clean.mkdir()
     steps = max(note["step"] for note in run.notes(0))
     kit.run_ranks(PROGRAMS / PROGRAM, ranks, str(clean), "0", env={"KIND": kind, "STEPS": str(steps), **env})
+    peak = min(Notes(clean).notes(rank)[-1]["peak"] for rank in range(ranks))
     for rank in range(ranks):
         theirs: dict[int, Any] = {note["step"]: note for note in Notes(clean).notes(rank)}
         assert [n["step"] for n in run.notes(rank) if n["digest"] != theirs[n["step"]]["digest"]] == [], rank
-        assert max(note["peak"] for note in run.notes(rank)) <= MAX_PEAK * theirs[steps]["peak"], rank
+        assert max(note["peak"] for note in run.notes(rank)) <= MAX_PEAK * peak, rank
 
 
 def kill_worker(run: Run, rank: int) -> None:

@@ -119,12 +119,11 @@ def with_api(model):
         outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
         averaging = DiLoCo(manager, [model], inner, outer, EVERY, fragment_sync_delay=1)
     with averaging:
-        for _ in itertools.count():
-            before = manager.current_step()
+        for made in itertools.count(1):
             optimizer.zero_grad()
             loss_of(wrapped, manager.current_step() + 1).backward()
             optimizer.step()
-            if manager.current_step() != before:
+            if KIND == "api_ddp" or made % EVERY == 0:
                 note(model, manager.current_step())
                 manager.allreduce(ends := wants_end(0)).wait()
                 if ends.item():
