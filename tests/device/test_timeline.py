@@ -8,13 +8,14 @@ from tests.device import kit
 
 WATCHED = """
     import itertools, time, types
-    from lmres.adapters.runtime import page
+    from lmres.adapters.runtime import gloo_threads, page
     from lmres.adapters.watch import install
     from lmres.rendezvous.workers.progress import decode
 
     memory = bytearray(page.PAGE_BYTES)
     page.HEAD.pack_into(memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
     watch = install.build(types.SimpleNamespace(page=memory, events=itertools.count(1), send=lambda line: None))
+    gloo_threads.install()
     dist.init_process_group("nccl")
     rank, host_group = dist.get_rank(), dist.new_group(backend="gloo")
 
