@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests import leaks, parts
+from tests.device.needs import why_skipped
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -34,6 +35,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("e2e")
         if parts.runs_alone(test):
             item.add_marker("alone")
+        if reason := why_skipped(test):
+            item.add_marker(pytest.mark.skip(reason=reason))
 
 
 @pytest.fixture(scope="module", autouse=True)

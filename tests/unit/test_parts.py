@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests import parts
+from tests.device import needs
 
 
 @pytest.mark.parametrize("entry", sorted({*parts.NEEDS, *parts.ALONE}))
@@ -35,3 +38,19 @@ def test_the_part_of_a_test(test: str, seed: int, part: str) -> None:
 def test_the_default_check_has_guarantees_of_both_modes() -> None:
     files = {test.partition("::")[0] for test in parts.guaranteed() if parts.part_of(test) == "guarantees"}
     assert {"e2e/test_state.py", "e2e/test_quorum.py"} <= files
+
+
+def test_the_simulated_device_knows_the_pinned_torch() -> None:
+    """Otherwise its tests would be skipped everywhere."""
+    (pinned,) = re.findall(r"^torch==(\d+\.\d+)", (parts.TESTS.parent / "constraints.txt").read_text(), re.MULTILINE)
+    assert pinned in needs.BUILDS["KNOWN_TORCH"]
+
+
+def test_only_tests_of_the_simulated_device_are_skipped_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    reason = needs.BUILDS["why_unknown"](needs.BUILDS["KNOWN_TORCH"][0], is_for_gpus=True)
+    monkeypatch.setattr(needs, "_why_no_device", lambda: reason)
+    monkeypatch.delenv("REAL_GPUS", raising=False)
+    tests = ("device/test_new.py::test_new", "e2e/test_device_new.py::test_new", "e2e/test_new.py::test_new")
+    assert reason and [needs.why_skipped(test) for test in tests] == [reason, reason, ""]
+    monkeypatch.setenv("REAL_GPUS", "2")
+    assert not needs.why_skipped(tests[1])

@@ -6,14 +6,13 @@
 
 A wrong place would crash the process, so ``check`` comes first. To accept another version of torch, compare
 ``AcceleratorHooksInterface.h``, ``Allocator.h``, ``DeviceGuardImplInterface.h``, ``StorageImpl.h`` and
-``DeviceType.h`` with the numbers here.
+``DeviceType.h`` with the numbers here, and add it to ``builds``.
 """
 
 from __future__ import annotations
 
 import ctypes
 import mmap
-import platform
 from collections.abc import Callable
 from ctypes import CFUNCTYPE, c_bool, c_int64, c_size_t, c_void_p
 from pathlib import Path
@@ -21,7 +20,8 @@ from typing import Any
 
 import torch
 
-KNOWN_TORCH = ("2.13",)
+from .builds import why_unknown
+
 GUARDS, CUDA_GUARD, PRIVATE_GUARD = 21, 1, 20
 IS_BUILT, IS_AVAILABLE, HAS_PRIMARY_CONTEXT, INIT, PINNED_ALLOCATOR = 2, 3, 4, 5, 12
 """Places in the virtual table of ``AcceleratorHooksInterface``. The destructor has the first two."""
@@ -41,17 +41,12 @@ _HEADER, _COPIED = 2, 97
 
 
 def check(version: str = torch.__version__) -> None:
-    found = f"torch {version} on {platform.system()} {platform.machine()}"
-    release = ".".join(version.split(".")[:2])
-    if release not in KNOWN_TORCH or torch.backends.cuda.is_built() or not found.endswith("Linux x86_64"):
-        raise ImportError(
-            f"fakecuda changes C++ tables of torch, and does not know those of {found}. It needs the CPU wheel of "
-            f"torch {' or '.join(KNOWN_TORCH)} on Linux x86_64. Install that, or extend {__file__}."
-        )
+    if why := why_unknown(version, is_for_gpus=torch.backends.cuda.is_built()):
+        raise ImportError(why)
     probe = torch.UntypedStorage(123)
     words = [c_int64.from_address(probe._cdata + offset).value for offset in (STORAGE_ADDRESS, STORAGE_SIZE)]
     if words != [probe.data_ptr(), 123]:
-        raise ImportError(f"fakecuda does not know the layout of storages in {found}. Extend {__file__}.")
+        raise ImportError(f"fakecuda does not know the layout of storages in torch {version}. Extend {__file__}.")
 
 
 def install() -> None:

@@ -1,0 +1,23 @@
+"""Which tests need the simulated device, and whether the installed torch can have it."""
+
+from __future__ import annotations
+
+import os
+import runpy
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+
+BUILDS = runpy.run_path(str(Path(__file__).parent / "fakecuda" / "builds.py"))
+_TESTS = ("device/", "e2e/test_device_", "e2e/test_gpu_script.py::test_parts_for_cuda")
+
+
+def why_skipped(test: str) -> str:
+    """Return why ``FILE::FUNCTION`` cannot run here; "" if it can."""
+    return _why_no_device() if test.startswith(_TESTS) and "REAL_GPUS" not in os.environ else ""
+
+
+@cache
+def _why_no_device() -> str:
+    torch = runpy.run_path(str(Path(find_spec("torch").origin).with_name("version.py")))  # an import takes seconds
+    return BUILDS["why_unknown"](torch["__version__"], is_for_gpus=bool(torch["cuda"] or torch["hip"]))
