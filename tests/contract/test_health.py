@@ -259,6 +259,9 @@ def test_a_driver_that_cannot_list_its_cards(code: int, is_fault: bool) -> None:
     with pytest.raises(CannotRead) as caught:
         Gpus(nvml, {})
     assert isinstance(caught.value, BrokenDriver) == is_fault
+    with pytest.raises(CannotRead) as caught:
+        Gpus(nvml, {"CUDA_VISIBLE_DEVICES": ""})
+    assert not isinstance(caught.value, BrokenDriver), "a job without GPUs needs no driver"
 
 
 # -- the site's command -----------------------------------------------------------------------------------------------

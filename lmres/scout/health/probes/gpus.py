@@ -51,6 +51,8 @@ class Gpus:
     """Not for several threads at once. Raises CannotRead if no device can be read."""
 
     def __init__(self, nvml: Any = None, environ: Mapping[str, str] = os.environ) -> None:
+        if environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):  # a broken driver does not concern this job
+            raise CannotRead("no NVIDIA device is visible")
         self._nvml = nvml if nvml is not None else _import()
         self._answered: set[tuple[int, str]] = set()
         try:
