@@ -65,6 +65,20 @@ def test_an_illegal_access_that_follows_the_slot_to_a_standby_ends_the_run() -> 
     plans = [fail(story, 10, **{node: ILLEGAL}) for node in "bbc"]
     assert [p.action for p in plans] == ["restart", "replace", "stop"]
     assert plans[-1].exit_code == ExitCode.NO_PROGRESS
+    assert [quarantined(p) for p in plans] == [[], ["b"], []]
+
+
+def test_an_illegal_access_at_one_step_uses_up_no_standbys() -> None:
+    story = started(standbys="cd", no_progress_limit=9)
+    plans = [fail(story, 10, **{node: ILLEGAL}) for node in "bbcccc"]
+    assert [(p.action, p.strikes, p.quarantined) for p in plans[2:]] == [("restart", (), ())] * 4
+    assert "b" in plans[-1].standby
+
+
+def test_an_illegal_access_of_the_standby_at_another_step_clears_no_node() -> None:
+    story = run()
+    last = [fail(story, step, **{node: ILLEGAL}) for node, step in (("b", 10), ("b", 10), ("c", 50))][-1]
+    assert (quarantined(last), [s.node_id for s in last.strikes]) == (["b"], ["c"])
 
 
 def test_a_broken_gpu_explains_the_errors_of_its_peers() -> None:

@@ -7,7 +7,7 @@ an unclear cause gives no node a strike. A failure that keeps coming back at the
 that a program that always fails comes to an end.
 
 An error of a GPU that may be the program's or the hardware's (``unclear`` in ``scout.device_errors``) counts against a
-node only while no other node has such errors too.
+node only while no other node has such errors too. If it comes at the same step on a second node, it is the program's.
 """
 
 from __future__ import annotations
@@ -235,19 +235,33 @@ def charged_node(first: FaultWitness | None, head: Plan, missing: frozenset[str]
 
 
 def next_strikes(
-    head: Plan, first: FaultWitness | None, charged: ActiveNode | None, run_ms: int, policy: Recovery
+    head: Plan, first: FaultWitness | None, charged: ActiveNode | None, streak: Streak, run_ms: int, policy: Recovery
 ) -> tuple[Strike, ...]:
     """Return the strikes that still count, with a new one for the ``charged`` node if there is one."""
     window_ms = int(policy.strikes_window_s * 1000)
     kept = [s for s in head.strikes if run_ms - s.at_run_ms <= window_ms]
-    if charged is not None and first is not None and _is_striking(first.cause, head):
+    if charged is not None and first is not None and _is_striking(first.cause, head, streak):
         kept.append(Strike(node_id=charged.node_id, at_run_ms=run_ms))
     return tuple(kept)
 
 
-def _is_striking(cause: Cause, head: Plan) -> bool:
+def _is_striking(cause: Cause, head: Plan, streak: Streak) -> bool:
     """Return whether this failure may come from the node on which it happened."""
+    if follows_the_step(cause, head, streak):
+        return False
     origin, before = device_origin(cause), head.cause
     if origin == "unclear" and before is not None and device_origin(before) == "unclear":
         return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in head.active)
     return origin != "memory" and cause.failure_class in _STRIKING
+
+
+def follows_the_step(cause: Cause, head: Plan, streak: Streak) -> bool:
+    """Return whether this is an unclear error of a GPU that two nodes have had at the same step, one after the other.
+    ``streak`` includes it."""
+    before = head.cause
+    if before is None or not device_origin(before) == device_origin(cause) == "unclear":
+        return False
+    if not cause.step or streak.signature != head.streak.signature:
+        return False
+    was_excused = head.verdict == "attributed" and all(strike.node_id != cause.node_id for strike in head.strikes)
+    return before.node_id != cause.node_id or was_excused

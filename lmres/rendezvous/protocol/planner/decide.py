@@ -60,6 +60,7 @@ from lmres.rendezvous.protocol.planner.vacancies import (
     merged,
     missing,
     struck,
+    without_cleared,
 )
 from lmres.rendezvous.protocol.records import Declined, Done, Finished, Rehearsal, RunConfig
 from lmres.rendezvous.protocol.view import View
@@ -490,6 +491,7 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     run_ms = head.run_ms + observed.generation_ms
     clear = blame.is_clear(first, found)
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
+    head = without_cleared(head, first.cause, streak) if first is not None else head
     choice = _next_fallback(rules, head, first, streak, state)
     if (
         first is not None
@@ -502,7 +504,7 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
         return Commit(plan=_keeping(rules, head, plan, state, _made(rules, head, first)), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
     charged = blame.charged_node(first, head, lost) if choice.is_counted else None
-    strikes = blame.next_strikes(head, first, charged if clear else None, run_ms, policy)
+    strikes = blame.next_strikes(head, first, charged if clear else None, streak, run_ms, policy)
     vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
     return _fill(
         rules,

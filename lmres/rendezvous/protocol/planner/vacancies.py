@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
 from lmres.rendezvous.protocol.planner import blame
 from lmres.rendezvous.protocol.records import Member, Ready
 from lmres.rendezvous.protocol.view import View
+
+_FAULTS = "process faults"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,6 +187,15 @@ def struck(
     return []
 
 
+def without_cleared(head: Plan, cause: Cause, streak: Streak) -> Plan:
+    """Return the newest plan without the quarantine of a node whose strikes have turned out to be the program's."""
+    if head.cause is None or not blame.follows_the_step(cause, head, streak):
+        return head
+    cleared = (head.cause.node_id, head.generation)
+    held = tuple(q for q in head.quarantined if (q.node_id, q.generation) != cleared or _FAULTS not in q.reason)
+    return replace(head, quarantined=held)
+
+
 def sickness(view: View, me: Member, policy: Recovery) -> str:
     """Return why a standby should replace this node in ``mode: quorum``, "" if it should not.
 
@@ -200,7 +211,7 @@ def sickness(view: View, me: Member, policy: Recovery) -> str:
 
 
 def _too_many_faults(node_id: str, count: int, policy: Recovery) -> str:
-    return f"{node_id} has had {count} process faults (recovery.node_strikes is {policy.node_strikes})"
+    return f"{node_id} has had {count} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
 
 
 def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str]) -> SlotChanges:
