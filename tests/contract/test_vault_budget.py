@@ -11,11 +11,14 @@ from typing import Any
 
 import pytest
 
+import tests
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.restore import RestoreChoice, choose
+from lmres.system.daemon import start_detached
+from tests.contract import steady_vault
 from tests.contract.vault_kit import (
     BOUND_S,
     Node,
@@ -34,7 +37,7 @@ OWN = 4096
 ALLOWANCE = SIZE // 4
 """For own parts and logs."""
 ROOM = 1.4
-"""The limit is a share of the free memory, which other tests change. Within this factor the same things fit."""
+"""A limit of so many times the shared parts has room for all else, but not for twice as many."""
 
 
 class Hosts:
@@ -51,9 +54,8 @@ class Hosts:
         self.peers = 1
 
     def start(self, name: str) -> Node:
-        node = Node(self.folder, name, memory_limit_fraction=0.5, **self.options)
-        node.vault.limit(0.5 * self.limit * SIZE / node.status()["memory_limit_bytes"])
-        return node
+        fraction = self.limit * SIZE / steady_vault.HOST_BYTES
+        return Node(self.folder, name, memory_limit_fraction=fraction, **self.options)
 
     def ranks(self, n: int) -> tuple[int, ...]:
         return tuple(range(n * self.local, (n + 1) * self.local))
@@ -169,7 +171,11 @@ def kernel_bytes(node: Node) -> int:
 
 
 @pytest.fixture
-def hosts_of(tmp_path: Path) -> Iterator[Callable[..., Hosts]]:
+def hosts_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Hosts]]:
+    def start(_: str, arguments: list[str], *, libraries: list[Any], **more: Any) -> Any:
+        return start_detached(steady_vault.__name__, arguments, libraries=[*libraries, tests], **more)
+
+    monkeypatch.setattr("lmres.gemini.client.agent.start_detached", start)
     with contextlib.ExitStack() as stack:
         yield lambda *given, **options: stack.enter_context(contextlib.closing(Hosts(tmp_path, *given, **options)))
 
@@ -245,7 +251,13 @@ def test_with_room_for_the_copies_of_one_host_of_two_every_host_has_a_copy(hosts
     hosts = hosts_of(3, 2, 10, fsdp)
     hosts.peers = 2
     hosts.begin()
-    hosts.train(1, 3)
+    for rank in (0, 1, 4, 5):
+        hosts.capture(hosts.workers[rank], 1)
+    until(lambda: len(hosts.status("replicas")[0]) == 2, "n0 holds the copies of n2, which must then give way to n1")
+    for rank in (2, 3):
+        hosts.capture(hosts.workers[rank], 1)
+    until(lambda: hosts.status("safe") == [[1, 1]] * 3, "step 1 is safe")
+    hosts.train(2, 3)
     hosts.holds(8)
     assert [(found["held"], found["wanted"]) for found in hosts.status("copies")] == [(2, 3)] * 3
 

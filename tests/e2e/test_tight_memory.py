@@ -27,10 +27,9 @@ ALLOWANCE = 2 << 20
 def test_replicas_are_protected_with_twice_their_state_and_come_back_exactly(tmp_path: Path, device: str) -> None:
     fraction = 3.1 * STATE / host_room(0, 1.0).limit
     policy = f"checkpoint: {{memory_limit_fraction: {fraction:.8f}, interval_steps: 1}}\n"
-    env = {**kit.ON_DEVICE, "HOLD_AT": "12"}
+    env = {**kit.ON_DEVICE, "CRAWL_AT": "4", "HOLD_AT": "22"}
     with running(tmp_path, "wide.py", device, nnodes="1:1", nproc=2, policy=policy, env=env) as run:
         (node,) = run.cluster.form("a")
-        run.wait_held()
 
         def kept() -> dict[str, Any] | None:
             state = json.loads(lmres(run.cluster, "status", "--json"))["nodes"][0]["state"]

@@ -105,6 +105,9 @@ class CopyBuffers:
             for size in match_sizes(self._wanted, [*there, *self._allocating])[0]
         ]
 
+    def is_refused(self, rank: int) -> bool:
+        return rank in self._sizes and self._sizes[rank].owner in self.refused
+
     @property
     def is_tidy(self) -> bool:
         """Whether every buffer is wanted."""

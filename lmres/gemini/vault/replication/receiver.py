@@ -8,7 +8,8 @@ Rules:
    have in common are stored once, and pass to the newer copy when the older one is dropped.
 3. Each rank has as many buffers as the host's budget gives (``buffers``). Further snapshots wait until the hub's
    verdict frees a buffer. The oldest is fetched first, so that all ranks use their last buffer for the same key.
-4. If the budget has no memory for an owner, the owner is told the numbers and no longer waits for this vault.
+4. If the budget has no memory for an owner, the owner is told the numbers and no longer waits for this vault. Copies
+   that it has here already stay until their buffers are needed.
 """
 
 from __future__ import annotations
@@ -260,6 +261,9 @@ class CopyReceiver:
         if digests & self._in_flight:
             return
         segments = self._buffers.take(rank, lacking)
+        if segments is None and self._drop_refused():
+            self._advance_rank(rank, was_starved=was_starved)
+            return
         if segments is None:
             if not was_starved and not self._buffers.is_starved:
                 self._on_need()
@@ -385,6 +389,17 @@ class CopyReceiver:
         for record in list(held.records):
             if self._is_past(record.copy.key):
                 self._drop(held, record)
+
+    def _drop_refused(self) -> bool:
+        """Drop the copies of owners that have lost their place in the budget. Return whether there were any.
+
+        Their buffers belong to other owners now, and without these no newer key could become safe.
+        """
+        refused = [held for rank, held in self._held.items() if held.records and self._buffers.is_refused(rank)]
+        for held in refused:
+            for record in list(held.records):
+                self._drop(held, record)
+        return bool(refused)
 
     def _drop(self, held: _HeldRank, record: _Record) -> None:
         """Drop a copy. A part that another copy needs too is handed to that copy."""

@@ -1,0 +1,13 @@
+"""A vault whose limit does not depend on the host's free memory, which other tests change."""
+
+from __future__ import annotations
+
+from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.gemini.vault import main as vault
+
+HOST_BYTES = 1 << 30
+
+
+def main(argv: list[str]) -> None:
+    vault.host_room = lambda held, fraction: MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)
+    vault.main(argv)
