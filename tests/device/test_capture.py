@@ -11,7 +11,6 @@ from tests.device import kit
 
 CAPTURES = kit.PROGRAMS / "captures.py"
 CASES = re.findall(r"@case\ndef (\w+)", CAPTURES.read_text())
-GRADIENT_BYTES = 2 * 192 * 192 * 4
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -28,9 +27,8 @@ def test_protected_steps_add_no_sync_no_registration_and_little_memory(kind: str
         assert found["syncs"] == found["plain"]["syncs"], found["who"]
         assert (found["registrations"], found["registered"]) == (0, 8)
         assert found["peak"] <= 1.02 * found["plain"]["peak"]
-        assert {5, 6, 7, 8, 9, 20, 21, 22} <= set(found["sealed"])
-        if habit == "zero":
-            assert found["own_bytes"] < 256 * 1024 + GRADIENT_BYTES, "gradients that are zero take no room"
+        assert {5, 6, 7, 14, 15} <= set(found["sealed"])
+        assert found["has_gradients"] is (habit == "late")
 
 
 @pytest.mark.parametrize(

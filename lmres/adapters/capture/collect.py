@@ -110,7 +110,15 @@ class _Items:
         self._by_memory: dict[Any, str] = {} if before is None else dict(before._by_memory)
         self._names: set[str] = set() if before is None else set(before._names)
 
-    def put(self, name: str, tensor: torch.Tensor, where: str, *, parameter: bool = False) -> str:
+    def put(
+        self,
+        name: str,
+        tensor: torch.Tensor,
+        where: str,
+        *,
+        parameter: bool = False,
+        parts: Sequence[torch.Tensor] = (),
+    ) -> str:
         """Return the name of the item with this tensor's memory. Create the item if there is none."""
         source = local(tensor, where)
         self.sources.append((tensor, source))
@@ -129,7 +137,7 @@ class _Items:
         note = _describe(tensor, part, stride)
         if note:
             self.notes[name] = note
-        self.items.append(Item(name=name, tensor=part, parameter=parameter))
+        self.items.append(Item(name=name, tensor=part, parameter=parameter, parts=parts))
         return name
 
     def value(self, prefix: str, value: object, path: Path) -> Any:
@@ -322,7 +330,7 @@ class _Changing:
         meta["scalers"] = [self._scaler(index, scaler) for index, scaler in enumerate(state.scalers)]
         meta["generators"] = [self._generator(index, made) for index, made in enumerate(state.generators)]
         meta["extra_tensors"] = [
-            [name, self._own.put(f"x.{name}", tensor, f"extra tensor '{name}'")]
+            [name, self._own.put(f"x.{name}", tensor, f"extra tensor '{name}'", parts=state.parts.get(name, ()))]
             for name, tensor in state.extra_tensors.items()
         ]
         meta["states"] = [[name, self._added(name, added)] for name, added in state.states.items()]

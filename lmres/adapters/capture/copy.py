@@ -205,7 +205,8 @@ def _by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.d
     here: list[ItemCopy] = []
     there: dict[torch.device, list[ItemCopy]] = {}
     for item, view in copies:
-        (there.setdefault(item.tensor.device, []) if item.tensor.is_cuda else here).append((item, view))
+        source = item.parts[0] if item.parts else item.tensor
+        (there.setdefault(source.device, []) if source.is_cuda else here).append((item, view))
     return here, there
 
 

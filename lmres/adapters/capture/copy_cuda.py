@@ -25,7 +25,7 @@ from lmres.adapters.capture import reductions
 from lmres.adapters.capture.arriving import Arriving
 from lmres.adapters.capture.state import Duties, ItemCopy
 from lmres.adapters.capture.tensors import is_finite
-from lmres.adapters.capture.transfer import copy_all, piece_bytes
+from lmres.adapters.capture.transfer import copy_all, piece_bytes, stack_into
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,11 +60,17 @@ class DeviceCopy:
         self._checksums: list[Arriving] = []
         self._copied: Any = None
         self._held: Any = None
-        sources = [item.tensor for item, _ in own]
+        views, sources = (
+            [view for item, view in own if not item.parts],
+            [item.tensor for item, _ in own if not item.parts],
+        )
         self._piece_bytes = piece_bytes([*sources, *self._sources])
         with cuda.device(self._device):
             self._started = self._event()
-            copy_all([view for _, view in own], sources, most_bytes=self._piece_bytes, non_blocking=True)
+            copy_all(views, sources, most_bytes=self._piece_bytes, non_blocking=True)
+            for item, view in own:
+                if item.parts:
+                    stack_into(view, item.parts, most_bytes=self._piece_bytes, non_blocking=True)
             self._begun = self._event()
             self._sums = [reductions.sums(self._sources)] if duties.full_check else []
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -19,6 +19,7 @@ class State:
     ``extra_tensors`` are the program's own tensors (moving averages, meters), and ``extra`` is any JSON value.
     ``states`` are objects that the program added: tensors, or objects with ``state_dict`` and ``load_state_dict``. The
     random generators of the process (torch, each CUDA device in use, ``random``, NumPy) are always included.
+    ``parts``: those of extra tensors, by name (see ``Item``).
     """
 
     roots: tuple[torch.nn.Module, ...] = ()
@@ -29,15 +30,20 @@ class State:
     extra_tensors: Mapping[str, torch.Tensor] = field(default_factory=dict)
     extra: Any = None
     states: Mapping[str, Any] = field(default_factory=dict)
+    parts: Mapping[str, Sequence[torch.Tensor]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Item:
-    """One tensor to copy: the local shard, without repeated elements. ``parameter``: its values must stay finite."""
+    """One tensor to copy: the local shard, without repeated elements. ``parameter``: its values must stay finite.
+
+    An own item may have ``parts``, its rows on a device. Then its tensor gives only shape and type.
+    """
 
     name: str
     tensor: torch.Tensor
     parameter: bool = False
+    parts: Sequence[torch.Tensor] = ()
 
 
 ItemCopy: TypeAlias = tuple[Item, torch.Tensor]

@@ -41,6 +41,24 @@ def copy_all(
         torch._foreach_copy_(places, values, non_blocking=non_blocking)
 
 
+def stack_into(
+    into: torch.Tensor, parts: Sequence[torch.Tensor], *, most_bytes: int = 0, non_blocking: bool = False
+) -> None:
+    """Copy tensors of one device into the rows of a tensor on the host. Small ones are joined first, so that the copies
+    do not fill the launch queue. The other arguments are those of ``copy_all``."""
+    most_bytes = most_bytes or piece_bytes(parts)
+    rows = max(1, most_bytes // max(1, parts[0].nbytes))
+    for at in range(0, len(parts), rows):
+        some = list(parts[at : at + rows])
+        place = into[at : at + rows]
+        copy_all(
+            [place],
+            [torch.stack(some) if rows > 1 else some[0][None]],
+            most_bytes=most_bytes,
+            non_blocking=non_blocking,
+        )
+
+
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
     """Return a contiguous tensor on the host with the same values; the tensor itself if it is one. Waits for them."""
     if not tensor.is_cuda or _is_direct(tensor):

@@ -586,7 +586,8 @@ class Checkpointer:
     def snapshot(self, arguments: tuple[Any, Any] = ((), {}), guesses: list[Guess] | None = None) -> ProgramSnapshot:
         """Return the present state, without a copy. ``arguments``: those of the forward that begins. ``guesses``: see
         ``Collector.collect``."""
-        return self._collector.collect(self._contents.state(self._contents.walk(), arguments, guesses), guesses)
+        held = self._contents.walk(waits=guesses is None)
+        return self._collector.collect(self._contents.state(held, arguments, guesses), guesses)
 
     # -- restore -------------------------------------------------------------------------------------------------------
 
@@ -628,4 +629,6 @@ def _settle(guesses: Sequence[Guess]) -> bool:
 def _varying_bytes(snapshot: ProgramSnapshot) -> int:
     """Return the size of the batch and of the program's variables on a device, whose shapes may vary."""
     names = {item for _, item in snapshot.meta["extra_tensors"]}
-    return sum(item.tensor.nbytes for item in snapshot.own if item.tensor.is_cuda and item.name in names)
+    return sum(
+        item.tensor.nbytes for item in snapshot.own if (item.tensor.is_cuda or item.parts) and item.name in names
+    )

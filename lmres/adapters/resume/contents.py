@@ -144,8 +144,8 @@ class ProgramContents:
         """Return all modules in the roots."""
         return list({id(module): module for root in self._engine.roots for module in root.modules()}.values())
 
-    def walk(self, *, restores: bool = False) -> frames.FrameContents:
-        """Walk the program's variables (``frames.walk``)."""
+    def walk(self, *, restores: bool = False, waits: bool = True) -> frames.FrameContents:
+        """Walk the program's variables (``frames.walk``). ``waits``: see ``bundle``."""
         modules = self.modules
         tensors = [t for m in modules for own in (m._parameters, m._buffers) for t in own.values()]
         tensors += [p for o in self._engine.optimizers for group in o.param_groups for p in group["params"]]
@@ -158,7 +158,7 @@ class ProgramContents:
         held = frames.walk(known, set(map(id, modules)), scratch, restores=restores)
         wait_for_streams(held.streams)
         held.bundled, samples = self._bundles.collect(held.long, held.seen)
-        held.tensors |= {path: bundle(parts) for path, parts in held.bundled.items()}
+        held.tensors |= {path: bundle(parts, waits=waits) for path, parts in held.bundled.items()}
         held.values |= samples
         return held
 
@@ -202,6 +202,7 @@ class ProgramContents:
             },
             extra=to_json(extra),
             states=dict(self.added),
+            parts={path: parts for path, parts in held.bundled.items() if guesses is not None and parts[0].is_cuda},
         )
 
 

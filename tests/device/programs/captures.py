@@ -15,6 +15,7 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.restore import apply, read
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, bits, is_finite
+from lmres.adapters.resume.variables.bundles import bundle, unbundle
 from lmres.adapters.resume.variables.constants import Constants
 from lmres.errors import CaptureError
 
@@ -96,6 +97,17 @@ def no_large_temporary():
     twin = made()
     assert added_peak(lambda: apply(twin, image)) < 0.02
     assert all(map(torch.equal, map(host, tensors(twin)), expected))
+
+
+@case
+def a_bundle_needs_no_memory_on_the_device():
+    for count, size in ((300, 512), (3, 1 << 16)):
+        values, found = torch.randn(count, size), []
+        tensors = [row.cuda() for row in values]
+        assert added_peak(lambda: found.append(bundle(tensors))) < 0.02  # noqa: B023
+        assert torch.equal(found[0], values)
+        unbundle(-values, tensors)
+        assert torch.equal(torch.stack(tensors).cpu(), -values)
 
 
 @case

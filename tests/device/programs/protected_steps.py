@@ -1,7 +1,8 @@
 """``protected_steps.py ddp|fsdp|hsdp HABIT``: train without protection and then with it, and print the figures of both.
 
 The batches vary in length, and the host runs several steps ahead of the device from time to time. HABIT says when the
-gradients are reset: ``none`` and ``zero`` after the step, ``late`` after the next forward.
+gradients are reset: ``none`` and ``zero`` after the step, ``late`` after the next forward. The program also holds a
+tensor that a side stream writes late, and a long list of tensors. The vault checks that it gets their values.
 """
 
 import gc
@@ -19,10 +20,12 @@ from torch import nn
 from train import parallel
 
 from lmres.adapters.bootstrap.assemble import build
+from lmres.adapters.capture.image import read
 from lmres.adapters.resume.settings import ResumeSettings
+from lmres.adapters.resume.variables import frames
 
-WIDTH, SLOTS, STEPS, SETTLED, BOUND_S = 192, 4, 24, 8, 30
-AHEAD = range(10, 21)
+WIDTH, SLOTS, STEPS, SETTLED, BOUND_S = 192, 4, 17, 6, 30
+AHEAD = range(8, 15)
 """The device does none of these steps until the host has queued them all."""
 
 
@@ -34,7 +37,6 @@ class Vault:
     memories = property(lambda _: tuple(NOTES.memories))
 
     def reserve(self, *, shared_bytes, own_bytes, layout):
-        NOTES.own_bytes = own_bytes
         NOTES.memories = [memoryview(mmap.mmap(-1, size)) for size in (shared_bytes, own_bytes) * SLOTS]
 
     def poll_grant(self, step=None):
@@ -43,8 +45,13 @@ class Vault:
         shared, own = NOTES.memories[len(NOTES.sealed) % SLOTS * 2 :][:2]
         return SimpleNamespace(shared=shared, own=own, stores_shared=True, wants_checksum=True)
 
-    def seal(self, grant, *, step, **_):
+    def seal(self, grant, *, step, own_length, shared_length, **_):
         NOTES.sealed.append(step)
+        tensors = read(grant.own[:own_length], grant.shared[:shared_length]).tensors
+        NOTES.has_gradients |= any(name.startswith("grad.") for name in tensors)
+        for variable in NOTES.variables:
+            if [tensor.eq(step).all().item() for name, tensor in tensors.items() if variable in name] != [True]:
+                NOTES.problems.append(f"step {step} has other values in {variable}")
 
     def discard(self, grant):
         NOTES.problems.append("a capture was discarded")
@@ -53,7 +60,7 @@ class Vault:
         pass
 
 
-NOTES = SimpleNamespace(memories=[], sealed=[], problems=[], own_bytes=0)
+NOTES = SimpleNamespace(memories=[], sealed=[], problems=[], has_gradients=False, variables=())
 
 
 def protect():
@@ -80,6 +87,8 @@ def train(kind, habit, settle):
     model = parallel(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(0.1), nn.Linear(WIDTH, WIDTH)).cuda(), kind)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     data = torch.randn(16, WIDTH).cuda()
+    side, prefetched = torch.cuda.Stream(), torch.zeros(4, device="cuda")
+    history = [torch.zeros(1024, device="cuda") for _ in range(frames.MAX_ITEMS + 1)]
     figures = {}
     torch.cuda.reset_peak_memory_stats()
     for step in range(1, STEPS + 1):
@@ -96,11 +105,16 @@ def train(kind, habit, settle):
         optimizer.step()
         if habit != "late":
             optimizer.zero_grad(set_to_none=habit == "none")
+        torch._foreach_add_(history, 1)
+        side.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(side):
+            fakecuda.busy(0.01)
+            prefetched.fill_(step)
         if step == AHEAD[-1]:
             gate.set()
             bound.cancel()
         if step not in AHEAD[:-1]:
-            torch.cuda.synchronize()
+            torch.cuda.current_stream().synchronize()
             settle()
         if step == SETTLED:
             figures["registrations"] = -fakecuda.stats["registered"]
@@ -110,12 +124,14 @@ def train(kind, habit, settle):
 
 
 def main(kind, habit):
+    frames.MAX_ITEMS = frames.MAX_WALKED_ITEMS = 30  # so that a short list becomes a bundle
+    NOTES.variables = ("train.prefetched", "train.history[")  # their values must be the number of the step
     dist.init_process_group("nccl")
     plain = train(kind, habit, lambda: None)
     gc.collect()
     copier = protect().checkpointer._copier
     protected = train(kind, habit, copier._wait_for_threads)
-    notes = {"sealed": NOTES.sealed, "problems": NOTES.problems, "own_bytes": NOTES.own_bytes}
+    notes = {"sealed": NOTES.sealed, "problems": NOTES.problems, "has_gradients": NOTES.has_gradients}
     print(
         json.dumps(
             {

@@ -18,6 +18,7 @@ import torch
 import xxhash
 
 from lmres.adapters.capture.tensors import bytes_of, quiet
+from lmres.adapters.capture.transfer import copy_all, stack_into
 from lmres.adapters.resume.variables.constants import trace_of, version_of
 
 MAX_BYTES = 64 << 20
@@ -63,15 +64,22 @@ class Bundles:
         return groups, samples
 
 
-def bundle(tensors: list[Any]) -> Any:
+def bundle(tensors: list[Any], *, waits: bool = True) -> Any:
+    """Return the tensors as one, on the host: a device may have no room for it. Unless it ``waits``, the bundle of
+    tensors on a device has no values, and the capture copies them (``State.parts``)."""
     with quiet():
-        return torch.stack(tensors)
+        if not tensors[0].is_cuda:
+            return torch.stack(tensors)
+        made = torch.empty((len(tensors), *tensors[0].shape), dtype=tensors[0].dtype, device="cpu")
+        if waits:
+            stack_into(made, tensors)
+        return made
 
 
 def unbundle(bundle: Any, tensors: list[Any]) -> None:
     """Give each tensor its part."""
     with quiet():
-        torch._foreach_copy_(tensors, list(bundle.unbind()))
+        copy_all(tensors, bundle.unbind())
 
 
 def _items(container: Any) -> Iterable[Any]:
