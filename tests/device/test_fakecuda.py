@@ -42,6 +42,16 @@ def test_the_host_cannot_read_device_memory() -> None:
     assert kit.run(program, check=False).returncode == -signal.SIGSEGV
 
 
+def test_a_process_ends_after_its_queued_kernels() -> None:
+    program = """
+        import os
+        for _ in range(40):
+            fakecuda.busy(0.03)
+        fakecuda.launch(lambda: os.write(1, b"last"))
+    """
+    assert kit.run(program).stdout == "last"
+
+
 def test_an_unknown_torch_is_refused() -> None:
     failed = kit.run("fakecuda.tables.check('9.1.0')", check=False)
     assert re.search(r"ImportError: .* torch 9\.1\.0 .* It needs the CPU wheel of torch 2\.", failed.stderr)

@@ -258,6 +258,7 @@ def settle(timeout_s: float = 60) -> None:
 @atexit.register
 def _before_exit() -> None:
     """Let queued kernels end: a thread that is inside torch when the interpreter ends aborts the process."""
-    if not context.is_bad_fork:
-        with contextlib.suppress(TimeoutError):  # a collective may hang for ever
+    before = None
+    while not context.is_bad_fork and before != (before := [each.completed for each in _used]):
+        with contextlib.suppress(TimeoutError):  # a collective may hang for ever, but a busy machine makes progress
             settle(_EXIT_S)

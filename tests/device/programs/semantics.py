@@ -104,6 +104,7 @@ def the_host_runs_ahead_of_the_device():
     scaler.update()
     assert stats["host_syncs"] == 0 and not cuda.current_stream().query()
     gate.set()
+    cuda.synchronize()
 
 
 def each_sync_is_counted_with_its_caller():

@@ -7,6 +7,7 @@ default a minute. Here the default is not to sleep.
 
 from __future__ import annotations
 
+import atexit
 import os
 import threading
 import time
@@ -17,6 +18,8 @@ from .. import context
 from .work import Kernel, release_works
 
 POLL_S = 0.1
+_releasing = threading.Lock()
+atexit.register(_releasing.acquire, timeout=5)  # to free a tensor while the interpreter ends would abort the process
 
 
 def setting(name: str, default: int) -> int:
@@ -55,7 +58,9 @@ class Watchdog:
 
     def _run(self) -> None:
         while not self._stopped.wait(POLL_S):
-            release_works()
+            if _releasing.acquire(blocking=False):
+                release_works()
+                _releasing.release()
             if context.sticky and self.running():  # torch asks the events of its works
                 self._end(str(context.error(context.sticky)))
             late = next((kernel for kernel in self.running() if kernel.age_ms >= kernel.timeout_ms), None)
