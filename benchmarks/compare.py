@@ -1,7 +1,7 @@
-"""Compare ``lmres`` with other products: seconds from a fault to the next optimizer step, and the cost without faults.
+"""Compare ``lmres`` with other products: seconds from a fault until the run is past the step where it was.
 
     python -m benchmarks.compare [--runs 5] [--rival NAME=PYTHON ...] [--only NAME ...] [--faults ...] [--costs ...]
-                                 [--bound 60] [--json FILE]
+                                 [--sizes small large] [--ages 750 5250] [--bound 60] [--json FILE]
 
 Everything runs on one host with at least two cores, with gloo and one worker per agent. ``--rival`` gives the Python
 interpreter that has a product installed: ``ft_launcher`` (nvidia-resiliency-ext), ``lm-resiliency`` or ``torchft``.
@@ -13,11 +13,17 @@ The faults happen during training (``benchmarks/products.py`` says how each prod
 - ``hang``: SIGSTOP to a worker
 - ``node``: SIGKILL to an agent and its workers
 
-Runs are interleaved: every product once, then all again. The columns are seconds after the fault:
+A crash is measured at each size and age, and the other faults at the first of both. A product that continues from a
+checkpoint or from a living replica gets only the first age, since its recovery does not depend on the steps before.
 
-- ``step``: first step of the new processes (torchft: first committed step without the victim)
+Runs are interleaved: every product once, then all again. The columns, with times in seconds after the fault:
+
+- ``past``: first step that the run had not made before (torchft: first committed step without the victim)
+- ``again``: steps that were computed a second time until then
+- ``step``: first step of the new processes
 - ``life``: first line of the last new process. This includes detection, stopping, rendezvous and launch.
 - ``group``: its process group is ready. This also includes the imports.
+- ``at step``, ``a step ms``: when the fault came, and what a step took before it
 
 "no next step in N s", or "not noticed in N s" for a hang, means that no step came within ``--bound``. After two such
 runs in a row the product is not tried again with this fault.
@@ -35,7 +41,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import costs
-from benchmarks.measure import Run, cell, one, show, summary
+from benchmarks.measure import AGES, SIZES, Case, Run, cell, one, show, summary
 from benchmarks.products import FAULTS, HANG_S, Product, products
 from lmres.errors import LmresError
 
@@ -45,51 +51,55 @@ MAX_FAILED_RUNS = 2
 
 def measure(
     chosen: list[Product],
-    faults: list[str],
+    cases: list[Case],
     runs: int,
     bound_s: float,
     top: Path,
 ) -> dict[str, dict[str, list[Run]]]:
-    """Measure all products and faults, interleaved. Returns the runs by fault and product."""
-    found: dict[str, dict[str, list[Run]]] = {f: {p.name: [] for p in chosen} for f in faults}
+    """Measure all products and cases, interleaved. Returns the runs by case and product."""
+    found: dict[str, dict[str, list[Run]]] = {str(case): {} for case in cases}
     for number in range(runs):
-        for fault in faults:
-            for product in chosen:
-                before = found[fault][product.name]
+        for case in cases:
+            for product in (p for p in chosen if p.ages or case.age == cases[0].age):
+                before = found[str(case)].setdefault(product.name, [])
                 if len(before) >= MAX_FAILED_RUNS and all(r.get("step_s") is None for r in before[-MAX_FAILED_RUNS:]):
                     continue
-                run = one(product, fault, top / f"{fault}-{product.name}-{number}", bound_s)
+                run = one(product, case, top / f"{case}-{product.name}-{number}", bound_s)
                 before.append(run)
-                shown = run.get("step_s")
+                shown = run.get("past_s")
                 words = f"{shown:.2f} s" if shown is not None else run.get("failed", "no step")[:200]
-                print(f"run {number + 1}, {fault}, {product.name}: {words}", file=sys.stderr, flush=True)
+                print(f"run {number + 1}, {case}, {product.name}: {words}", file=sys.stderr, flush=True)
     return found
 
 
 def rows_of(found: dict[str, dict[str, list[Run]]], chosen: list[Product], bound_s: float) -> list[list[str]]:
-    rows = [["fault", "product", "step s", "min to max", "life s", "group s", "runs", "to c10d", "note"]]
-    for fault, by_name in found.items():
-        base = summary(by_name.get("c10d", []))["median"]
-        for product in chosen:
+    spans = ("step_s", "life_s", "group_s")
+    head = ["past s", "min to max", "again", "step s", "life s", "group s", "at step", "a step ms", "runs", "to c10d"]
+    rows = [["case", "product", *head, "note"]]
+    for case, by_name in found.items():
+        base = summary(by_name.get("c10d", []), "past_s")["median"]
+        for product in (p for p in chosen if p.name in by_name):
             runs = by_name[product.name]
-            steps = summary(runs)
+            steps = summary(runs, "past_s")
             notes = [product.note] if product.note else []
             if steps["recovered"] < len(runs):
                 failed = [run["failed"] for run in runs if "failed" in run]
                 late = len(runs) - steps["recovered"] - len(failed)
                 if late:
-                    what = "not noticed" if fault == "hang" else "no next step"
+                    what = "not noticed" if case.startswith("hang") else "no next step"
                     notes.insert(0, f"{what} in {bound_s:.0f} s" + (f" ({late})" if steps["recovered"] else ""))
                 notes = [f"did not start: {_last(failed[-1])}", *notes] if failed else notes
             median = steps["median"]
-            spans = [summary(runs, key)["median"] for key in ("life_s", "group_s")]
+            again, *times, age, step_ms = (summary(runs, k)["median"] for k in ("again", *spans, "age", "one_step_ms"))
             rows.append(
                 [
-                    fault,
+                    case,
                     product.name,
                     cell(median),
                     "-" if median is None else f"{steps['min']:.2f} to {steps['max']:.2f}",
-                    *map(cell, spans),
+                    _count(again),
+                    *map(cell, times),
+                    *map(_count, (age, step_ms)),
                     f"{steps['recovered']}/{len(runs)}",
                     f"{median / base:.2f}" if median is not None and base else "-",
                     "; ".join(notes),
@@ -111,6 +121,15 @@ def phase_rows(found: dict[str, dict[str, list[Run]]]) -> list[list[str]]:
     return rows
 
 
+def _count(value: float | None) -> str:
+    return "-" if value is None else f"{value:.0f}"
+
+
+def cases_of(faults: list[str], sizes: list[str], ages: list[int]) -> list[Case]:
+    every = [Case(fault, size, age) for fault in faults for size in sizes for age in ages]
+    return [case for case in every if case.fault == "crash" or (case.size, case.age) == (sizes[0], ages[0])]
+
+
 def _last(text: str) -> str:
     lines = [line for line in text.splitlines() if line.strip()]
     return f"{lines[0]} .. {lines[-1]}"[:160] if len(lines) > 1 else text[:160]
@@ -122,6 +141,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--rival", action="append", default=[], metavar="NAME=PYTHON")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="measure only these products")
     parser.add_argument("--faults", nargs="*", default=list(FAULTS), choices=FAULTS)
+    parser.add_argument("--sizes", nargs="+", default=list(SIZES), choices=SIZES)
+    parser.add_argument("--ages", nargs="+", type=int, default=list(AGES), help="steps before the fault")
     parser.add_argument("--costs", nargs="+", default=list(costs.PARTS), choices=[*costs.PARTS, "none"])
     parser.add_argument("--bound", type=float, default=60.0, help="seconds to wait for the next step")
     parser.add_argument("--folder", type=Path, help="keep the logs here (default: a folder that is removed)")
@@ -144,10 +165,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="lmres-compare-") as temporary:
         top = options.folder or Path(temporary)
         if options.faults:
-            found = measure(chosen, options.faults, options.runs, options.bound, top)
+            cases = cases_of(options.faults, options.sizes, options.ages)
+            found = measure(chosen, cases, options.runs, options.bound, top)
             results["faults"] = found
             rows = rows_of(found, chosen, options.bound)
-            rows += [["all", name, *["-"] * 6, f"not run: {reason}"] for name, reason in missing.items()]
+            rows += [["all", name, *["-"] * 10, f"not run: {reason}"] for name, reason in missing.items()]
             show(rows)
             if any(run.get("phases") for runs in found.values() for run in runs.get("lmres", [])):
                 print()

@@ -17,7 +17,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.measure import cell, one, summary
+from benchmarks.measure import Case, cell, one, summary
 from benchmarks.products import HERE, START_S, Product
 from benchmarks.trial import Trial
 from lmres.drill.cluster import C10D, wait_until
@@ -46,7 +46,7 @@ def imports(by_name: Products, runs: int, top: Path) -> tuple[dict[str, Any], li
     for number in range(runs):
         for name in ("lmres", "c10d"):
             env = {"TRIAL_IMPORTS": LIBRARY}
-            run = one(by_name[name], "crash", top / f"{name}-{number}", 120.0, env)
+            run = one(by_name[name], Case("crash"), top / f"{name}-{number}", 120.0, env)
             found.setdefault(name, []).append(run)
     table = {name: summary(all_runs) for name, all_runs in found.items()}
     rows = [["product", "step s", "min to max", "runs", "to c10d"]]

@@ -3,32 +3,54 @@
 from __future__ import annotations
 
 import statistics
-import time
 from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.products import QUIET_S, Product, hurt, resumed
+from benchmarks.products import HERE, SAVE_EVERY, Product, hurt, resumed
 from benchmarks.trial import Trial
 from lmres.cli.text import table
 from lmres.drill.cluster import ClusterError
 from lmres.errors import LmresError
 
 Run = dict[str, Any]
+SIZES = {"small": (128, 1024), "large": (1024, 16)}
+"""Width and batch of the perceptron. Its weights and moments have 0.8 MB and 50 MB."""
+AGES = (SAVE_EVERY * 3 // 2, SAVE_EVERY * 21 // 2)
+"""Each lies in the middle between two checkpoints, as a fault does on average."""
+MAX_STEP_S = 1.0
 
 
-def one(product: Product, fault: str, folder: Path, bound_s: float, env: Mapping[str, str] | None = None) -> Run:
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A fault after ``age`` steps."""
+
+    fault: str
+    size: str = "small"
+    age: int = AGES[0]
+
+    def __str__(self) -> str:
+        return f"{self.fault}-{self.size}-{self.age}"
+
+
+def one(product: Product, case: Case, folder: Path, bound_s: float, env: Mapping[str, str] | None = None) -> Run:
     """Run the product once with one fault. Returns times in seconds, or the reason why there are none."""
+    width, batch = SIZES[case.size]
+    env = {"TRIAL_WIDTH": str(width), "TRIAL_BATCH": str(batch), **(env or {})}
+    if product.saves:
+        env.update(TRIAL_CHECKPOINT=str(folder / "checkpoint.pt"), TRIAL_SAVE_EVERY=str(SAVE_EVERY))
     try:
-        with Trial(folder, python=product.python, env=dict(env or {})) as trial:
-            product.start(trial, fault)
-            time.sleep(QUIET_S)
-            fault_s = hurt(trial, fault)
-            recovery = resumed(product, trial, fault_s, bound_s)
+        with Trial(folder, python=product.python, env=env, program=[str(HERE / "perceptron_ddp.py")]) as trial:
+            product.start(trial, case.fault)
+            trial.wait_step(case.age, case.age * MAX_STEP_S)
+            last = trial.lines("step", trial.agents[0])[-100:]
+            recovery = resumed(product, trial, hurt(trial, case.fault), bound_s)
             if recovery is None:
                 return {"step_s": None}
-            spans = {"step_s": recovery.step_s, "life_s": recovery.life_s, "group_s": recovery.group_s}
-            return {**spans, "phases": own_phases(trial)} if product.name == "lmres" else spans
+            one_step_s = (last[-1].at_s - last[0].at_s) / max(1, len(last) - 1)
+            run = {**asdict(recovery), "age": last[-1].number, "one_step_ms": 1000 * one_step_s}
+            return {**run, "phases": own_phases(trial)} if product.name == "lmres" else run
     except (LmresError, OSError) as error:
         return {"failed": str(error)}
 

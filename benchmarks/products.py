@@ -1,10 +1,11 @@
-"""Start each compared product with its own launcher: one host, one worker per agent, the same tiny DDP program.
+"""Start each compared product with its own launcher: one host, one worker per agent, the same DDP program.
 
 Products run with their defaults, with two exceptions. The hang timeout is ``HANG_S`` where a product needs one to
 detect hangs. And a product that supports a spare node has one.
 
-torchft has its own API, so its program is adapted. NVIDIA's launcher detects hangs only in programs that send
-heartbeats, so a hook sends one after each step.
+Under a launcher that keeps no state, the program writes a checkpoint every ``SAVE_EVERY`` steps. torchft has its own
+API, so its program is adapted. NVIDIA's launcher detects hangs only in programs that send heartbeats, so a hook sends
+one after each step.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from lmres.drill.cluster import C10D, ClusterError, Node, wait_until
 
 FAULTS = ("crash", "hang", "node")
 HANG_S = 5
-QUIET_S = 5.0
-"""How long the run trains before the fault."""
+SAVE_EVERY = 500
+"""The default of Transformers' Trainer and of TorchTitan."""
 START_S = 90.0
 HERE = Path(__file__).parent / "programs"
 FT_LAUNCHER = "nvidia_resiliency_ext.fault_tolerance.launcher"
@@ -34,7 +35,8 @@ FT_LAUNCHER = "nvidia_resiliency_ext.fault_tolerance.launcher"
 class Product:
     """A compared product. ``start`` launches its agents and waits until all train; the second agent is the victim.
 
-    ``module`` must be importable. ``survives``: the other processes continue without a restart.
+    ``module`` must be importable. ``survives``: the other processes continue without a restart. ``saves``: the program
+    writes checkpoints. ``ages``: a recovery may depend on the age of the run.
     """
 
     name: str
@@ -43,6 +45,8 @@ class Product:
     start: Callable[[Trial, str], None]
     note: str = ""
     survives: bool = False
+    saves: bool = False
+    ages: bool = False
 
     def missing(self) -> str:
         """Return why the product can not run here, or an empty text."""
@@ -64,9 +68,9 @@ def hurt(trial: Trial, fault: str) -> float:
 
 
 def resumed(product: Product, trial: Trial, fault_s: float, bound_s: float) -> Resumed | None:
-    """Wait for the next step. Returns None if there is none in time."""
+    """Wait until the run is past the step where it was. Returns None if it is not in time."""
     if not product.survives:
-        return trial.resumed(fault_s, bound_s)
+        return trial.caught_up(fault_s, bound_s)
     old = trial.lines("life", trial.agents[1])[-1].pid
 
     def next_step() -> float | None:
@@ -76,9 +80,10 @@ def resumed(product: Product, trial: Trial, fault_s: float, bound_s: float) -> R
 
     before = {t.pid for t in trial.lines("life") if t.at_s <= fault_s}
     try:
-        return Resumed(step_s=wait_until("the next committed step", next_step, bound_s) - fault_s)
+        step_s = wait_until("the next committed step", next_step, bound_s) - fault_s
     except ClusterError:
         return None
+    return Resumed(step_s=step_s, past_s=step_s, again=0)
 
 
 def _in_turn(trial: Trial, names: str, start: Callable[[str], Node]) -> None:
@@ -102,9 +107,9 @@ def _listens(agent: Node, port: int) -> bool:
 # -- the products -----------------------------------------------------------------------------------------------------
 
 
-def _start_lmres(trial: Trial, fault: str) -> None:
+def _start_lmres(trial: Trial, fault: str, policy: str = "") -> None:
     hang = f"detection: {{hang_timeout_s: {HANG_S}.0}}\n" if fault == "hang" else ""
-    trial.set_policy(f"schema_version: 1\nobserve: {{log_level: debug}}\n{hang}")
+    trial.set_policy(f"schema_version: 1\nobserve: {{log_level: debug}}\n{hang}{policy}")
     trial.form("a", "b", "c")
     trial.wait_warm(START_S)
 
@@ -171,14 +176,23 @@ def products(pythons: Mapping[str, str]) -> list[Product]:
         return pythons.get(name, sys.executable)
 
     return [
-        Product(name="lmres", python=python("lmres"), module="lmres", start=_start_lmres, note="a standby"),
-        Product(name="c10d", python=python("c10d"), module="torch.distributed.run", start=_start_c10d),
+        Product(name="lmres", python=python("lmres"), module="lmres", start=_start_lmres, note="a standby", ages=True),
+        Product(
+            name="lmres-hop",
+            python=python("lmres"),
+            module="lmres",
+            start=partial(_start_lmres, policy="workers: {resume: hop}\n"),
+            note="a standby; workers.resume: hop",
+            ages=True,
+        ),
+        Product(name="c10d", python=python("c10d"), module="torch.distributed.run", start=_start_c10d, saves=True),
         Product(
             name="ft_launcher",
             python=python("ft_launcher"),
             module=FT_LAUNCHER,
             start=_start_ft_launcher,
             note="a spare; sends heartbeats for the hang",
+            saves=True,
         ),
         Product(
             name="lm-resiliency",
@@ -186,6 +200,7 @@ def products(pythons: Mapping[str, str]) -> list[Product]:
             module="lm_resiliency",
             start=_start_lm_resiliency,
             note="a standby; no manager program, which its user has to write; no worker config: it needs NCCL",
+            saves=True,
         ),
         Product(
             name="torchft",

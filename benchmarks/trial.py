@@ -6,7 +6,7 @@ import contextlib
 import os
 import signal
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import psutil
 
@@ -29,12 +29,15 @@ class Resumed:
     """When training continued, in seconds after the fault.
 
     ``step_s``: first new step. ``life_s``: the last new process ran its first line. ``group_s``: the last new process
-    had its process group. The last two are None if no new processes were started.
+    had its process group. ``past_s``: first step that the run had not made before; ``again``: the steps that were
+    computed a second time until then. All but ``step_s`` are None if they were not measured.
     """
 
     step_s: float
     life_s: float | None = None
     group_s: float | None = None
+    past_s: float | None = None
+    again: int | None = None
 
 
 def parse_line(line: str) -> ProgramLine | None:
@@ -107,6 +110,9 @@ class Trial(Cluster):
 
         wait_until(f"the first step of {workers} workers", training, timeout_s)
 
+    def wait_step(self, step: int, timeout_s: float) -> None:
+        wait_until(f"step {step}", lambda: self.lines("step", self.agents[0])[-1].number >= step, timeout_s)
+
     def wait_warm(self, timeout_s: float) -> None:
         """Wait until every ``lmres`` agent has reported that its warm workers are ready."""
         wait_until("warm workers everywhere", lambda: self.is_warm(1), timeout_s)
@@ -131,3 +137,20 @@ class Trial(Cluster):
             for kind in ("life", "group")
         ]
         return Resumed(step_s=step.at_s - fault_s, life_s=spans[0], group_s=spans[1])
+
+    def caught_up(self, fault_s: float, timeout_s: float) -> Resumed | None:
+        """Wait until new processes are past the last step of the old ones. Returns None if they are not in time."""
+        if (resumed := self.resumed(fault_s, timeout_s)) is None:
+            return None
+        before = {t.pid for t in self.lines("step") if t.at_s <= fault_s}
+        reached = max(t.number for t in self.lines("step") if t.pid in before)
+        first = min(t.number for t in self.lines("step") if t.pid not in before)
+
+        def past() -> float | None:
+            return min((t.at_s for t in self.lines("step") if t.number > reached), default=None)
+
+        try:
+            past_s = wait_until(f"step {reached + 1}", past, timeout_s) - fault_s
+        except ClusterError:
+            return None
+        return replace(resumed, past_s=past_s, again=max(0, reached + 1 - first))
