@@ -136,6 +136,8 @@ class ResumeEngine:
         self.has_loaded = False
         """The program's set-up has loaded a file."""
         self.is_followed = False
+        self.left_out = 0
+        """How many steps a jump or a hop would leave out of the way back to the present step."""
         self.hooks = Hooks()
 
         # The program's objects.
@@ -223,6 +225,9 @@ class ResumeEngine:
 
     def jump_to(self, step: int, *, iterators: int, log_length: int) -> None:
         self._go_to(Mark(step, 0, iterators, log_length, log_length))
+
+    def leaves_out(self, steps: int) -> None:
+        self.left_out = steps
 
     # -- called by the patches -----------------------------------------------------------------------------------------
 

@@ -182,6 +182,9 @@ class Loop(Memory, Protocol):
     def jump_to(self, step: int, *, iterators: int, log_length: int) -> None:
         """Continue fast-forward at a position that was noted with these numbers."""
 
+    def leaves_out(self, steps: int) -> None:
+        """Note how many steps a way back to the present step would leave out, for the estimate of its time."""
+
 
 class Engine(Loop, Steps, Reads, Protocol):
     """What ``Framework.install`` gets."""
