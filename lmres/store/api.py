@@ -46,10 +46,14 @@ class DeletePrefix(_Record, frozen=True, kw_only=True, tag="delete"):
 
 
 class Range(_Record, frozen=True, kw_only=True, tag="range"):
-    """Read the keys with this prefix that changed at or after ``min_mod_revision``, in key order."""
+    """Read the keys with this prefix that changed at or after ``min_mod_revision``, in key order.
+
+    ``limit``: unless it is 0, the store may leave out all but so many keys: those that changed first.
+    """
 
     prefix: str
     min_mod_revision: int = 0
+    limit: int = 0
 
 
 class Get(_Record, frozen=True, kw_only=True, tag="get"):

@@ -70,7 +70,7 @@ class StoreEngine:
                 case DeletePrefix():
                     wrote = self._delete(op.prefix, revision) or wrote
                 case Range():
-                    reads.append(self._range(op))
+                    reads.append(_first_changed(self._range(op), op.limit))
                 case Get():
                     entry = self._entries.get(op.key)
                     reads.append(() if entry is None else (entry,))
@@ -155,3 +155,11 @@ class StoreEngine:
             raise TxnRejected(
                 f"the store would hold {new_bytes} bytes, at most {self._max_bytes} are allowed: delete keys first"
             )
+
+
+def _first_changed(entries: tuple[StoreEntry, ...], limit: int) -> tuple[StoreEntry, ...]:
+    """Return the ``limit`` entries that changed first, in their order. Those of one revision stay together."""
+    if not 0 < limit < len(entries):
+        return entries
+    last = sorted(entry.mod_revision for entry in entries)[limit - 1]
+    return tuple(entry for entry in entries if entry.mod_revision <= last)
