@@ -145,11 +145,6 @@ class ControlLoop:
         return config.token if config is not None else ""
 
     @property
-    def live_members(self) -> tuple[Member, ...]:
-        """For the control thread."""
-        return self._agent.view.live_members()
-
-    @property
     def view(self) -> View:
         """For the control thread."""
         return self._agent.view
@@ -489,7 +484,9 @@ class ControlLoop:
             if config is not None and self._agent.cache.registered:
                 self._vault.confirm(config.token)
             if outcome.plan is not None:
-                self._vault_plan = vault_plan_of(outcome.plan, outcome.slot, self._agent.view)
+                view = self._agent.view
+                of_plan = functools.partial(vault_plan_of, outcome.plan, outcome.slot, view)
+                self._vault_plan = view.derived(("vault", outcome.slot), of_plan)
                 self._vault.follow(self._vault_plan)
         self._detectors.follow(outcome)
         self._peers.follow(self._agent.me, self._agent.view.live_members())

@@ -133,10 +133,13 @@ class AgentNode:
         if self._metrics is not None:
             self._metrics.add_round(outcome, inputs, self.replica.number if self.replica else outcome.slot)
         if (notifier := self._extensions.notifier) is not None and self.replica is None:
-            notifier.set_peers({each.node_id: (each.address, each.pulse_port) for each in self._loop.live_members})
+            view = self._loop.view
+            notifier.set_peers(
+                view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in view.live_members()})
+            )
             generation = outcome.plan.generation if outcome.plan is not None else 0
             notifier.add_wait(outcome.waiting_for if outcome.alert else "", generation, self._loop.run_token)
-            if (usable := self._usable.changed(self._loop.view)) is not None:
+            if (usable := self._usable.changed(view)) is not None:
                 notifier.add_agents(usable, self.options.min_nodes, self._loop.run_token)
 
     def next_group(self, restarts_left: int | None) -> FormedGroup | End:

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from lmres.rendezvous.protocol.planner.preemption import told_to_leave
-from lmres.rendezvous.protocol.records import Hold, PreemptionNotice
 from lmres.rendezvous.protocol.view import View
 
 
 class UsableAgents:
-    """Counts again only when a record has changed that matters."""
+    """Counts again only when a record has changed."""
 
     def __init__(self) -> None:
-        self._records: tuple[object, ...] = ()
+        self._version: object = None
         self._usable: tuple[str, ...] = ()
 
     def changed(self, view: View) -> tuple[str, ...] | None:
@@ -19,11 +18,10 @@ class UsableAgents:
 
         Before the start and while the run may be ending there are none, since standbys come and go then. An active
         node counts until a plan replaces it: it may just have completed the training."""
-        head, is_over = view.head(), view.finished is not None or view.stop_request() is not None
-        records = (head, is_over, view.live_members(), *view.under(Hold), *view.under(PreemptionNotice))
-        if records == self._records:
+        if self._version is view.version:
             return None
-        self._records, before = records, self._usable
+        self._version, before = view.version, self._usable
+        head, is_over = view.head(), view.finished is not None or view.stop_request() is not None
         if head is None or head.action == "stop" or is_over or told_to_leave(view, head):
             self._usable = ()
         else:

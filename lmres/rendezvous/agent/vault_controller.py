@@ -132,7 +132,7 @@ class VaultController:
         if before is None or before.plan.generation != generation:
             return  # the plan's workers are not started yet
         self._vault_plan = vault_plan
-        if self._frozen != generation and vault_plan.places != before.places:
+        if self._frozen != generation and vault_plan is not before and vault_plan.places != before.places:
             self._orders.put(lambda: self._reassign(vault_plan))
 
     def begin(self, vault_plan: VaultPlan) -> None:

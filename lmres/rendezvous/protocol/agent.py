@@ -90,6 +90,8 @@ class Agent:
     _alert: bool = False
     _due_ms: int | None = None
     _left: bool = False
+    _steady: dict[object, Decision] = field(default_factory=dict)
+    """The last decision by the version of the view, if only a change of the records can change it."""
     _forgotten: int = 0
     """The newest generation whose details this agent has forgotten."""
     _tidied: int = 0
@@ -270,7 +272,8 @@ class Agent:
         head = self.view.head()
         if head is None or head.action == "stop" or not self.cache.registered:
             return None
-        return head.slot_of(self.me.node_id, self.me.incarnation)
+        me = self.me
+        return self.view.derived(("slot", me.incarnation), lambda: head.slot_of(me.node_id, me.incarnation))
 
     def _advance(self, inputs: Inputs) -> Requests:
         """Publish that this node is ready, that the group has formed, or that the local workers succeeded."""
@@ -321,9 +324,10 @@ class Agent:
         plan."""
         now_ms, settings = inputs.now_ms, self.settings
         self.timing.mark_plan(now_ms)
-        decision = decide(
+        decision = self._steady.get(self.view.version) or decide(
             self.view, settings.recovery, self._observed(inputs), settings.checkpointing, watched=settings.watched
         )
+        self._steady = {self.view.version: decision} if isinstance(decision, Wait) and decision.is_steady else {}
         self._order(decision, now_ms)
         self._going = decision.going if isinstance(decision, Wait) else ()
         if isinstance(decision, Wait) and decision.abandoned:

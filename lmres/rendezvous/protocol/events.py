@@ -124,6 +124,7 @@ class EventDeriver:
     _told_generation: int = 0
     _joined_generation: int = 0
     _told: set[str] = field(default_factory=set)
+    _version: object = None
 
     def add(self, note: Note) -> None:
         self._notes.append(note)
@@ -135,6 +136,9 @@ class EventDeriver:
 
     def read(self, view: View) -> None:
         """Collect events from records that are new."""
+        if self._version is view.version:
+            return
+        self._version = view.version
         self._read_refused(view)
         head = view.head()
         if head is None:

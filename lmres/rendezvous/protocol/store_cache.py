@@ -239,6 +239,9 @@ class StoreCache:
 
     def watched(self) -> tuple[Member, ...]:
         """Return the other members whose leases this agent watches."""
+        return self.view.derived("watched", self._watched)
+
+    def _watched(self) -> tuple[Member, ...]:
         live = self.view.live_members()
         if self.observer_index() is None:
             observers = set(self.observers())

@@ -7,7 +7,7 @@ Its revision is kept, so that a compare-and-set can replace it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -67,6 +67,19 @@ class View:
     _live_lives: frozenset[tuple[str, str]] = frozenset()
     """Node id and incarnation of each one in ``_live``."""
     _peer_losses: dict[str, tuple[tuple[int, PeerLoss], ...]] | None = None
+    _derived: dict[Hashable, Any] = field(default_factory=dict)
+
+    def derived(self, name: Hashable, compute: Callable[[], T]) -> T:
+        """Return what follows from the records alone. It is computed again only after a record has changed."""
+        if name not in self._derived:
+            self._derived[name] = compute()
+        found: T = self._derived[name]
+        return found
+
+    @property
+    def version(self) -> object:
+        """An object that stays the same until a record changes."""
+        return self.derived("version", object)
 
     def apply(self, entries: Iterable[StoreEntry], revision: int) -> None:
         for entry in entries:
@@ -96,6 +109,7 @@ class View:
             length=len(entry.value),
         )
         self.stored[key] = stored
+        self._derived.clear()
         self._sections.setdefault(kind, {})[key] = stored
         if kind in (Member, Gone):
             self._live = self._peer_losses = None
@@ -120,6 +134,7 @@ class View:
             for section in self._sections.values():
                 section.pop(key, None)
             self.problems.pop(key, None)
+        self._derived.clear()
         self._live = self._peer_losses = None
 
     # -- any record ---------------------------------------------------------------------------------------------------
@@ -145,7 +160,7 @@ class View:
     def under(self, kind: type[T], *parts: str | int) -> Iterator[tuple[Stored, T]]:
         """Yield the readable records of a class whose keys begin with these parts, in key order."""
         section, prefix = self._sections.get(kind, {}), self.keys.of(kind, *parts) if parts else ""
-        for key in sorted(k for k in section if k.startswith(prefix)):
+        for key in self.derived((kind, prefix), lambda: sorted(k for k in section if k.startswith(prefix))):
             stored = section[key]
             if isinstance(stored.record, kind):
                 yield stored, stored.record
@@ -185,7 +200,9 @@ class View:
 
     def plans_after(self, generation: int) -> tuple[Plan, ...]:
         """Return the plans of all newer generations, oldest first."""
-        return tuple(p for _, p in self.under(Plan) if p.generation > generation)
+        return self.derived(
+            ("plans", generation), lambda: tuple(p for _, p in self.under(Plan) if p.generation > generation)
+        )
 
     def formed(self, generation: int) -> Formed | None:
         return self.get(Formed, generation)

@@ -120,6 +120,7 @@ class Wait:
     - ``declined``: a rehearsal can not take place; this record is to be written.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
     - ``going``: nodes that were told to end, and may end now.
+    - ``is_steady``: the decision holds until a record changes, whatever the clocks and leases say.
     """
 
     reason: str
@@ -133,6 +134,7 @@ class Wait:
     declined: Declined | None = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
+    is_steady: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -417,7 +419,10 @@ def _run_on(rules: _Rules, head: Plan) -> Decision:
     if request is not None:
         return _rehearse(rules, head, request)
     can_pause = rules.checkpointing.enabled and not rules.checkpointing.is_replica
-    return Wait(reason=f"generation {head.generation} is running", pause_at=at_step if can_pause else None)
+    view, reason = rules.view, f"generation {head.generation} is running"
+    is_open = view.formed(head.generation) is None or at_step is not None or rehearsal.requested(view) is not None
+    is_steady = not (is_open or view.problems or preemption.told_to_leave(view, head))
+    return Wait(reason=reason, pause_at=at_step if can_pause else None, is_steady=is_steady)
 
 
 def _rehearse(rules: _Rules, head: Plan, request: Rehearsal) -> Decision:
