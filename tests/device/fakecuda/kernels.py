@@ -101,8 +101,14 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
         _convert(args[0], results[0].dtype)
     new = [_map(host, each) if at is None else None for each, at in zip(results, operator.returned, strict=True)]
     args, kwargs = _map(_argument, args), {name: _map(_argument, value) for name, value in kwargs.items()}
-    streams.launch(lambda: _fill(new, _listed(op, op(*args, **kwargs))))
+    compute = _layer_norm_backward if op is aten.native_layer_norm_backward.default else op
+    streams.launch(lambda: _fill(new, _listed(op, compute(*args, **kwargs))))
     return _unlisted(results)
+
+
+def _layer_norm_backward(gradient: Any, source: Any, shape: Any, mean: Any, rstd: Any, *rest: Any) -> Any:
+    """CUDA keeps the statistics of 16-bit floats as ``float32``; the CPU's kernel wants one type."""
+    return aten.native_layer_norm_backward(gradient, source, shape, mean.to(source.dtype), rstd.to(source.dtype), *rest)
 
 
 def _with_tensors(args: Sequence[Any], numbers: Sequence[int]) -> tuple[Any, ...]:

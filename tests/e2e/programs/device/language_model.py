@@ -20,7 +20,7 @@ import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 import torch.nn.functional as F  # noqa: E402
 from torch import nn  # noqa: E402
-from torch.distributed.fsdp import fully_shard  # noqa: E402
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
 from torch.utils.data import DataLoader, Dataset  # noqa: E402
 
 VOCABULARY, WIDTH, TOKENS, ROWS = 2048, 32, 64, 4
@@ -56,8 +56,9 @@ def build(kind):
         return nn.parallel.DistributedDataParallel(model)
     shape, names = ((RANKS,), ("shard",)) if kind == "fsdp2" else ((2, RANKS // 2), ("replicate", "shard"))
     mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=names)
-    fully_shard(block, mesh=mesh)
-    return fully_shard(model, mesh=mesh)
+    precision = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
+    fully_shard(block, mesh=mesh, mp_policy=precision)
+    return fully_shard(model, mesh=mesh, mp_policy=precision)
 
 
 def batches():
