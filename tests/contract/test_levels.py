@@ -214,3 +214,19 @@ def test_damaged_notes_cost_only_exactness(program: Start, tmp_path: Path, part:
     resumed = trial.resumed(5)
     assert resumed.level[0] == "state"
     assert resumed.last_words == recorded.last_words
+
+
+def test_past_the_bound_of_the_log_a_late_start_is_exact(program: Start, tmp_path: Path) -> None:
+    trial = program("long_log.py", "--saves")
+    recorded = trial.recorded(20, 30)
+    assert len({(tmp_path / "images" / f"{step}-log0").read_bytes() for step in (20, 30)}) == 1
+    assert recorded.err[0].count("keeps only its newest entries") == 1
+    resumed = trial.resumed(30)
+    assert resumed.level == ("exact", "")
+    assert resumed.last_words == recorded.last_words
+
+
+def test_values_that_the_log_has_dropped_cost_only_exactness(program: Start) -> None:
+    trial = program("long_log.py")
+    resumed = trial.is_state(30, "dropped", "total")
+    assert resumed.last_words == trial.clean().last_words

@@ -11,7 +11,7 @@ import msgspec
 
 from lmres.adapters.capture.image import META
 from lmres.adapters.capture.state import FORMAT
-from lmres.adapters.resume import contents, journal
+from lmres.adapters.resume import contents, entries
 from tests.stored.make import HERE
 
 PRESENT = f"format-{FORMAT}"
@@ -62,7 +62,7 @@ def structure(manifest: Path) -> dict[str, Any]:
         "set-up": _types(json.loads(item(items[contents.SETUP_NOTES])), 1),
         "loaders": _types(list(loaders.values()), 2),
         "generators": [_types(msgspec.msgpack.decode(each), 2) for each in (initial, item(meta["rng"]["cpu"]))],
-        "log": sorted({tag for tag, *_ in journal._entries(log, 0, len(log))}),
+        "log": sorted({tag for tag, *_ in entries.entries(log, 0, len(log))}),
     }
 
 

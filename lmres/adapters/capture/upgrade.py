@@ -5,10 +5,11 @@ format release     differs from the next line in
 ====== =========== ===================================================================================================
 1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
 1      ``c543680`` no notes about the set-up; in the log, line numbers as sites (``resume.journal``)
-2
+2      0.2.0       no note about the parts of the log; longer entries in the log, and no sync markers
+3
 ====== =========== ===================================================================================================
 
-Both releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
+Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
 here, because they are those of the stored files.
 
 The log is never rewritten: a run goes on with the log that it has found. So older entries are read where they are

@@ -12,7 +12,16 @@ import torch
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import decode
-from lmres.adapters.resume.contents import FIRST_NOTES, FIRST_SAMPLES, KINDS, RNG_NOTES, SETUP_NOTES, from_json
+from lmres.adapters.resume.contents import (
+    FIRST_NOTES,
+    FIRST_SAMPLES,
+    KINDS,
+    NEWEST_NOTES,
+    RNG_NOTES,
+    SETUP_NOTES,
+    from_json,
+)
+from lmres.adapters.resume.journal import Extent, JournalReader, put_newest
 from lmres.adapters.resume.position import Counted
 from lmres.adapters.resume.variables.verify import Values
 
@@ -51,6 +60,16 @@ class Captured:
     def generators_and_loaders(self) -> Any:
         """Return the packed random generators of the first start, and the notes of the data loaders."""
         return msgspec.msgpack.decode(self._note(RNG_NOTES))
+
+    def open_log(self, memory: memoryview, length: int) -> JournalReader:
+        """Return a reader of this state's log, of which the vault has loaded ``length`` bytes. Raises JournalError."""
+        if self.notes.get("log") is None:  # formats 1 and 2
+            return JournalReader(memory, length)
+        extent = Extent(*self.notes["log"])
+        if not extent.fixed:
+            return JournalReader(memory, length, extent.start)
+        put_newest(memory, extent, self._note(NEWEST_NOTES))
+        return JournalReader(memory, *extent)
 
     def tensor(self, path: str) -> torch.Tensor:
         return self.loaded.tensors[self.items[path]]

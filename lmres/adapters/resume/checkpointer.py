@@ -31,7 +31,8 @@ from lmres.adapters.resume import ranks, tuning
 from lmres.adapters.resume.contents import ProgramContents, command_numbers
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.findings import Findings
-from lmres.adapters.resume.journal import Mark, ResumeJournal, marks_left
+from lmres.adapters.resume.interfaces import ARRAYS_END
+from lmres.adapters.resume.journal import Extent, JournalReader, Mark, ResumeJournal, fixed_in, marks_left
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
@@ -41,6 +42,7 @@ from lmres.adapters.resume.restore import Restorer
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.registry import PLAIN, framework_of, managed, misfits, remarks
 from lmres.errors import LmresError, ResumeError, VaultAway, VaultError
@@ -58,6 +60,10 @@ GROWS_AFTER = 3
 """After so many requests for more memory, a part of the state is assumed to grow with each step."""
 SETTLE_S = 3.0
 """How long a program that has failed waits for its device to finish a capture. The device may hang."""
+AT_BOUND = (
+    "lmres: after step {step} the log of tensor reads keeps only its newest entries. The state stays protected, but a"
+    " way back that repeats all steps may no longer be exact"
+)
 _POLL_S = 0.005
 
 
@@ -100,6 +106,7 @@ class Checkpointer:
         self._settings = settings
         self._vault = vault
         self._restored, self._lacks_tensors = restored, False
+        self._kept_log = Extent(0)
         self._loaders = loaders
         self._report = report
         self._pause = WorkerPause(report)
@@ -145,7 +152,17 @@ class Checkpointer:
             self._engine.record_in(ResumeJournal(self._vault.log))
         else:
             self._restorer.prepare(self._restored, self._vault.log)
-            self._verdict.expect(self._vault.log, self._restored.log_length)
+            assert self._engine.reader is not None
+            self._kept_log = self._engine.reader.extent
+            self._verdict.expect(self._vault.log, self._log_of(self._restored).length, self._restored.step)
+
+    def _log_of(self, restored: Any) -> Extent:
+        """Return the parts of the log that belongs to this state."""
+        reader = self._engine.reader
+        start = reader.start if reader is not None else 0
+        if restored.source == "replica" and restored.origin < 0:  # a running replica has sent all of its log
+            return Extent(restored.log_length, start, fixed_in(self._vault.log, restored.log_length))
+        return self._kept_log if self._kept_log.fixed else Extent(restored.log_length, start)
 
     def begun(self) -> None:
         """Handle the start of the program's loop."""
@@ -180,7 +197,8 @@ class Checkpointer:
         """Return whether the program's loop begins where it began before the restart."""
         reader, then = self._engine.reader, self._restorer.captured.values
         now = self._contents.walk().values
-        return reader is not None and is_at_beginning(reader.marks, first=then.first, then=then.last, now=now)
+        ends = [mark for mark in (reader.first, reader.last) if mark is not None] if reader is not None else []
+        return reader is not None and is_at_beginning(ends, first=then.first, then=then.last, now=now)
 
     def find_start(self) -> Mark | None:
         """Return where the program begins, which may be later than the log. None: its loop is not repeated. Raises
@@ -198,23 +216,26 @@ class Checkpointer:
                 "the program's loop could not be repeated, so it begins again, with the restored weights"
             )
             return None
-        step = self._start_step or self._step_of_program(reader.marks)
+        step = self._start_step or self._step_of_program(reader)
         if self._restored is not None:  # else the log is that of another replica
             ranks.tell(step)
-        found = [mark for mark in reader.marks if mark.step == step]
+        found = reader.marks_at(step)
         mark = reader.choose_start(found[-1 if engine.has_loaded or self._start_step else 0] if found else None)
         if mark is None and step == UNKNOWN:
             self.note_difference("the loop goes on from a checkpoint of the program whose step is not known")
             return None
         return mark or Mark(step, 0, engine.iterators, reader.start, reader.start)
 
-    def _step_of_program(self, marks: Sequence[Mark]) -> int:
+    def _step_of_program(self, reader: JournalReader) -> int:
         engine, fingerprints = self._engine, self._contents.fingerprints()
         has_stepped = any(optimizer.state for optimizer in engine.optimizers)
         is_loaded = engine.has_loaded or has_stepped
         decides = self._restored is None or ranks.decides()
         later = self._verdict.expected if decides else {}  # not every host has these, so only one rank may use them
-        known = [*((mark.step, mark.fingerprint) for mark in marks), *later.items()]
+        first = reader.first
+        if first is not None and first.fingerprint in fingerprints and not is_loaded:
+            return first.step
+        known = [*((mark.step, mark.fingerprint) for mark in reader.marks_with(fingerprints)), *later.items()]
         alike = sorted({step for step, each in known if each in fingerprints})
         if len(alike) == 1 or (alike and not is_loaded):
             return alike[0]
@@ -227,7 +248,7 @@ class Checkpointer:
                 return ranks.ask()
         if engine.is_followed and is_loaded and not alike:  # the counters of a replica that trains know better
             return UNKNOWN
-        beginning = min(engine.steps, marks[0].step) if marks else 0
+        beginning = min(engine.steps, first.step) if first is not None else 0
         if not is_loaded:
             return beginning
         then = Counted(0, {}, {})
@@ -236,7 +257,7 @@ class Checkpointer:
             made = None if is_counted else self._restorer.captured.step_of_optimizers()
             then = self._restorer.captured.counted._replace(made=made)
         now = self.counted()._replace(made=self.step_of_optimizers())
-        step = start_of(marks, alike, then, now, engine.resume_step)
+        step = start_of(reader.marks, alike, then, now, engine.resume_step)
         if step is None and (beginning in alike or not (alike or has_stepped)):
             return beginning
         return UNKNOWN if step is None else step
@@ -246,7 +267,12 @@ class Checkpointer:
         journal = self._engine.journal
         assert journal is not None
         fingerprint = self._contents.read_parameters()
-        at = journal.mark(step, fingerprint if isinstance(fingerprint, int) else 0, iterators)
+        known, was_fixed = fingerprint if isinstance(fingerprint, int) else 0, journal.fixed
+        at = journal.mark(step, known, iterators, is_whole=self._engine.is_followed)
+        if journal.is_half_full:
+            self._engine.learned.setdefault(ARRAYS_END, step)
+        if journal.fixed and not was_fixed and ranks.decides():
+            say(AT_BOUND.format(step=step))
         if not isinstance(fingerprint, int):
             self._late.append((journal, at, fingerprint))
         elif self._verdict.expected:
@@ -255,7 +281,7 @@ class Checkpointer:
 
     def log_late(self, most: int, before: int = 0) -> None:
         """Log the fingerprints that have arrived from a device. Wait until at most ``most`` are missing, and none
-        ``before`` this offset of the log."""
+        ``before`` this position in the log."""
         while self._late and (len(self._late) > most or self._late[0][1] < before or self._late[0][2].is_there):
             journal, at, fingerprint = self._late.popleft()
             journal.correct(at, fingerprint.number())
@@ -378,7 +404,7 @@ class Checkpointer:
     def _measure(self) -> None:
         """Measure what protection has cost since the last capture."""
         journal, contents = self._engine.journal, self._contents
-        logged = journal.length if journal is not None else 0
+        logged = journal.position if journal is not None else 0
         began = time.thread_time()
         contents.read_parameters()  # as for each mark in the log
         marks_s = self._steps * (time.thread_time() - began)
@@ -494,7 +520,7 @@ class Checkpointer:
             step=step,
             layout=layout,
             equals=equals(snapshot, machine.kind()),
-            log_length=journal.length if journal is not None else 0,
+            log_length=(journal.fixed or journal.length) if journal is not None else 0,
             copy=self._copier.start(
                 snapshot,
                 layout,
@@ -608,10 +634,8 @@ class Checkpointer:
         """Restore the state of ``step`` and check the program against it. Raises ResumeError."""
         began = time.perf_counter()
         self._restorer.put(arguments)
-        restored, reader = self._restored, self._engine.reader
-        self._restored = None
-        start = reader.start if reader is not None else 0
-        self._engine.record_in(ResumeJournal(self._vault.log, restored.log_length, start))
+        restored, self._restored = self._restored, None
+        self._engine.record_in(ResumeJournal(self._vault.log, *self._log_of(restored)))
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
             if not self._lacks_tensors:  # early, so that the next step can be captured
                 self._reserve(len(restored.shared), len(restored.own), "restored")

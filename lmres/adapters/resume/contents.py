@@ -43,6 +43,7 @@ RNG_NOTES = "states of the generators"
 FIRST_NOTES = "values when the loop began"
 FIRST_SAMPLES = "samples of tensors when the loop began"
 SETUP_NOTES = "settings of the set-up"
+NEWEST_NOTES = "newest entries of the log"
 ARGUMENT = "argument "
 KINDS = ("roots", "optimizers", "schedulers", "scalers")
 LIFE_VARIABLES = (
@@ -170,7 +171,8 @@ class ProgramContents:
         tensors |= {n: t for n, t in tensors_of(arguments).items() if id(t) not in own}
         of_torch = {p: g for p, g in held.generators.items() if isinstance(g, torch.Generator)}
         notes = msgspec.msgpack.encode((self.initial_rng, self._loader_notes()))
-        first, values = self.first_values, held.values
+        first, values, journal = self.first_values, held.values, self._engine.journal
+        newest = {NEWEST_NOTES: journal.newest()} if journal is not None and journal.fixed else {}
         extra = {
             "changed": {
                 p: v for p, v in values.items() if p not in first or (v is not first[p] and not same(v, first[p]))
@@ -183,6 +185,7 @@ class ProgramContents:
             "first_generators": self.first_generators,
             "iterators": self._engine.iterators,
             "started_at": self._engine.started_at or 0,
+            "log": journal.extent if journal is not None else None,
             "learned": self._engine.learned,
             "lost_times": self._engine.lost_times,
             "time": time.time(),
@@ -199,6 +202,7 @@ class ProgramContents:
                 **{path: t.detach() for path, t in tensors.items()},
                 RNG_NOTES: torch.frombuffer(bytearray(notes), dtype=torch.uint8),
                 **self._first_notes,
+                **{name: torch.frombuffer(note, dtype=torch.uint8) for name, note in newest.items()},
             },
             extra=to_json(extra),
             states=dict(self.added),

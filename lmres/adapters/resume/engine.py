@@ -32,7 +32,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
 
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries, ForwardUse
-from lmres.adapters.resume.interfaces import LOOP_BEGAN, SharedState
+from lmres.adapters.resume.interfaces import ARRAYS_END, LOOP_BEGAN, SharedState
 from lmres.adapters.resume.journal import JournalError, JournalReader, Mark, ResumeJournal, Unread, has_room
 from lmres.adapters.resume.registry import Roots, WeakRegistry
 from lmres.adapters.resume.settings import Resume
@@ -215,7 +215,8 @@ class ResumeEngine:
 
     @property
     def log_length(self) -> int:
-        return self.journal.length if self.journal is not None else 0
+        log = self.reader if self.reader is not None else self.journal
+        return log.position if log is not None else 0
 
     @contextmanager
     def moving_loop(self, iterators: int) -> Iterator[None]:
@@ -223,8 +224,10 @@ class ResumeEngine:
         yield
         self.logging = True
 
-    def jump_to(self, step: int, *, iterators: int, log_length: int) -> None:
-        self._go_to(Mark(step, 0, iterators, log_length, log_length))
+    def jump_to(self, step: int, *, iterators: int, log_length: int | None) -> None:
+        self._count_from(step, iterators)
+        if self.reader is not None:
+            self.reader.seek(step, log_length)
 
     def leaves_out(self, steps: int) -> None:
         self.left_out = steps
@@ -346,7 +349,7 @@ class ResumeEngine:
             try:
                 return self.reader.scalar(site)
             except Unread:  # the comparison of the variables shows whether that matters
-                pass
+                self.reader.note_unread(self.steps)
         self.inside += 1  # like ``ours``, but faster: programs may read hundreds of values in a step
         try:
             value = original(*arguments)
@@ -368,7 +371,9 @@ class ResumeEngine:
 
     def has_room(self, size: int) -> bool:
         """Return whether the log has room for the elements of an array (``size`` bytes) that the program reads."""
-        length = self.journal.length - self.journal.start if self.journal is not None else 0
+        if self.steps > self.learned.get(ARRAYS_END, self.steps):
+            return False
+        length = self.journal.position - self.journal.start if self.journal is not None else 0
         if self.reader is not None:
             if self.reader.lacks_arrays:
                 return False
@@ -466,17 +471,16 @@ class ResumeEngine:
             pass_on(error)
             self.give_up(str(error) if isinstance(error, JournalError) else f"{problem}: {describe(error)}")
 
-    def _go_to(self, mark: Mark) -> None:
-        """Continue fast-forward at this place in the log."""
-        self.steps, self.iterators = mark.step, mark.iterators
-        self._rounds.count = mark.step - (self.started_at or 0)
-        if self.reader is not None:
-            self.reader.go_to(mark)
+    def _count_from(self, step: int, iterators: int) -> None:
+        self.steps, self.iterators = step, iterators
+        self._rounds.count = step - (self.started_at or 0)
 
     def _return_from(self, mark: Mark, arguments: tuple[Any, Any]) -> None:
         """Go to the wanted step from this one, where the program begins."""
         self.started_at = mark.step
-        self._go_to(mark)
+        self._count_from(mark.step, mark.iterators)
+        if self.reader is not None:
+            self.reader.go_to(mark)
         assert self.checkpointer is not None
         self._tried("the program's variables cannot be inspected", self.checkpointer.begun)
         if mark.step == self.resume_step and not self._read_on():
@@ -574,7 +578,8 @@ class ResumeEngine:
             except Exception as error:
                 pass_on(error)
                 say(f"lmres: the program's earlier outputs may be incomplete: {describe(error)}")
-        is_marked = self.reader is None or not self.reader.marks or self.reader.marks[-1].step >= self.steps
+        last = self.reader.last if self.reader is not None else None
+        is_marked = last is None or last.step >= self.steps
         self.phase = "live"
         self.reader = None
         if not is_marked:  # another replica hands its log on before it marks the present step

@@ -16,7 +16,8 @@ from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.spi.engine import KeptState, Memory, Position, Reads, Steps
 
 LOOP_BEGAN = "time at which the loop first began"
-"""A key of ``learned``."""
+ARRAYS_END = "last step whose arrays are logged"
+"""Keys of ``learned``."""
 
 
 class SetupEngine(Position, Protocol):
@@ -156,6 +157,9 @@ class ReplicaEngine(Position, Protocol):
 
 class NewcomerEngine(ReplicaEngine, Protocol):
     """For quorum mode, in a replica that comes to the step of the others."""
+
+    @property
+    def reader(self) -> JournalReader | None: ...
 
     def follow(self, reader: JournalReader) -> None: ...
 

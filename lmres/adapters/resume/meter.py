@@ -23,7 +23,7 @@ OUTER_CALL_S = 6e-6
 READ_S = 2e-6
 OUTER_CALLS = 6
 """In a usual step: forward, backward, clipping, optimizer, a collective, a batch."""
-READ_BYTES = 16
+READ_BYTES = 7
 """The size of most values in the log."""
 _CPUCLOCK_SCHED = 2
 

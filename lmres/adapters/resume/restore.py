@@ -71,10 +71,10 @@ class Restorer:
         except (CaptureError, KeyError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
         engine.read_from(JournalReader(log, 0))
-        with self._part("the log of tensor reads"):
-            engine.read_from(JournalReader(log, restored.log_length))
         with self._part("the program's variables"):
             captured.read_notes()
+        with self._part("the log of tensor reads"):
+            engine.read_from(captured.open_log(log, restored.log_length))
         now = time.time()
         lost_times = [*captured.notes["lost_times"], (captured.notes.get("time", now), now)]
         engine.recall(captured.notes["learned"], lost_times)

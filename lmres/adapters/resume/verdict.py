@@ -23,6 +23,7 @@ from lmres.errors import NotExact
 
 MAX_SHOWN = 6
 _WAYS_OUT = "Set workers.resume: auto to continue all the same, or start the loop at LMRES_RESUME_STEP"
+_DROPPED = "the program has read values on the way back that the log had dropped at its bound"
 _FIRST_STEP = "fingerprints before and after the first step"
 
 
@@ -46,10 +47,10 @@ class Verdict:
         self._engine, self._contents, self._settings, self._report = engine, contents, settings, report
         self._result = self._step = self._before = 0
 
-    def expect(self, log: memoryview, length: int) -> None:
+    def expect(self, log: memoryview, length: int, step: int) -> None:
         """Read what the earlier process logged after the state to restore, before new entries replace it."""
         if not self._settings.distrusts_log:
-            self._result, self.expected = results_after(log, length)
+            self._result, self.expected = results_after(log, length, step)
 
     def begun(self) -> None:
         """Note what the first step of the program's loop makes of its parameters."""
@@ -72,6 +73,8 @@ class Verdict:
     def restored(self, step: int) -> None:
         """Judge the restore of ``step`` after the next step."""
         self._step = step
+        if self._engine.reader is not None and self._engine.reader.has_missed:
+            self.doubts.append(_DROPPED)
         if self.doubts:  # a step that changes no sampled element, as of frozen layers, proves nothing
             self._before = self._contents.fingerprint()
         if self._engine.is_followed:  # the other replicas have changed the result

@@ -171,7 +171,8 @@ class Loop(Memory, Protocol):
         """How many iterators of data loaders the program has made."""
 
     @property
-    def log_length(self) -> int: ...
+    def log_length(self) -> int:
+        """The present position in the log of tensor reads."""
 
     def guarded(self, call: Callable[..., Any], *arguments: Any) -> Any:
         """Run internal code: its reads are not logged, and its time is limited."""
@@ -179,8 +180,9 @@ class Loop(Memory, Protocol):
     def moving_loop(self, iterators: int) -> AbstractContextManager[None]:
         """Stop logging while the loop moves. ``iterators`` were made before the epoch that it enters."""
 
-    def jump_to(self, step: int, *, iterators: int, log_length: int) -> None:
-        """Continue fast-forward at a position that was noted with these numbers."""
+    def jump_to(self, step: int, *, iterators: int, log_length: int | None) -> None:
+        """Continue fast-forward at a position that was noted with these numbers. Without ``log_length``, reads before
+        the next training forward are not answered."""
 
     def leaves_out(self, steps: int) -> None:
         """Note how many steps a way back to the present step would leave out, for the estimate of its time."""

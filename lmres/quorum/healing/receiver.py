@@ -18,6 +18,7 @@ import mmap
 import os
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -164,6 +165,8 @@ class HealReceiver(JournalReader):
         self._engine, self._replicas, self._membership = engine, replicas, membership
         self._begun, self._loop_start = begun, loop_start
         replicas.on_begin_again = functools.partial(begun.note, has_begun=False)
+        if stored is not None and engine.reader is not None and engine.reader.extent.fixed:
+            stored = replace(stored, log_length=engine.reader.extent.length)  # the state has brought the newest entries
         self._stored = stored
         self._places: dict[int, tuple[int, int]] = {}
         self._end = 0
@@ -223,6 +226,9 @@ class HealReceiver(JournalReader):
 
     def go_to(self, mark: Mark) -> None:
         self.pass_mark(mark.step)
+
+    def seek(self, step: int, position: int | None) -> None:
+        self.pass_mark(step)  # positions differ between replicas
 
     def choose_start(self, found: Mark | None) -> Mark:
         return self._loop_start.choose(self.marks, found, self._counted)

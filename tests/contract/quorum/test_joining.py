@@ -323,7 +323,7 @@ def test_a_newcomer_reads_each_part_of_the_log_once() -> None:
     for first, present in ((0, 3), (3, 3), (3, 5)):
         log = ResumeJournal(bytearray(1 << 10))
         for step in range(first, present):
-            log.mark(step, 100 + step, 0)
+            log.mark(step, 100 + step, 0, is_whole=True)
             log.scalar(step, 7)
         part = torch.frombuffer(log.memory, dtype=torch.uint8)[: log.length]
         receiver._learn(ForNewcomer(Mark(present, 100 + present, 0, 0, 0), part, None, []))

@@ -126,12 +126,12 @@ def test_the_results_after_a_capture_are_those_of_the_last_process() -> None:
     journal.result(49)
     journal.mark(5, 50, 0)
     journal.mark(6, 60, 0)
-    assert results_after(memory, captured) == (49, {5: 50, 6: 60})
+    assert results_after(memory, captured, 4) == (49, {5: 50, 6: 60})
     again = ResumeJournal(memory, captured)
     again.result(48)
-    assert results_after(memory, captured) == (48, {})
+    assert results_after(memory, captured, 4) == (48, {})
     again.result(0)
-    assert results_after(memory, captured) == (0, {}), "the parameters were not finite"
+    assert results_after(memory, captured, 4) == (0, {}), "the parameters were not finite"
 
 
 def test_generator_states_are_replayed_at_their_place() -> None:
@@ -156,7 +156,7 @@ def test_void_entries_are_not_replayed() -> None:
 
 
 def test_a_full_log_raises_an_error_and_stays_valid() -> None:
-    journal = ResumeJournal(bytearray(40))
+    journal = ResumeJournal(bytearray(32))
     journal.mark(0, 0, 0)
     journal.scalar(1.0, 1)
     length = journal.length
@@ -188,7 +188,7 @@ def test_an_unsupported_type_is_refused() -> None:
         ResumeJournal(bytearray(100)).scalar(object(), 1)
 
 
-@pytest.mark.parametrize("cut", [1, 5, 20, 30])
+@pytest.mark.parametrize("cut", [1, 5, 15, 25])
 def test_a_damaged_log_is_refused(cut: int) -> None:
     journal = ResumeJournal(bytearray(1 << 12))
     journal.mark(0, 0, 0)

@@ -41,7 +41,7 @@ class LoggingLoop(jump.LoopJump):
 def test_the_last_position_is_the_same_on_all_ranks(monkeypatch: pytest.MonkeyPatch, own_bytes: Any) -> None:
     monkeypatch.setattr(jump, "_file_problem", str)  # pytest has files open
     engine: Any = ResumeEngine(resume_step=0, on_step=lambda _: None, on_problem=pytest.fail)
-    engine.phase, engine.checkpointer, engine.journal = "live", object(), SimpleNamespace(length=0)
+    engine.phase, engine.checkpointer, engine.journal = "live", object(), SimpleNamespace(position=0)
     loop = LoggingLoop(engine, torch.nn.Identity(), 1)
     loop.own_bytes = own_bytes
     for engine.steps in range(1, 70):

@@ -51,7 +51,7 @@ def test_a_log_is_continued_by_a_replica_that_has_read_longer_values() -> None:
     for value in (1, [1, 2, 3]):
         journal = ResumeJournal(bytearray(1 << 12))
         for step in range(6):
-            journal.mark(step, 0, 0)
+            journal.mark(step, 0, 0, is_whole=True)
             journal.scalar(value, 7)
         logs.append(journal)
     short, long = logs

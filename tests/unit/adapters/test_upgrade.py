@@ -14,7 +14,7 @@ from lmres.adapters.capture.fingerprint import Sample
 from lmres.adapters.capture.image import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.resume import journal
+from lmres.adapters.resume import entries, journal
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.steps import _Closure
@@ -117,4 +117,5 @@ def test_a_later_format_is_refused(tmp_path):
 def test_the_tags_of_the_log_change_only_with_the_format():
     """If this fails, follow ``tests/stored/README.md``."""
     sizes = {b"S": 21, b"Z": 1, b"f": 11, b"i": 11, b"b": 4}
-    assert (FORMAT, journal._SIZES, journal._WITH_LENGTH, journal._HEAD.size) == (2, sizes, b"wrepvj", 7)
+    sizes |= {b"s": 9, b"K": 16, b"F": 7, b"D": 11, b"I": 7, b"T": 4}
+    assert (FORMAT, entries.SIZES, entries.WITH_LENGTH, entries.HEAD.size) == (3, sizes, b"wrepvj", 7)
