@@ -129,9 +129,12 @@ class Vault:
         """Set the task of a generation. If there is something to restore, ``prepare`` comes first."""
         self._call(messages.Assign(assignment), CALL_S)
 
-    def freeze(self, generation: int) -> tuple[Copy, ...]:
-        """Stop captures until the next ``assign``. Return all snapshots in memory and in files."""
-        return self._copies(self._call(messages.FreezeSnapshots(generation), FREEZE_S))
+    def freeze(self, generation: int, *, lists_all: bool = True) -> tuple[Copy, ...]:
+        """Stop captures until the next ``assign``. Return all snapshots in memory and in files.
+
+        Without ``lists_all``, only the newest files of the vault's own ranks are among them.
+        """
+        return self._copies(self._call(messages.FreezeSnapshots(generation, lists_all), FREEZE_S))
 
     def snapshots(self) -> tuple[Copy, ...]:
         """Return all snapshots in memory, and in files as far as they are listed."""

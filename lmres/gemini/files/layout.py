@@ -253,6 +253,18 @@ class _Reader:
             self._note(str(folder), error)
         return []
 
+    def entries_of(self, folder: Path, ranks: Collection[int]) -> list[Path]:
+        """Return the marks of a step and the manifests of these ranks, without listing the files of all others."""
+        found = []
+        for path in (folder / name for name in (SET_ASIDE, BANNED, *map(manifest_name, ranks))):
+            try:
+                path.lstat()
+                found.append(path)
+            except OSError as error:
+                if error.errno not in _ABSENT:
+                    self._note(str(path), error)
+        return found
+
     def _is_torn(self, manifest: Path) -> bool:
         key, name = _key_of(manifest.parent), _RANK.fullmatch(manifest.name)
         try:
@@ -294,12 +306,17 @@ class _Reader:
             self.unlisted = text
 
 
-def scan(directory: str | Path, run_id: str) -> Scanned:
-    """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does."""
-    reader = _Reader(run_id)
+def scan(directory: str | Path, run_id: str, ranks: Collection[int] | None = None, only: Key | None = None) -> Scanned:
+    """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does.
+
+    With ``ranks``, it returns only theirs, and its work does not depend on the number of other ranks. With ``only``, it
+    returns only those of this key.
+    """
+    reader, run = _Reader(run_id), run_folder(directory, run_id)
     images: list[Copy] = []
-    for key, folder in reader.steps(run_folder(directory, run_id)).items():
-        entries = reader.entries(folder)
+    steps = reader.steps(run) if only is None else {only: step_folder(run, only)}
+    for key, folder in steps.items() if ranks is None or ranks else ():
+        entries = reader.entries(folder) if ranks is None else reader.entries_of(folder, ranks)
         is_aside, is_banned = folder / SET_ASIDE in entries, folder / BANNED in entries
         found = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
         images += [replace(image, is_aside=is_aside, is_banned=is_banned) for image in found if image is not None]
@@ -403,6 +420,8 @@ def discard_after(directory: str | Path, run_id: str, image: Copy) -> Pruned:
 
 def _may_remove(folder: Path, run_id: str, key: Key, history: int, ranks: Collection[int] | None) -> bool:
     """Return whether the step is not set aside, all its files are understood, and they belong to this history."""
+    if ranks is not None and 0 not in ranks and os.path.lexists(folder / manifest_name(0)):
+        return False  # without listing the files of all ranks, which every host would do
     reader = _Reader(run_id)
     entries = reader.entries(folder)
     complete = [rank for rank, has_manifest in reader.ranks(entries).items() if has_manifest]

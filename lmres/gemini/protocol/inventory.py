@@ -32,6 +32,8 @@ MAX_COPIES = 2000
 """The most copies that one vault reports, so that the record fits into one value of the store."""
 _MAX_WHOLE = 200
 """The most complete steps in files that one vault reports."""
+_MAX_OWN = 4
+"""The most steps in files that a vault reports which has looked only at its own ranks."""
 
 _DIGEST = re.compile(r"[0-9a-f]{32}")
 
@@ -155,12 +157,13 @@ class Holdings:
     keeps ``ever`` if its vault is replaced. A snapshot that was only sealed does not count, because until the first key
     is safe, a failure leads back to step 0.
 
-    Two fields say that ``copies`` may lack snapshots that exist in files:
+    Three fields say that ``copies`` may lack snapshots that exist in files:
 
     - ``unlisted``: why the directory has not been read yet (it is slow, does not answer, or gives an error). The vault
       keeps trying, and the agent reports again when that changes. Empty once it is read, and without a directory.
     - ``unreadable``: names a file of this run that this version cannot read, and why (a manifest of an unknown version,
       no permission). Waiting does not help. A damaged file counts only if no step is complete in files.
+    - ``is_partial``: the vault has looked only at the files of its own ranks, as it does in a large run.
     """
 
     node_id: str
@@ -173,6 +176,7 @@ class Holdings:
     ever: bool = False
     unlisted: str = ""
     unreadable: str = ""
+    is_partial: bool = False
 
     def __post_init__(self) -> None:
         if not self.node_id or not self.incarnation:
@@ -245,3 +249,9 @@ def to_report(memory: Collection[Copy], files: Collection[Copy]) -> tuple[Copy, 
     partial = sorted((copy for copy in files if copy.key not in whole), key=lambda copy: places[copy.key])
     last = [whole.get(copy.key, copy) for copy in sorted(files, key=lambda copy: copy.origin)[-1:]]
     return tuple(dict.fromkeys([*memory, *list(whole.values())[:_MAX_WHOLE], *last, *partial]))[:MAX_COPIES]
+
+
+def newest_steps(files: Collection[Copy]) -> list[Copy]:
+    """Return the files of the newest few steps. For an older one, the run has one vault read the whole directory."""
+    keys = set(newest_first(files)[:_MAX_OWN])
+    return [copy for copy in files if copy.key in keys]

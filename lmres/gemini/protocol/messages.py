@@ -261,6 +261,7 @@ class Load(_Message):
 
 class FreezeSnapshots(_Message):
     generation: Count
+    lists_all: bool = True
 
 
 class SaveSnapshots(_Message):

@@ -12,8 +12,10 @@ the same key, so states of different steps or generations never mix. A key is sk
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import (
@@ -37,6 +39,8 @@ _WORDS: dict[Source, str] = {
     "durable": "files",
 }
 _MAX_SHOWN = 3
+_HOLDERS = 2
+"""How many of the nodes that have a part are named to a slot that lacks it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +49,7 @@ class RestoreChoice:
 
     ``source``: for each slot, the most distant place that any part of its ranks comes from. ``local``: the node's own
     memory; ``replica``: the shared part of another live rank; ``peer``: a copy in another vault; ``durable``: files.
+    ``holders``: for each slot, the few other nodes whose reports describe its snapshots, or that have parts it lacks.
     """
 
     step: int
@@ -52,6 +57,7 @@ class RestoreChoice:
     source: dict[int, Source]
     trust: Trust
     reason: str
+    holders: dict[int, tuple[str, ...]] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,28 +88,24 @@ def choose(
     the newest key that may be restored, None for no limit. ``doubts``: those of earlier generations.
     """
     stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
-    homes = {s * local_world_size + i: slots[s] for s in sorted(slots) for i in range(local_world_size)}
     refused: list[str] = []
     other: Copy | None = None
-    for key in newest_first(c for copies in stock.copies.values() for c in copies):
+    for key in stock.newest_first():
         copies = [c for c in stock.copies[key] if c.topology == topology]
         if not copies:
             if other is None and _is_in_files(stock.copies[key]):
                 other = None if _excluded(key, stock.copies[key], banned, trusted, doubts) else stock.copies[key][0]
             continue
         why = _excluded(key, stock.copies[key], banned, trusted, doubts) or _differing(stock, key, topology)
-        by_rank: dict[int, list[Copy]] = {}
-        for c in copies:
-            by_rank.setdefault(c.rank, []).append(c)
-        files = [_Availability(source="durable", trust=c.trust) for c in copies if c.for_all][:1]
-        found = {r: _best(stock, by_rank.get(r, []), home, files) for r, home in homes.items()} if not why else {}
-        missing = {rank: found[rank].missing for rank in found if found[rank].missing}
+        found = {} if why else _find(stock, key, copies, slots, local_world_size)
+        missing = {rank: f.missing for rank, f in found.items() if f.missing}
         if not why and not missing and other is not None:
             held = f"the newest state that is held, {_key_text(other.key)}, is of {other.topology}"
             reason = f"{held}; this group is of {topology}, which only the earlier {_key_text(key)} fits"
             return NothingToRestore(reason=reason, lost=True, refused=True)
         if not why and not missing:
-            return _choice(key, found, slots, local_world_size, refused)
+            choice = _choice(key, found, slots, local_world_size, refused)
+            return replace(choice, holders=_holders(stock, key, found, slots, local_world_size))
         refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
     return _nothing(stock, topology, refused)
 
@@ -138,24 +140,24 @@ def copies_of(holdings: Iterable[Holdings], key: tuple[int, int], ranks: Iterabl
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stock:
-    """All reported copies, indexed for ``choose``. Building it must stay cheap for thousands of nodes.
+    """All reported copies, by key. Thousands of nodes report some hundred thousand, so little is done for each.
 
-    ``memory``: for each part (digest and length), the nodes that hold it and the ranks whose snapshots contain it.
-    ``unlisted``, ``unreadable``: those of ``Holdings``, by node. While one of them is not empty, files may hold a state
-    that is not in ``copies``.
+    ``nodes``: for each of ``copies``, the node that has reported it. ``unlisted``, ``unreadable``: those of
+    ``Holdings``, by node. While one of them is not empty, files may hold a state that is not in ``copies``.
     """
 
     copies: dict[Key, list[Copy]] = field(default_factory=dict)
-    memory: dict[tuple[str, int], tuple[set[str], set[int]]] = field(default_factory=dict)
-    durable: set[tuple[str, int]] = field(default_factory=set)
+    nodes: dict[Key, list[str]] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     ever: list[str] = field(default_factory=list)
     unlisted: dict[str, str] = field(default_factory=dict)
     unreadable: dict[str, str] = field(default_factory=dict)
+    _at_home: dict[Key, dict[str, dict[str, int]]] = field(default_factory=dict)
 
     @staticmethod
     def of(holdings: Iterable[Holdings]) -> Stock:
         stock = Stock()
+        lists: dict[tuple[int, int], tuple[list[Copy], list[str]]] = {}
         for h in sorted(holdings, key=lambda h: h.node_id):
             if h.ever:
                 stock.ever.append(h.node_id)
@@ -166,53 +168,161 @@ class Stock:
             if h.unreadable:
                 stock.unreadable[h.node_id] = h.unreadable
             for copy in h.copies:
-                stock.copies.setdefault(copy.key, []).append(copy)
-                for part in copy.held():
-                    content = part.digest, part.length
-                    if copy.place == "durable":
-                        stock.durable.add(content)
-                        continue
-                    if content not in stock.memory:
-                        stock.memory[content] = set(), set()
-                    nodes, ranks = stock.memory[content]
-                    nodes.add(h.node_id)
-                    ranks.add(copy.rank)
+                found = lists.get((copy.step, copy.origin))
+                if found is None:
+                    found = lists[copy.key] = stock.copies[copy.key], stock.nodes[copy.key] = [], []
+                found[0].append(copy)
+                found[1].append(h.node_id)
         return stock
+
+    @property
+    def has_files(self) -> bool:
+        return any(copy.place == "durable" and copy.has for copies in self.copies.values() for copy in copies)
+
+    def newest_first(self) -> list[Key]:
+        kinds = ({(c.history, c.is_banned): c for c in copies} for copies in self.copies.values())
+        return newest_first(copy for kind in kinds for copy in kind.values())
+
+    def in_memory(self, key: Key) -> dict[str, dict[str, int]]:
+        """Return for each node the parts that its copies of this key have in memory, as digest and length."""
+        if key not in self._at_home:
+            found: dict[str, dict[str, int]] = {node: {} for node in self.nodes[key]}
+            for copy, node in zip(self.copies[key], self.nodes[key], strict=True):
+                if copy.place == "memory":
+                    parts = found[node]
+                    for name in copy.has:
+                        part = getattr(copy, name)
+                        parts[part.digest] = part.length
+            self._at_home[key] = found
+        return self._at_home[key]
+
+    def places(self, digests: Set[str]) -> _Places:
+        """Return where the parts with these digests are, whatever their key."""
+        places = _Places()
+        for key, copies in self.copies.items() if digests else ():
+            for c, node in zip(copies, self.nodes[key], strict=True):
+                if c.shared.digest in digests or c.own.digest in digests or c.log.digest in digests:
+                    places.add(c, node, digests)
+        return places
+
+
+@dataclass(frozen=True, slots=True)
+class _Places:
+    """``memory``: for each part (digest and length), the nodes that hold it and the ranks whose snapshots contain it."""
+
+    memory: dict[tuple[str, int], tuple[dict[str, None], set[int]]] = field(default_factory=dict)
+    durable: set[tuple[str, int]] = field(default_factory=set)
+
+    def add(self, copy: Copy, node: str, digests: Set[str]) -> None:
+        for name in copy.has:
+            part = getattr(copy, name)
+            if part.digest not in digests:
+                continue
+            content = part.digest, part.length
+            if copy.place == "durable":
+                self.durable.add(content)
+                continue
+            if content not in self.memory:
+                self.memory[content] = {}, set()
+            nodes, ranks = self.memory[content]
+            nodes[node] = None
+            ranks.add(copy.rank)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Availability:
+    """``holders``: for each part that must come from another vault, the nodes that have it."""
+
     source: Source = "local"
     missing: tuple[str, ...] = ()
     trust: Trust = "unverified"
+    holders: tuple[Collection[str], ...] = ()
 
 
-def _best(stock: Stock, copies: list[Copy], home: str, files: list[_Availability]) -> _Availability:
+_LOCAL: dict[Trust, _Availability] = {"verified": _Availability(trust="verified"), "unverified": _Availability()}
+
+
+def _find(
+    stock: Stock, key: Key, copies: list[Copy], slots: Mapping[int, str], local_world_size: int
+) -> dict[int, _Availability]:
+    """Return where each rank gets its snapshot. Only ranks that their own node can not serve need a search."""
+    by_rank: defaultdict[int, list[Copy]] = defaultdict(list)
+    for copy in copies:
+        by_rank[copy.rank].append(copy)
+    found: dict[int, _Availability] = {}
+    away: dict[int, str] = {}
+    in_memory = stock.in_memory(key)
+    for slot, home in slots.items():
+        parts = in_memory.get(home, {})
+        for rank in range(slot * local_world_size, (slot + 1) * local_world_size):
+            trust = _trust_at_home(by_rank[rank], parts)
+            if trust is None:
+                away[rank] = home
+            else:
+                found[rank] = _LOCAL[trust]
+    places = stock.places({part.digest for rank in away for c in by_rank[rank] for part in (c.shared, c.own, c.log)})
+    files = [_Availability(source="durable", trust=c.trust) for c in copies if c.for_all][:1]
+    return found | {rank: _best(places, by_rank[rank], home, files) for rank, home in away.items()}
+
+
+def _trust_at_home(copies: list[Copy], parts: Mapping[str, int]) -> Trust | None:
+    """Return the trust of a rank's most trusted copy, None if not all of that copy is among these parts."""
+    best = copies[0] if copies else None
+    for copy in copies:
+        if copy.trust == "verified":
+            best = copy
+    if best is None:
+        return None
+    for part in (best.shared, best.own, best.log):
+        if part.length and parts.get(part.digest) != part.length:
+            return None
+    return best.trust
+
+
+def _best(places: _Places, copies: list[Copy], home: str, files: list[_Availability]) -> _Availability:
     """Return the nearest complete copy of one rank's snapshot. Vaults may disagree about its digests."""
-    candidates = [*(_availability(stock, copy, home) for copy in copies), *files]
-    if not candidates:
-        return _Availability(missing=PART_NAMES)
+    if not copies:
+        return files[0] if files else _Availability(missing=PART_NAMES)
+    candidates = [*(_availability(places, copy, home) for copy in copies), *files]
     return min(candidates, key=lambda f: (len(f.missing), _FARTHEST[f.source], f.trust != "verified"))
 
 
-def _availability(stock: Stock, copy: Copy, home: str) -> _Availability:
+def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
     sources: list[Source] = ["local"]
-    missing = []
+    missing, others = [], []
     for name, part in copy.parts():
         content = part.digest, part.length
-        holders, ranks = stock.memory.get(content, (None, None))
-        if part.length == 0 or (holders is not None and home in holders):
+        holders, ranks = places.memory.get(content, ({}, set()))
+        if part.length == 0 or home in holders:
             continue
-        if ranks is not None:
+        if holders:
             elsewhere = len(ranks) > 1 or copy.rank not in ranks
             sources.append("replica" if name == "shared" and elsewhere else "peer")
-        elif content in stock.durable:
+            others.append(holders)
+        elif content in places.durable:
             sources.append("durable")
         else:
             missing.append(name)
     if sources.count("replica") and "durable" not in sources:
         sources = ["replica"]
-    return _Availability(source=max(sources, key=_FARTHEST.__getitem__), missing=tuple(missing), trust=copy.trust)
+    source = max(sources, key=_FARTHEST.__getitem__)
+    return _Availability(source=source, missing=tuple(missing), trust=copy.trust, holders=tuple(others))
+
+
+def _holders(
+    stock: Stock, key: Key, found: dict[int, _Availability], slots: Mapping[int, str], local_world_size: int
+) -> dict[int, tuple[str, ...]]:
+    """Return ``RestoreChoice.holders``."""
+    named: defaultdict[int, set[str]] = defaultdict(set)
+    for copy, node in zip(stock.copies[key], stock.nodes[key], strict=True):
+        named[-1 if copy.for_all else copy.rank // local_world_size].add(node)
+    for rank, availability in found.items():
+        for holders in availability.holders:
+            nodes = named[rank // local_world_size]
+            if not any(node in holders for node in nodes):
+                nodes.update(islice(holders, _HOLDERS))
+    of_all = sorted(named[-1])[:1]
+    return {slot: tuple(sorted({*named[slot], *of_all} - {home})) for slot, home in slots.items()}
 
 
 def _is_in_files(copies: list[Copy]) -> bool:
@@ -246,9 +356,11 @@ def _differing(stock: Stock, key: Key, topology: str) -> str:
     def shared(of: Key) -> dict[int, StatePart]:
         return {c.rank: c.shared for c in stock.copies[of] if c.topology == topology and c.place == "memory"}
 
+    if any(c.trust == "verified" for c in stock.copies[key]):
+        return ""
     older = (k for k in stock.copies if k < key and any(c.trust == "verified" for c in stock.copies[k]))
     verified = max((k for k in older if shared(k)), default=None)
-    if verified is None or any(c.trust == "verified" for c in stock.copies[key]):
+    if verified is None:
         return ""
     now = shared(key)
     digests_now: dict[str, set[str]] = {}

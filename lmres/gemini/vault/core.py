@@ -16,7 +16,7 @@ from collections.abc import Callable
 from lmres.gemini.files import layout
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import StateDigest
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, to_report
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, newest_steps, to_report
 from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
@@ -104,8 +104,12 @@ class VaultCore:
 
     # -- orders of the agent
 
-    def freeze(self, answer: Callable[[messages.Frozen], None]) -> None:
-        """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed."""
+    def freeze(self, answer: Callable[[messages.Frozen], None], *, lists_all: bool = True) -> None:
+        """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed.
+
+        ``lists_all``: also those in the files of other vaults' ranks.
+        """
+        self._listing.restrict(None if lists_all else frozenset(self.ranks))
         if not self.frozen:
             self._listing.outdate()
         self.frozen = True
@@ -122,14 +126,15 @@ class VaultCore:
 
     def snapshots(self) -> messages.Frozen:
         found = self._listing.found
-        copies = to_report(self._copies(), found.images)
+        is_partial = self._listing.ranks is not None
+        copies = to_report(self._copies(), newest_steps(found.images) if is_partial else found.images)
         is_any_whole = any(copy.for_all for copy in copies)
         return messages.Frozen(
             copies=copies,
             ever=self.ever,
             problem="; ".join(found.problems),
             unlisted=found.unlisted,
-            unreadable=found.unreadable or ("" if is_any_whole else found.damaged),
+            unreadable=found.unreadable or ("" if is_any_whole or is_partial else found.damaged),
         )
 
     def _listing_begins(self) -> None:

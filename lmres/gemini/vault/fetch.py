@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from itertools import islice
 
 from lmres.errors import DigestMismatch, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini.files import layout
@@ -63,7 +64,7 @@ class Fetch:
         key: Key,
         manifests: Sequence[Copy],
         where: PartLocator,
-        files: Callable[[], Sequence[Copy]],
+        files: Callable[[], Iterable[Copy]],
         locks: Mapping[str, threading.RLock],
         loaded: dict[StatePart, Segment],
     ) -> None:
@@ -139,9 +140,8 @@ class Fetch:
 
     def _variants(self) -> list[Copy]:
         """Return the descriptions of the snapshot by different holders. Normally they are all the same."""
-        known = self._manifests or [
-            copy for copy in self._files() if copy.key == self._key and copy.rank == self._rank.rank
-        ]
+        in_files = (copy for copy in self._files() if copy.key == self._key and copy.rank == self._rank.rank)
+        known = self._manifests or list(islice(in_files, 1))
         ordered = sorted(known, key=lambda copy: (copy.place != "memory", -len(copy.has)))
         if self._slot.copy is not None and self._slot.copy.key == self._key:
             ordered.insert(0, self._slot.copy)
@@ -253,9 +253,11 @@ class Fetch:
 
     def _from_files(self, name: str, part: StatePart, view: memoryview) -> bool:
         options = self._services.options
+        tried = set()
         for copy in self._files():
-            if copy.part(name) != part or name not in copy.has or options.durable_directory is None:
+            if copy.part(name) != part or name not in copy.has or options.durable_directory is None or copy in tried:
                 continue
+            tried.add(copy)
             try:
                 layout.read_part(options.durable_directory, options.run_id, copy, name, view)
             except VaultError as error:

@@ -3,6 +3,7 @@
 1. One thread reads at a time. It may take any time, or never return.
 2. Whoever asks gets an answer within ``PROMPT_S``. If the directory is not read by then, the answer says so.
 3. After an error the directory is read again, until it works. Each later result that differs is announced.
+4. In a large run a vault looks only at the files of its own ranks, unless it is the one that is asked for all.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ _AGAIN_S = 1.0
 
 
 class Listing:
-    """``found``: the newest result. ``on_begin`` is called before each reading, ``on_found`` after it."""
+    """``found``: the newest result. ``on_begin`` is called before each reading, ``on_found`` after it.
+
+    ``ranks``: those whose files are read, None for all.
+    """
 
     def __init__(
         self, services: Services, *, on_begin: Callable[[], None], on_found: Callable[[layout.Scanned], None]
@@ -28,6 +32,7 @@ class Listing:
         self._on_begin = on_begin
         self._on_found = on_found
         self.found = layout.Scanned()
+        self.ranks: frozenset[int] | None = None
         self._waiting: list[Callable[[], None]] = []
         self._is_reading = False
         self._is_outdated = False
@@ -43,6 +48,12 @@ class Listing:
         self._services.loop.after(PROMPT_S, partial(self._answer, answer))
         self._read(directory)
 
+    def restrict(self, ranks: frozenset[int] | None) -> None:
+        """Read the files of these ranks from now on."""
+        if ranks != self.ranks:
+            self.ranks = ranks
+            self.outdate()
+
     def outdate(self) -> None:
         """Note that files may be written from now on, which a reading that has begun would miss."""
         self._is_outdated = True
@@ -56,7 +67,7 @@ class Listing:
         if not self._is_reading:
             self._is_reading, self._is_outdated = True, False
             self._on_begin()
-            scan = partial(layout.scan, directory, self._services.options.run_id)
+            scan = partial(layout.scan, directory, self._services.options.run_id, self.ranks)
             self._services.scanning.run(scan, partial(self._done, directory))
 
     def _done(self, directory: str, found: layout.Scanned | None, error: Exception | None) -> None:

@@ -272,7 +272,7 @@ class Reception:
             case messages.GetStatus():
                 result = messages.Status(status_of(core, services.memory))
             case messages.FreezeSnapshots():
-                core.freeze(answer)
+                core.freeze(answer, lists_all=order.lists_all)
                 return
         answer(result)
 

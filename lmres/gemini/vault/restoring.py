@@ -9,7 +9,7 @@ from __future__ import annotations
 import _thread
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -26,30 +26,41 @@ from lmres.gemini.vault.replication.locator import PartLocator
 from lmres.gemini.vault.services import Services
 
 _POLL_S = 0.005
+_RANKS_AT_ONCE = 8
 _new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
 
 
 class DurableFiles:
-    """The snapshots in the run's files. Any thread.
+    """The snapshots in the run's files, read only as far as they are needed. Any thread.
 
-    ``listed``: those that are known, None to read the directory when they are first needed.
+    The local ranks come first, then the other ranks of that step from 0 on, since the lowest replica has written the
+    shared part. The whole directory is read last. A snapshot may come twice. ``listed``: all, if they are known.
     """
 
-    def __init__(self, directory: str | None, run_id: str, listed: Sequence[Copy] | None) -> None:
+    def __init__(self, directory: str | None, run_id: str, prepare: Prepare, listed: Sequence[Copy] | None) -> None:
         self._directory = directory
         self._run_id = run_id
+        self._prepare = prepare
         self._lock = threading.Lock()
-        self._found = listed
+        self._found: dict[Collection[int] | None, Sequence[Copy]] = {} if listed is None else {None: listed}
 
-    def __call__(self) -> Sequence[Copy]:
+    def __call__(self) -> Iterator[Copy]:
         """Raises DurableError if the directory cannot be read at present."""
+        if None not in self._found:
+            own = self._read(self._prepare.ranks)
+            yield from own
+            for first in range(0, own[0].world_size if own else 0, _RANKS_AT_ONCE):
+                yield from self._read(range(first, first + _RANKS_AT_ONCE))
+        yield from self._read(None)
+
+    def _read(self, ranks: Collection[int] | None) -> Sequence[Copy]:
         with self._lock:
-            if self._found is None:
-                found = layout.Scanned() if self._directory is None else layout.scan(self._directory, self._run_id)
+            if ranks not in self._found and self._directory is not None:
+                found = layout.scan(self._directory, self._run_id, ranks, None if ranks is None else self._prepare.key)
                 if found.unlisted:
                     raise DurableError(found.unlisted)
-                self._found = found.images
-            return self._found
+                self._found[ranks] = found.images
+            return self._found.get(ranks, ())
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +102,7 @@ class Restoration:
         options = services.options
         is_listed = bool(whole_in_files([copy for copy in listed if copy.key == prepare.key]))
         known = listed if is_listed else None  # a slow directory is not read twice
-        self._files = DurableFiles(options.durable_directory, options.run_id, known)
+        self._files = DurableFiles(options.durable_directory, options.run_id, prepare, known)
         manifests = [copy for copy in prepare.manifests if copy.key == prepare.key and copy.rank in prepare.ranks]
         manifests += [copy for rank in ranks for copy in rank.copies() if copy.key == prepare.key]
         self._manifests = manifests

@@ -222,7 +222,7 @@ def resume(
             from_zero = trusted == (0, 0) or none_left
             if head is None and not found.refused:
                 found = replace(found, lost=_was_complete(known.stock))
-            has_files = bool(known.stock.durable)
+            has_files = known.stock.has_files
             nothing = _from_nothing(found, head, slots, origin, silence, from_zero=from_zero, has_files=has_files)
             if nothing.lost and not nothing.refused and not has_files and (aside := _given_up(view, head)):
                 words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
