@@ -32,7 +32,8 @@ from lmres.policy.messages import listed, shown
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.joining import run_is_over
-from lmres.rendezvous.protocol.records import Keys, Lease, RunConfig
+from lmres.rendezvous.protocol.records import ALL_OBSERVE_UP_TO, Keys, Lease, RunConfig
+from lmres.rendezvous.protocol.store_cache import PAGE
 from lmres.rendezvous.protocol.view import View
 from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Compare, Get, Put, Range, StoreEntry, Txn, TxnResult
@@ -126,6 +127,7 @@ class Observer:
             raise NoSuchRun(self._no_run_message())
         view = View(keys=self.keys)
         view.apply((*control, *register), result.revision)
+        self._read_reports(view, 0)
         return RunSnapshot(view=view, leases=self._by_node(leases), store_host=self.run.store_host)
 
     def read_changes(self, before: RunSnapshot) -> RunSnapshot:
@@ -141,8 +143,19 @@ class Observer:
         if not result.succeeded or result.revision < view.revision:
             return self.read()
         control, register, leases = result.reads
+        self._read_reports(view, view.revision)
         view.apply((*control, *register), result.revision)
         return replace(before, leases={**before.leases, **self._by_node(leases)})
+
+    def _read_reports(self, view: View, after: int) -> None:
+        """Read the area that a large run has for the reports of its agents, page by page."""
+        while view.config is not None and view.config.max_nodes > ALL_OBSERVE_UP_TO:
+            changes = Range(prefix=self.keys.reports, min_mod_revision=after + 1, limit=PAGE)
+            (page,) = self._transact(Txn(success=(changes,))).reads
+            view.apply(page, view.revision)
+            if len(page) < PAGE:
+                return
+            after = max(entry.mod_revision for entry in page)
 
     def wait(self, prefixes: tuple[str, ...], timeout_ms: int) -> bool:
         """Wait for a change of a record with one of these prefixes, since the last read. Return whether there was one

@@ -69,7 +69,7 @@ def rehearse(
             view = _withdraw(observer, request, why).view
             return result_of(view, request, run_id) or _unfinished(view, request, run_id, f"within {timeout_s:g} s")
         try:
-            observer.wait((keys.ctl, keys.reg), _WAIT_MS)
+            observer.wait((keys.ctl, keys.reg, keys.reports), _WAIT_MS)
             snapshot = observer.read_changes(snapshot)
         except NoSuchRun as error:
             return _unfinished(snapshot.view, request, run_id, f"before the run was out of reach ({error})")

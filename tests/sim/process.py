@@ -15,7 +15,7 @@ from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.preemption import Notice, heard
 from lmres.rendezvous.protocol.records import Banned, Evidence, Lease, Member, Paused, PeerLoss, RunConfig, Saved
-from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Leave, Outcome, Save
+from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Leave, Outcome, Save
 from lmres.scout.evidence import Weight, classify_exception, classify_exit
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Txn, TxnResult
@@ -79,6 +79,7 @@ class Process:
         self.faults: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
         self.holdings: Holdings | None = None
+        self._lists_all = True
         self.peer_losses: dict[str, PeerLoss] = {}
         self.linked_as = ""
         self.hang_report: HangReport | None = None
@@ -313,6 +314,8 @@ class Process:
         elif outcome.plan is not None:
             self._thaw(outcome.plan, outcome.slot)
         told = self.holdings is not None and asked == (self._told_epoch, self.holdings.generation)
+        self._lists_all = any(isinstance(order, Freeze) and order.lists_all for order in outcome.orders)
+        told = told and not (self._lists_all and self.holdings is not None and self.holdings.is_partial)
         if asked is None or told or self._freezing == asked:
             return
         self._freezing = asked
@@ -328,7 +331,7 @@ class Process:
         vault = self.world.states.vault(self)
         vault.frozen = vault.frozen or (generation > 0 and (slot is None or self.workers_generation == generation))
         self._told_epoch = epoch
-        self.holdings = self.world.states.holdings(self, generation, "")
+        self.holdings = self.world.states.holdings(self, generation, "", lists_all=self._lists_all)
         self.world.log(f"{self.name} holds in generation {generation}: {_shown_copies(self.holdings)}")
         self.wake(1)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import random
 from unittest import mock
 
+from lmres.rendezvous.protocol import records, store_cache
 from tests.sim import faults
 from tests.sim.scenario import Scenario, large_scenario_of
 from tests.sim.world import World
@@ -47,6 +48,15 @@ def _run(world: World) -> None:
 def run_large(seed: int, *, trace: bool = False) -> World:
     """A run with more members than all of whom are observers; those are killed at once."""
     return run_seed(seed, scenario=large_scenario_of(random.Random(seed)), trace=trace)
+
+
+def run_as_large(seed: int, *, trace: bool = False) -> World:
+    """An ordinary seed, with its faults, under the rules of a large run: two agents decide, and read in tiny pages."""
+    with (
+        mock.patch.object(records, "ALL_OBSERVE_UP_TO", 2),
+        mock.patch.multiple(store_cache, ALL_OBSERVE_UP_TO=2, OBSERVERS=2, PAGE=2),
+    ):
+        return run_seed(seed, trace=trace)
 
 
 def settle(world: World) -> None:

@@ -363,12 +363,14 @@ class States:
         pair[free] = Image(key)
         return ""
 
-    def holdings(self, process: Process, generation: int, problem: str) -> Holdings:
+    def holdings(self, process: Process, generation: int, problem: str, *, lists_all: bool = True) -> Holdings:
         vault = self.vault(process)
         if vault.ever or self.files:
             process.ever.add(process.round_epoch)
         copies = [self._copy(r, i.key, i.has, "memory") for r, i in vault.images()]
-        files = [(r, k) for k, ranks in sorted(self.files.items()) for r in sorted(ranks)]
+        files = [
+            (r, k) for k, ranks in sorted(self.files.items()) for r in sorted(ranks) if lists_all or r == vault.rank
+        ]
         copies += [self._copy(r, k, PART_NAMES, "durable") for r, k in files]
         return Holdings(
             node_id=process.node_id,
@@ -379,6 +381,7 @@ class States:
             copies=tuple(copies),
             problem=problem,
             ever=process.round_epoch in process.ever,
+            is_partial=not lists_all and self.durable_interval is not None,
         )
 
     def _copy(self, rank: int, key: Key, has: tuple[str, ...], place: str) -> Copy:

@@ -208,7 +208,7 @@ class Stock:
 
 @dataclass(frozen=True, slots=True)
 class _Places:
-    """``memory``: for each part (digest and length), the nodes that hold it and the ranks whose snapshots contain it."""
+    """``memory``: for each part (digest and length), the nodes that hold it and the ranks whose snapshots have it."""
 
     memory: dict[tuple[str, int], tuple[dict[str, None], set[int]]] = field(default_factory=dict)
     durable: set[tuple[str, int]] = field(default_factory=set)

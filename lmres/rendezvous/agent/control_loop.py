@@ -482,7 +482,7 @@ class ControlLoop:
         if self._vault is not None:
             config = self._agent.view.config
             if config is not None and self._agent.cache.registered:
-                self._vault.confirm(config.token)
+                self._vault.confirm(config.token, lists_all=not self._agent.keys.is_large)
             if outcome.plan is not None:
                 view = self._agent.view
                 of_plan = functools.partial(vault_plan_of, outcome.plan, outcome.slot, view)

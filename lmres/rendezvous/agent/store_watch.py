@@ -66,7 +66,8 @@ class StoreWatch:
 
         Registrations and evidence wake only the agents that decide. The others read them with their next heartbeat.
         """
-        return (self._keys.ctl, self._keys.reg) if self._observes else (self._keys.ctl,)
+        keys = self._keys
+        return (keys.ctl, keys.reg, *[keys.reports] * keys.is_large) if self._observes else (keys.ctl,)
 
     def _pause(self, seconds: float) -> None:
         with self._read:

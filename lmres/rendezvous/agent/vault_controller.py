@@ -66,6 +66,7 @@ class VaultController:
         """Status for ``lmres status``, a few seconds old at most."""
         self._token = ""
         self._frozen = -1
+        self._lists_all = True
         self._thaw_since_s: float | None = None
         self._newest = 0
         """The generation of the newest plan."""
@@ -86,16 +87,16 @@ class VaultController:
         self._thread.start()
         self._orders.put(self._start)
 
-    def confirm(self, token: str) -> None:
+    def confirm(self, token: str, *, lists_all: bool = True) -> None:
         """Report the token of the run's records.
 
         A vault that was found on this host may hold snapshots of other records, in which the same origins mean other
-        snapshots. Such a vault is replaced.
+        snapshots. Such a vault is replaced. ``lists_all``: see ``Freeze``.
         """
         if self._token != token:
             self._token = token
             self._orders.put(lambda: self._confirm(token))
-            self.freeze(0)
+            self.freeze(0, lists_all=lists_all)
 
     @property
     def holdings(self) -> Holdings | None:
@@ -103,12 +104,12 @@ class VaultController:
         reported = self._reported
         return None if reported is None else replace(reported, incarnation=self._context.me.incarnation)
 
-    def freeze(self, generation: int) -> None:
+    def freeze(self, generation: int, *, lists_all: bool = True) -> None:
         """Stop the vault from changing its snapshots, and report them. Does nothing if this generation is frozen
-        already."""
+        already, unless the files of all ranks (``lists_all``) are wanted only now."""
         self._thaw_since_s = None
-        if generation != self._frozen:
-            self._frozen = generation
+        if generation != self._frozen or (lists_all and not self._lists_all):
+            self._frozen, self._lists_all = generation, lists_all
             self._orders.put(lambda: self._freeze(generation))
 
     def follow(self, vault_plan: VaultPlan) -> None:
@@ -172,7 +173,7 @@ class VaultController:
     def carry_out(self, order: Order) -> None:
         match order:
             case Freeze():
-                self.freeze(order.generation)
+                self.freeze(order.generation, lists_all=order.lists_all)
             case Thaw():
                 self.thaw()
             case Save():
@@ -305,12 +306,13 @@ class VaultController:
     def _freeze(self, generation: int) -> None:
         me = self._context.me
         holdings = Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=self._had_state)
+        has_files, lists_all = durable_directory(self._context.policy) is not None, self._lists_all
+        holdings = replace(holdings, is_partial=has_files and not lists_all)
         try:
             vault = self._supervisor.living()
-            holdings = self._with_copies(holdings, vault, vault.freeze(generation))
+            holdings = self._with_copies(holdings, vault, vault.freeze(generation, lists_all=lists_all))
         except LmresError as error:
             self._report_problem(str(error))
-            has_files = durable_directory(self._context.policy) is not None
             unlisted = f"no vault can read the files: {error}" if has_files else ""
             holdings = replace(holdings, problem=str(error), unlisted=unlisted)
         self._reported, self._reported_vault = holdings, self._supervisor.vault

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol.calls import merged_call, must_look, standing_call
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.joining import Joining, run_is_over
@@ -23,9 +24,11 @@ from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (
     PLACES,
+    Call,
     Declined,
     Done,
     Finished,
@@ -35,6 +38,7 @@ from lmres.rendezvous.protocol.records import (
     Paused,
     PeerLoss,
     Ready,
+    VaultAddress,
 )
 from lmres.rendezvous.protocol.rounds import (
     AgentSettings,
@@ -86,7 +90,8 @@ class Agent:
     reason: str = "joining"
     _orders: list[Order] = field(default_factory=list)
     _asked_freeze: int | None = None
-    _going: tuple[str, ...] = ()
+    _call: Call = field(default_factory=lambda: Call(node_id="", incarnation="", generation=0))
+    """What the decision of this round asks of every host."""
     _alert: bool = False
     _due_ms: int | None = None
     _left: bool = False
@@ -100,7 +105,9 @@ class Agent:
     def __post_init__(self) -> None:
         config = self.settings.config
         leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
-        self.cache = StoreCache(keys=self.settings.keys, me=self.settings.me, leases=leases)
+        self.cache = StoreCache(
+            keys=self.settings.keys.for_run_of(config.max_nodes), me=self.settings.me, leases=leases
+        )
         self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
         self.preemption = PreemptionState(cache=self.cache, ends_store=self.settings.ends_store)
         self.timing = Timing(settings=self.settings, cache=self.cache)
@@ -114,7 +121,7 @@ class Agent:
 
     @property
     def keys(self) -> Keys:
-        return self.settings.keys
+        return self.cache.keys
 
     @property
     def view(self) -> View:
@@ -165,7 +172,7 @@ class Agent:
             yield from self._decide(inputs)
             self._follow(inputs)
             if self.joining.is_admitted:
-                self.event_deriver.read(self.view)
+                self.event_deriver.read(self.view, has_reports=cache.has_all_reports)
             yield from self._forget_old()
 
     def _join(self, inputs: Inputs) -> Requests:
@@ -175,6 +182,7 @@ class Agent:
         if self.cache.registered:
             fields = {"address": self.me.address, "reason": "registered"}
             self.event_deriver.add(Note(event="agent_joined", fields=fields))
+            yield from self.cache.catch_up()
 
     def _displaced(self) -> None:
         self.cache.registered = False
@@ -226,6 +234,11 @@ class Agent:
             yield from self._take_back_holdings(inputs, generation)
             return
         record = self.cache.signed(held)
+        if self.keys.is_large and held.port:
+            at = VaultAddress(
+                node_id=record.node_id, incarnation=record.incarnation, address=held.address, port=held.port
+            )
+            yield from self.cache.publish(at)
         if held.generation != generation:
             where = replace(record, generation=0, copies=())
             if held.port and not self._is_known_to_be(where):
@@ -320,20 +333,26 @@ class Agent:
     # -- deciding -----------------------------------------------------------------------------------------------------
 
     def _decide(self, inputs: Inputs) -> Requests:
-        """Compute the decision. Every agent needs it to know whether a plan is coming, but only observers commit the
-        plan."""
+        """Compute the decision and act on it. An agent that is no observer does what the observers ask for."""
         now_ms, settings = inputs.now_ms, self.settings
         self.timing.mark_plan(now_ms)
+        if self.cache.observer_index() is None:
+            self._obey(now_ms)
+            return
         decision = self._steady.get(self.view.version) or decide(
             self.view, settings.recovery, self._observed(inputs), settings.checkpointing, watched=settings.watched
         )
         self._steady = {self.view.version: decision} if isinstance(decision, Wait) and decision.is_steady else {}
         self._order(decision, now_ms)
-        self._going = decision.going if isinstance(decision, Wait) else ()
         if isinstance(decision, Wait) and decision.abandoned:
             self.timing.note_abandoned(decision.abandoned, now_ms)
-        if self.cache.observer_index() is None:
-            return
+        yield from self._carry_out(decision, now_ms)
+        has_followers = len(self.view.live_members()) > len(self.cache.observers())
+        is_current = self._call.generation == self.view.generation and not run_is_over(self.view)
+        if has_followers and is_current and self._call != standing_call(self.view, self.me.node_id):
+            yield from self.cache.publish(self._call)
+
+    def _carry_out(self, decision: Decision, now_ms: int) -> Requests:
         match decision:
             case Wait():
                 self.reason = decision.reason
@@ -349,7 +368,7 @@ class Agent:
                 if self._schedule_commit(decision, now_ms):
                     key = self.keys.of_record(decision.plan)
                     over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
-                    yield from self.cache.create(key, encode(decision.plan), unless_changed=over)
+                    yield from self.cache.create(key, self.cache.text(decision.plan), unless_changed=over)
             case Finish():
                 next_plan = (self.keys.of(Plan, self.view.generation + 1),)
                 key = self.keys.of_record(decision.record)
@@ -361,19 +380,43 @@ class Agent:
 
     def _order(self, decision: Decision, now_ms: int) -> None:
         """Order what the decision needs from this host, also if another agent commits the plan."""
-        head, generation = self.view.head(), self.view.generation
-        is_frozen = wants_freeze(decision) and self.settings.checkpointing.enabled
-        self._asked_freeze = generation if is_frozen else None
-        self._orders.append(Freeze(generation=generation) if is_frozen else Thaw())
-        asked = decision.unseen if isinstance(decision, Wait) else ()
-        if self.timing.note_asked(asked, now_ms):
-            self._orders.append(InspectWorkers(generation=generation))
+        view, head = self.view, self.view.head()
+        wait = decision if isinstance(decision, Wait) else Wait(reason="")
+        must_inspect = self.timing.note_asked(wait.unseen, now_ms)
+        is_paused = head is not None and not isinstance(decision, Finish) and decision.pause
         if head is not None:
-            is_paused = not isinstance(decision, Finish) and decision.pause
             self.timing.note_pause(now_ms, wanted=is_paused)
-            ahead = decision.pause_at if isinstance(decision, Wait) else None
-            step = target(self.view, head) if is_paused else ahead
-            self._orders.append(Pause(generation=generation, step=step, ahead=ahead is not None))
+        self._call = Call(
+            node_id=self.me.node_id,
+            incarnation=self.me.incarnation,
+            generation=view.generation,
+            freeze=wants_freeze(decision) and self.settings.checkpointing.enabled,
+            look_since=wanted_since(view, head) if head is not None and self.timing.awaits_reports else 0,
+            pause=is_paused,
+            target=target(view, head) if head is not None and (is_paused or wait.going) else 0,
+            pause_at=wait.pause_at,
+            going=wait.going,
+        )
+        is_lister = self.cache.observer_index() == 0 and (head is None or wait.for_state)
+        self._answer_call(inspect=must_inspect, lists_all=is_lister or not self.keys.is_large)
+
+    def _obey(self, now_ms: int) -> None:
+        """Order what the observers ask for."""
+        view, head = self.view, self.view.head()
+        self._call = view.derived("call", lambda: merged_call(view, self.cache.observers()))
+        self.timing.note_pause(now_ms, wanted=self._call.pause)
+        is_asked = head is not None and self._slot() is not None and must_look(view, head, self.me, self._call)
+        self._answer_call(inspect=is_asked, lists_all=False)
+
+    def _answer_call(self, *, inspect: bool, lists_all: bool) -> None:
+        call, generation = self._call, self._call.generation
+        self._asked_freeze = generation if call.freeze else None
+        self._orders.append(Freeze(generation=generation, lists_all=lists_all) if call.freeze else Thaw())
+        if inspect:
+            self._orders.append(InspectWorkers(generation=generation))
+        if generation:
+            step = call.target if call.pause else call.pause_at
+            self._orders.append(Pause(generation=generation, step=step, ahead=not call.pause and step is not None))
 
     def _schedule_commit(self, decision: Commit, now_ms: int) -> bool:
         """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""
@@ -392,7 +435,7 @@ class Agent:
         me, quarantine, dismissed = self.me.node_id, self._quarantine(), None
         if self._slot() is None:
             dismissed = next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None)
-        self.end = self.end or self.preemption.follow(inputs, self._slot(), self._going)
+        self.end = self.end or self.preemption.follow(inputs, self._slot(), self._call)
         self.reason = self.preemption.reason or self.reason
         if self.end is not None or run_is_over(self.view):
             return

@@ -3,12 +3,16 @@
 A record is a frozen dataclass. Its text is one JSON object that names its class as ``record`` (``tag_of``).
 Unknown fields are ignored, so that a newer version can add fields. A missing field without a default, a wrong type or
 another class raises RecordError. Nothing is unpickled or evaluated.
+
+In a large run a long text is *packed*: the object then has only the class and ``zlib``, the compressed text in base64.
 """
 
 from __future__ import annotations
 
+import base64
 import json
 import math
+import zlib
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -17,6 +21,9 @@ from lmres.errors import RecordError
 
 T = TypeVar("T")
 TYPE_KEY = "record"
+_PACKED_KEY = "zlib"
+_PACKED_FROM = 2048
+_MAX_UNPACKED = 64 << 20
 
 
 def tag_of(cls: type) -> str:
@@ -32,12 +39,32 @@ def encode(record: object) -> str:
     return json.dumps(body, sort_keys=True, separators=(",", ":"), allow_nan=False)
 
 
+def packed(record: object) -> str:
+    """Return the text of a record, compressed if it is long."""
+    text = encode(record)
+    if len(text) < _PACKED_FROM:
+        return text
+    body = {TYPE_KEY: tag_of(type(record)), _PACKED_KEY: base64.b64encode(zlib.compress(text.encode())).decode()}
+    return json.dumps(body, separators=(",", ":"))
+
+
+def _unpacked(text: str) -> str:
+    """Raises ValueError or zlib.error."""
+    unpacker = zlib.decompressobj()
+    data = unpacker.decompress(base64.b64decode(text, validate=True), _MAX_UNPACKED)
+    if not unpacker.eof:
+        raise ValueError("the packed text is incomplete or too long")
+    return data.decode()
+
+
 def decode(cls: type[T], text: str) -> T:
     """Return the record. Raises RecordError if the text is not a complete record of this class."""
     wanted = f"expected a {tag_of(cls)} record"
     try:
         body = _JSON.decode(text)
-    except (ValueError, RecursionError) as error:
+        if isinstance(body, dict) and isinstance(body.get(_PACKED_KEY), str):
+            body = _JSON.decode(_unpacked(body[_PACKED_KEY]))
+    except (ValueError, RecursionError, zlib.error) as error:
         raise RecordError(f"{wanted}, found text that is not JSON: {text[:80]!r}") from error
     if not isinstance(body, dict) or body.get(TYPE_KEY) != tag_of(cls):
         raise RecordError(f"{wanted}, found {text[:80]!r}")

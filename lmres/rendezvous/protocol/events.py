@@ -134,8 +134,8 @@ class EventDeriver:
         notes, self._notes = tuple(self._notes), []
         return notes
 
-    def read(self, view: View) -> None:
-        """Collect events from records that are new."""
+    def read(self, view: View, *, has_reports: bool = True) -> None:
+        """Collect events from records that are new. Without the reports of all, a fault is known only by its plan."""
         if self._version is view.version:
             return
         self._version = view.version
@@ -145,10 +145,18 @@ class EventDeriver:
             return
         self._joined_generation = self._joined_generation or head.generation
         for plan in view.plans_after(self._told_generation):
-            self._read_faults(view, plan.from_generation)
-            self._read_gone(view, plan)
+            if has_reports:
+                self._read_faults(view, plan.from_generation)
+                self._read_gone(view, plan)
+            elif plan.cause is not None:
+                note = fault_note(
+                    plan.cause, "primary", "", plan.from_generation, attributed=plan.verdict == "attributed"
+                )
+                self._once(f"cause {plan.generation}", note)
             self._notes.append(plan_note(plan))
             self._told_generation = plan.generation
+        if not has_reports:
+            return
         self._read_faults(view, head.generation)
         self._read_unfit(view, head)
         done = view.by_node(Done, head.generation)

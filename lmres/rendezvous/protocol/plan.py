@@ -7,6 +7,7 @@ group ranks; they are stable, and a replacement inherits the slot of the node th
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -14,6 +15,7 @@ from lmres.gemini.protocol.inventory import Doubt
 from lmres.scout.hangs.localize import Suspect
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_MAX_NAMES = 32
 
 Action = Literal["start", "restart", "replace", "shrink", "stop"]
 
@@ -21,6 +23,12 @@ Action = Literal["start", "restart", "replace", "shrink", "stop"]
 def plain_text(text: str) -> str:
     """Replace control characters, so that a program's text can not control the reader's terminal or forge log lines."""
     return _CONTROL.sub(" ", text)
+
+
+def some_names(names: Sequence[object]) -> str:
+    """Return a list for a message. Of thousands of nodes it names only the first."""
+    shown = ", ".join(map(str, names[:_MAX_NAMES]))
+    return f"{shown} and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else shown
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +160,7 @@ class Plan:
     - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank.
+    - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore.
     """
 
     plan_id: str
@@ -184,6 +193,7 @@ class Plan:
     rehearsal: bool = False
     writers: dict[str, str] = field(default_factory=dict)
     sharing: tuple[int, ...] = ()
+    holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         slots = [s.slot for s in self.active]

@@ -12,10 +12,9 @@ from dataclasses import dataclass, field, replace
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
-from lmres.rendezvous.protocol.pausing import target
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, store_request, unsaved
-from lmres.rendezvous.protocol.records import Paused, PreemptionNotice, StopRequest
+from lmres.rendezvous.protocol.records import Call, Paused, PreemptionNotice, StopRequest
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
 from lmres.rendezvous.protocol.store_cache import StoreCache
 
@@ -63,10 +62,10 @@ class PreemptionState:
         if not run_is_over(cache.view) and (known is None or (known.store_host == me and known != wanted)):
             yield from cache.create(cache.keys.of(StopRequest), encode(wanted))
 
-    def follow(self, inputs: Inputs, slot: int | None, going: tuple[str, ...]) -> End | None:
+    def follow(self, inputs: Inputs, slot: int | None, call: Call) -> End | None:
         """Return how this agent ends, or None if it must stay.
 
-        ``going``: nodes that the decision allows to leave although the run continues.
+        ``call`` names the nodes that may leave although the run continues.
         """
         view, notice = self.cache.view, inputs.notice
         head, self.save, self.reason = view.head(), None, ""
@@ -79,9 +78,9 @@ class PreemptionState:
             return None if notice is None else _end(notice.reason)
         if is_late:
             return _end(f"{notice.reason}; no time is left to wait for the others")
-        if self.cache.me.node_id not in going:
+        if self.cache.me.node_id not in call.going:
             return None
-        self.save = self._own_images(head, slot)
+        self.save = self._own_images(head, slot, call.target)
         if self.save is None or _is_done(inputs, self.save):
             return _end(f"{notice.reason}; the others wait for a standby")
         self.reason = (
@@ -100,14 +99,13 @@ class PreemptionState:
         if me in left:
             sharing = tuple(rank for rank in ranks if rank in head.sharing)
             self.save = Save(step=head.recovery_step, origin=head.recovery_origin, ranks=ranks, sharing=sharing)
-        self.reason = f"{head.reason}; still writing: {', '.join(left)}"
+        self.reason = f"{head.reason}; still writing: {some_names(left)}"
         return None
 
-    def _own_images(self, head: Plan, slot: int) -> Save | None:
+    def _own_images(self, head: Plan, slot: int, step: int) -> Save | None:
         """Return the order to save the step at which the local workers are paused, None if they are not."""
         view, me = self.cache.view, self.cache.me
         paused, config = view.get(Paused, head.generation, me.node_id), view.config
-        step = target(view, head)
         if paused is None or config is None or paused.incarnation != me.incarnation or paused.step != step:
             return None
         size = config.local_world_size

@@ -2,10 +2,12 @@
 
 ``stored`` gives the key of a class below the run's folder, for example ``reg/ready/{generation}/{node_id}``. No other
 module needs to know it: ``Keys.of`` builds the key, the view reads every declared class, and ``StoreCache.publish``
-writes the facts of a host. There are two areas:
+writes the facts of a host. There are three areas:
 
 - ``ctl``: what every agent follows (plans, formations, the end of the run);
-- ``reg``: what only the deciding agents must react to.
+- ``reg``: what only the deciding agents must react to;
+- ``rep``: in a large run, the reports that every agent writes in each generation. Only the deciding agents read them.
+  In other runs they are in ``reg``.
 
 Leases have their own area, and no agent waits for changes there. So the number of wake-ups grows only linearly with the
 number of agents.
@@ -15,7 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Literal, TypeVar
 
@@ -27,6 +29,9 @@ from lmres.store.api import ROOT
 
 T = TypeVar("T")
 
+ALL_OBSERVE_UP_TO = 32
+"""A run that takes more agents than this is *large*."""
+
 
 # -- where records are ------------------------------------------------------------------------------------------------
 
@@ -36,12 +41,13 @@ class KeyPattern:
     """The key of a record class. ``path``: area and name, such as ``reg/ready``. ``parts``: the fields that complete
     the key.
 
-    ``is_lasting``: the record is still useful after its generation.
+    ``is_lasting``: the record is still useful after its generation. ``is_report``: a large run has it in ``rep``.
     """
 
     path: str
     parts: tuple[str, ...]
     is_lasting: bool
+    is_report: bool = False
 
     @property
     def is_of_generation(self) -> bool:
@@ -58,24 +64,28 @@ KINDS: dict[str, type] = {}
 """Record classes by path."""
 
 
-def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]]:
+def stored(key: str, *, is_lasting: bool = False, is_report: bool = False) -> Callable[[type[T]], type[T]]:
     """Declare the key of a record class, with the names of its fields in braces."""
 
     def declare(kind: type[T]) -> type[T]:
         parts = tuple(re.findall(r"\{(\w+)\}", key))
         path = key.partition("/{")[0]
-        PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting)
-        KINDS[path] = kind
+        PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting, is_report=is_report)
+        KINDS[path] = KINDS[_area_path(PLACES[kind], is_large=True)] = kind
         return kind
 
     return declare
 
 
+def _area_path(place: KeyPattern, *, is_large: bool) -> str:
+    return place.path.replace("reg/", "rep/", 1) if is_large and place.is_report else place.path
+
+
 @lru_cache(maxsize=4096)  # a round asks for the same few keys hundreds of times
-def _path(kind: type, parts: tuple[str | int, ...]) -> str:
+def _path(kind: type, parts: tuple[str | int, ...], is_large: bool) -> str:
     """Return the key below the run's folder."""
     place = PLACES[kind]
-    path = "/".join((place.path, *(p if isinstance(p, str) else f"{p:08d}" for p in parts)))
+    path = "/".join((_area_path(place, is_large=is_large), *(p if isinstance(p, str) else f"{p:08d}" for p in parts)))
     return path if len(parts) == len(place.parts) else f"{path}/"
 
 
@@ -85,6 +95,11 @@ class Keys:
 
     run: str
     root: str = ROOT
+    is_large: bool = False
+
+    def for_run_of(self, max_nodes: int) -> Keys:
+        """Return the keys of a run that takes so many agents."""
+        return replace(self, is_large=max_nodes > ALL_OBSERVE_UP_TO)
 
     @property
     def base(self) -> str:
@@ -97,6 +112,10 @@ class Keys:
     @property
     def reg(self) -> str:
         return f"{self.base}reg/"
+
+    @property
+    def reports(self) -> str:
+        return f"{self.base}rep/"
 
     @property
     def leases(self) -> str:
@@ -123,7 +142,7 @@ class Keys:
     def of(self, kind: type, *parts: str | int) -> str:
         """Return the key of a record. If only the first parts are given, return the prefix of all keys that start
         with them."""
-        return self.base + _path(kind, parts)
+        return self.base + _path(kind, parts, self.is_large)
 
     def of_record(self, record: object) -> str:
         return self.of(type(record), *(getattr(record, part) for part in PLACES[type(record)].parts))
@@ -165,6 +184,28 @@ class Formed:
     generation: int
     master_address: str
     master_port: int
+
+
+@stored("ctl/call/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Call:
+    """What the decision of an observer asks of the agents that do not decide (``calls.py``).
+
+    - ``freeze``: vaults must report what they hold.
+    - ``look_since``: active nodes must report on their workers, unless they have since this revision. 0: they need not.
+    - ``pause``: workers must pause at the step ``target``. ``pause_at``: they must pause when they come to this step.
+    - ``going``: nodes that were told to end, and may end when they have saved the step ``target``.
+    """
+
+    node_id: str
+    incarnation: str
+    generation: int
+    freeze: bool = False
+    look_since: int = 0
+    pause: bool = False
+    target: int = 0
+    pause_at: int | None = None
+    going: tuple[str, ...] = ()
 
 
 @stored("ctl/finished")
@@ -401,7 +442,7 @@ class HostHealth:
 # -- a generation -----------------------------------------------------------------------------------------------------
 
 
-@stored("reg/ready/{generation}/{node_id}")
+@stored("reg/ready/{generation}/{node_id}", is_report=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ready:
     """The node has stopped its old workers and waits for the new group.
@@ -417,7 +458,7 @@ class Ready:
     restarts_left: int | None
 
 
-@stored("reg/done/{generation}/{node_id}")
+@stored("reg/done/{generation}/{node_id}", is_report=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
     """All workers of the node ended with exit code 0."""
@@ -427,7 +468,7 @@ class Done:
     incarnation: str
 
 
-@stored("reg/recovered/{generation}/{node_id}", is_lasting=True)
+@stored("reg/recovered/{generation}/{node_id}", is_lasting=True, is_report=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
     """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
@@ -471,7 +512,7 @@ class ProgramImports:
 # -- failures ---------------------------------------------------------------------------------------------------------
 
 
-@stored("reg/evidence/{generation}/{reporter}/{number}", is_lasting=True)
+@stored("reg/evidence/{generation}/{reporter}/{number}", is_lasting=True, is_report=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
     """One failure as a witness saw it. ``number`` counts the evidence of this witness.
@@ -516,10 +557,10 @@ class LastOutput:
     lines: tuple[str, ...]
 
 
-stored("reg/sighting/{generation}/{node_id}")(HangReport)
+stored("reg/sighting/{generation}/{node_id}", is_report=True)(HangReport)
 
 
-@stored("reg/paused/{generation}/{node_id}")
+@stored("reg/paused/{generation}/{node_id}", is_report=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Paused:
     """Where the workers of a node are paused, or how far they may still run (``pausing.py``).
@@ -538,7 +579,18 @@ class Paused:
 
 # -- states -----------------------------------------------------------------------------------------------------------
 
-stored("reg/holdings/{node_id}")(Holdings)
+stored("reg/holdings/{node_id}", is_report=True)(Holdings)
+
+
+@stored("reg/vault/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VaultAddress:
+    """Where the vault of a node listens. Only a large run has it, because most agents there read no ``Holdings``."""
+
+    node_id: str
+    incarnation: str
+    address: str
+    port: int
 
 
 @stored("reg/saved/{generation}/{node_id}")

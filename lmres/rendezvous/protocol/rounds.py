@@ -108,9 +108,13 @@ class ShowSuccess:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Freeze:
-    """Let the vault report what it holds in this generation and keep that unchanged, because a plan is coming."""
+    """Let the vault report what it holds in this generation and keep that unchanged, because a plan is coming.
+
+    ``lists_all``: it reports the files of all ranks, not only those of its own.
+    """
 
     generation: int
+    lists_all: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,17 +7,24 @@ records each time, because the store does not report deletions.
 
 With more than ``ALL_OBSERVE_UP_TO`` members, only the first ``OBSERVERS`` watch all members and decide. The others
 watch the observers, so the number of records that an agent reads does not grow with the run.
+
+Only the observers of a large run read the reports of all agents, ``PAGE`` of them in one request. Any other agent reads
+back its own reports, and with each plan the ``Holdings`` of the few nodes that its vault needs. An agent that becomes
+an observer first reads all that it has missed. So an observer always decides on the records of one revision.
 """
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from lmres.rendezvous.protocol.codec import encode
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol.codec import encode, packed
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import (
+    ALL_OBSERVE_UP_TO,
     DETAILS,
     PLACES,
     Banned,
@@ -31,11 +38,13 @@ from lmres.rendezvous.protocol.records import (
     RunConfig,
 )
 from lmres.rendezvous.protocol.rounds import Asked, Inputs, Requests
+from lmres.rendezvous.protocol.vault_orders import nodes_needed
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
 
-ALL_OBSERVE_UP_TO = 32
 OBSERVERS = 8
+PAGE = 256
+_MAX_UNSURE = 64
 _LASTING = (RunConfig, Plan, Formed, Finished, Banned)
 
 
@@ -51,31 +60,90 @@ class StoreCache:
     _counter: int = 0
     _order: tuple[object, object, tuple[str, ...]] | None = None
     """The observers, with the records that they follow from. Kept because a round needs them several times."""
+    _inputs: Inputs | None = None
+    """Those of this round, for heartbeats between two pages."""
+    _watches_all: bool = False
+    """The last read of leases had all of them."""
+    _reports_read: int = 0
+    """The revision up to which all reports were read."""
+    _fetched: int = 0
+    """The newest generation for whose plan the needed ``Holdings`` were read."""
+    _unsure: dict[str, int] = field(default_factory=dict)
+    """The keys of own reports whose write got no answer and may still arrive, each with its generation."""
 
     def __post_init__(self) -> None:
         self.view = View(keys=self.keys)
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
-    def _changes(self) -> tuple[Op, ...]:
-        since = self.view.revision + 1
-        return tuple(Range(prefix=p, min_mod_revision=since) for p in (self.keys.ctl, self.keys.reg))
+    @property
+    def reads_reports(self) -> bool:
+        """Whether this agent reads the reports of all others. A large run that is over needs them no more."""
+        if not self.keys.is_large:
+            return True
+        head = self.view.head()
+        is_over = self.view.finished is not None or (head is not None and head.action == "stop")
+        return self.registered and not is_over and self.observer_index() is not None
 
-    def _learn(self, result: TxnResult) -> None:
-        for entries in result.reads[:2]:
+    @property
+    def has_all_reports(self) -> bool:
+        return not self.keys.is_large or self._reports_read >= self.view.revision
+
+    def _ask(
+        self, puts: Iterable[Put], compares: tuple[Compare, ...], *, gets: Iterable[str] = (), more: Iterable[Op] = ()
+    ) -> Generator[Txn, TxnResult, tuple[TxnResult, tuple[tuple[StoreEntry, ...], ...]]]:
+        """Make one request that also reads ``gets`` and the changes into the view. Also return what ``more`` read."""
+        reads: list[Op] = [Get(key=key) for key in gets]
+        reads += [Range(prefix=p, min_mod_revision=self.view.revision + 1) for p in (self.keys.ctl, self.keys.reg)]
+        has_page = self.keys.is_large and self.reads_reports
+        if has_page:
+            reads.append(Range(prefix=self.keys.reports, min_mod_revision=self._reports_read + 1, limit=PAGE))
+        every = (*reads, *more)
+        result = yield Txn(compares=compares, success=(*puts, *every), failure=every)
+        for entries in result.reads[: len(reads)]:
             self.view.apply(entries, result.revision)
+        if has_page:
+            page = result.reads[len(reads) - 1]
+            self._reports_read = max(e.mod_revision for e in page) if len(page) >= PAGE else result.revision
+        return result, result.reads[len(reads) :]
+
+    def catch_up(self) -> Requests:
+        """Read what the agent's part in a large run needs and the last request has not brought."""
+        while self.keys.is_large and self.registered and self._inputs is not None:
+            if self.reads_reports and not self.has_all_reports:
+                # A new observer has not followed the leases either. Many pages take longer than a heartbeat.
+                beat, leases = (self.beat(self._inputs),), (Range(prefix=self.keys.leases),)
+                more = leases if not self._watches_all else ()
+                _, read = yield from self._ask(beat, (self._registration(),), more=more)
+                self._counter += 1
+                if more:
+                    self._observe(read, self._inputs.now_ms, has_all=True)
+            elif self._fetched < self.view.generation:
+                generation = self.view.generation
+                nodes = () if self.has_all_reports else nodes_needed(self.view, self.me)
+                if nodes:
+                    yield from self._ask((), (), gets=[self.keys.of(Holdings, node_id) for node_id in nodes])
+                self._fetched = generation
+            else:
+                return
 
     def write(self, *puts: Put, compares: tuple[Compare, ...] = ()) -> Asked:
         """Write if the compares hold, and read the changes in any case. Return whether the write was done."""
-        reads = self._changes()
         if self.registered:
             compares = (self._registration(), *compares)
-        result = yield Txn(compares=compares, success=(*puts, *reads), failure=reads)
-        self._learn(result)
+        own = [put.key for put in puts if put.key.startswith(self.keys.reports)]
+        before, self._unsure = self._unsure, self._unsure | dict.fromkeys(own, self.view.generation)
+        result, _ = yield from self._ask(puts, compares, gets=() if self.reads_reports else own)
+        self._unsure = before
+        yield from self.catch_up()
         return result.succeeded
 
+    def text(self, record: object) -> str:
+        """Return the value to store. A large run packs it, because its plans would not fit otherwise."""
+        return packed(record) if self.keys.is_large else encode(record)
+
     def put(self, record: object) -> Put:
-        return Put(key=self.keys.of_record(record), value=encode(record))
+        return Put(key=self.keys.of_record(record), value=self.text(record))
 
     def signed(self, record: Any) -> Any:
         """Return a fact of this host with the agent's node id and current incarnation, if the record names its
@@ -114,21 +182,27 @@ class StoreCache:
         Raises StoreReset if the store has lost its records, Displaced if it no longer has the registration of this
         incarnation.
         """
+        self._inputs = inputs
         if not self.registered:
-            self.view = View(keys=self.keys)
-        reads = (*self._changes(), *self._lease_reads())
-        if not self.registered:
-            result = yield Txn(success=reads)
-        else:
-            result = yield Txn(compares=(self._registration(),), success=(self.beat(inputs), *reads), failure=reads)
-        if result.revision < self.view.revision:
+            self.view, self._reports_read, self._fetched = View(keys=self.keys), 0, 0
+        known, has_all = self.view.revision, self._reads_all_leases()
+        self._unsure = {key: when for key, when in self._unsure.items() if when >= self.view.generation - 1}
+        result, leases = yield from self._ask(
+            (self.beat(inputs),) if self.registered else (),
+            (self._registration(),) if self.registered else (),
+            gets=sorted(self._unsure)[:_MAX_UNSURE],
+            more=[Range(prefix=self.keys.leases)]
+            if has_all
+            else [Get(key=self.keys.lease(n)) for n in self.observers()],
+        )
+        if result.revision < known:
             raise StoreReset
-        self._learn(result)
         damaged = self.registered and self.keys.of(Member, self.me.node_id) in self.view.problems
         if (damaged or not result.succeeded) and not (yield from self._restore_registration(inputs)):
             raise Displaced
         self._counter += 1
-        self._observe(result.reads[2:], inputs.now_ms)
+        self._observe(leases, inputs.now_ms, has_all=has_all)
+        yield from self.catch_up()
 
     def _restore_registration(self, inputs: Inputs) -> Asked:
         """Write the own registration again if its text is damaged. Return whether that was done."""
@@ -143,20 +217,19 @@ class StoreCache:
         for key in sorted(self.view.problems):
             stored = self.view.stored[key]
             if isinstance(stored.record, _LASTING):
-                yield from self.create(key, encode(stored.record))
+                yield from self.create(key, self.text(stored.record))
 
     def beat(self, inputs: Inputs) -> Put:
         """Return the next heartbeat."""
         lease = replace(inputs.lease, incarnation=self.me.incarnation, counter=self._counter + 1)
         return Put(key=self.keys.lease(self.me.node_id), value=encode(lease))
 
-    def _lease_reads(self) -> tuple[Op, ...]:
+    def _reads_all_leases(self) -> bool:
         few = len(self.view.live_members()) <= ALL_OBSERVE_UP_TO
-        if few or not self.registered or self.observer_index() is not None:
-            return (Range(prefix=self.keys.leases),)
-        return tuple(Get(key=self.keys.lease(n)) for n in self.observers())
+        return few or not self.registered or self.observer_index() is not None
 
-    def _observe(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int) -> None:
+    def _observe(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int, *, has_all: bool) -> None:
+        self._watches_all = has_all
         prefix = len(self.keys.leases)
         self.leases.observe(((e.key[prefix:], e) for entries in reads for e in entries), now_ms)
         self.leases.expect((m.node_id for m in self.watched()), now_ms)
@@ -227,9 +300,7 @@ class StoreCache:
         standbys."""
         members, head = self.view.live_members(), self.view.head()
         if self._order is None or self._order[0] is not members or self._order[1] is not head:
-            live = dict.fromkeys(m.node_id for m in members)
-            active = dict.fromkeys(n.node_id for n in head.active if n.node_id in live) if head is not None else {}
-            order = (*active, *(n for n in live if n not in active))
+            order = self.view.deciding_order()
             self._order = members, head, order if len(order) <= ALL_OBSERVE_UP_TO else order[:OBSERVERS]
         return self._order[2]
 

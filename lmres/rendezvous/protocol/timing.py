@@ -198,10 +198,15 @@ class Timing:
         head = view.head()
         if head is not None and self._reports_awaited_ms:
             left = unseen(view, head, frozenset(view.by_node(Done, head.generation))) if is_wanted(view, head) else ()
-            self._reports_awaited_ms = {n: ms for n, ms in self._reports_awaited_ms.items() if n in left}
+            self._reports_awaited_ms = {n: self._reports_awaited_ms[n] for n in left if n in self._reports_awaited_ms}
         for node_id in asked:
             self._reports_awaited_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
-        return self.cache.me.node_id in {*asked, *self._reports_awaited_ms}
+        return self.cache.me.node_id in self._reports_awaited_ms
+
+    @property
+    def awaits_reports(self) -> bool:
+        """Whether a node that was asked has not reported on its workers yet."""
+        return bool(self._reports_awaited_ms)
 
     def note_wait(self, wait: Wait, now_ms: int) -> bool:
         """Remember since when the decision waits, and for which nodes. Return whether the first start has taken too
@@ -216,11 +221,12 @@ class Timing:
             self._unknown_ms = None
         elif self._unknown_ms is None:
             self._unknown_ms = attended_ms
-        left = untold(view, view.head(), frozenset()) if wait.freeze else ()  # without a freeze no node has to report
+        # Without a freeze no node has to report.
+        left, asked = set(untold(view, view.head(), frozenset()) if wait.freeze else ()), set(wait.untold)
         live = {m.incarnation for m in view.live_members() if m.node_id in left}
         self._holdings_awaited_ms = {i: ms for i, ms in self._holdings_awaited_ms.items() if i in live}
         for member in view.live_members():
-            if member.node_id in wait.untold:
+            if member.node_id in asked:
                 self._holdings_awaited_ms.setdefault(member.incarnation, attended_ms)
         return view.head() is None and self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms
 

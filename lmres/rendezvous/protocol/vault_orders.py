@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from lmres.gemini.protocol.inventory import Holdings, Key, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
@@ -12,15 +12,19 @@ from lmres.gemini.protocol.placement import PlacedHost, placement
 from lmres.gemini.protocol.restore import copies_of
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.preemption import sharing_of, writers_of
-from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.records import Member, VaultAddress
 from lmres.rendezvous.protocol.view import View
+
+_MAX_NEEDED = 64
+"""They are read in one request."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultPlan:
     """A plan, with the ``holdings`` and failure ``domains`` of all live nodes by node id.
 
-    ``standbys``: those available now, which may differ from those in the plan.
+    ``standbys``: those available now, which may differ from those in the plan. ``is_large``: ``holdings`` may have
+    only the address of a vault, except for the nodes of ``nodes_needed``.
     """
 
     plan: Plan
@@ -28,6 +32,7 @@ class VaultPlan:
     holdings: Mapping[str, Holdings]
     domains: Mapping[str, str]
     standbys: tuple[str, ...] = ()
+    is_large: bool = False
 
     @property
     def places(self) -> tuple[VaultPeer, ...]:
@@ -69,12 +74,13 @@ def preparation(vault_plan: VaultPlan, *, local_world_size: int) -> Prepare | No
         return None
     ranks = _ranks(vault_plan.slot, local_world_size)
     key = (plan.recovery_step, plan.recovery_origin)
+    nodes = plan.holders.get(str(vault_plan.slot), ()) if vault_plan.is_large else sorted(vault_plan.holdings)
     return Prepare(
         generation=plan.origin,
         step=plan.recovery_step,
         origin=plan.recovery_origin,
         ranks=ranks,
-        sources=tuple(p for n in sorted(vault_plan.holdings) if (p := _peer(vault_plan.holdings[n])) is not None),
+        sources=tuple(p for n in nodes if (p := _peer(vault_plan.holdings.get(n))) is not None),
         manifests=copies_of(vault_plan.holdings.values(), key, ranks),
     )
 
@@ -97,17 +103,20 @@ def setting_aside(
     nodes = {n.slot: n.node_id for n in plan.active}
     homes = {rank: nodes.get(rank // local_world_size, nodes[0]) for rank in range(count)}
     writers = writers_of(held, key, homes)
-    mine = tuple(rank for rank, writer in writers.items() if (writer or homes[rank]) == node_id)
+    own = vault_plan.holdings.get(node_id)
+    # In a large run, another node may have reported a rank that seems to have no writer.
+    tries = not vault_plan.is_large or own is None or own.generation != plan.from_generation
+    mine = tuple(rank for rank, writer in writers.items() if (writer or (tries and homes[rank])) == node_id)
     if not mine:
         return None
-    size = sum({c.rank: c.shared.length + c.own.length + c.log.length for c in copies}.values())
+    sizes = {c.rank: c.shared.length + c.own.length + c.log.length for c in copies}
     return SetAside(
         key=key,
         ranks=mine,
         sharing=sharing_of(held, key, writers),
         directories=directories[1:] if plan.writers else directories,  # the run's own must end with the writers' step
         for_good=plan.action != "stop",  # after a stop, the next run continues from it
-        within_s=write_limit_s(size * len(mine) // count),
+        within_s=write_limit_s(sum(sizes.values()) * len(mine) // (len(sizes) if vault_plan.is_large else count)),
     )
 
 
@@ -126,13 +135,33 @@ def vault_plan_of(plan: Plan, slot: int | None, view: View) -> VaultPlan:
     members, found = view.live_members(), view.holdings()
     reported = {m.node_id: found[m.node_id][1] for m in members if m.node_id in found}
     holdings = {m.node_id: reported[m.node_id] for m in members if _is_from(reported.get(m.node_id), m)}
+    for _, at in view.under(VaultAddress):
+        if view.is_live(at.node_id, at.incarnation):
+            known = holdings.get(at.node_id) or Holdings(node_id=at.node_id, incarnation=at.incarnation, generation=0)
+            holdings[at.node_id] = replace(known, address=at.address, port=at.port)
     return VaultPlan(
         plan=plan,
         slot=slot,
         holdings=holdings,
         domains={m.node_id: m.failure_domain for m in members},
         standbys=tuple(m.node_id for m in view.standbys()),
+        is_large=view.keys.is_large,
     )
+
+
+def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
+    """Return the nodes whose ``Holdings`` this node's vault needs for the newest plan of a large run.
+
+    To set a state aside, these are the nodes for which it holds copies, and slot 0, with which replicas share files.
+    """
+    plan, config, own = view.head(), view.config, view.get(Holdings, me.node_id)
+    if plan is None or config is None:
+        return ()
+    nodes = list(plan.holders.get(str(plan.slot_of(me.node_id, me.incarnation)), ()))
+    if plan.set_aside is not None:
+        slots = {0} | {copy.rank // config.local_world_size for copy in (own.copies if own is not None else ())}
+        nodes += [plan.active[slot].node_id for slot in sorted(slots) if slot < len(plan.active)]
+    return tuple(dict.fromkeys(nodes))[:_MAX_NEEDED]
 
 
 def _is_from(holdings: Holdings | None, member: Member) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from lmres.errors import RecordError
@@ -91,6 +91,8 @@ class View:
         kind = self._kind(key)
         if kind is None:
             return
+        if not self.keys.is_large and key.startswith(self.keys.reports):
+            self.keys = replace(self.keys, is_large=True)  # a reader need not know the size of the run
         try:
             record: Any = decode(kind, entry.value)
             if not self._belongs(record, key):
@@ -245,6 +247,12 @@ class View:
             self._live = tuple(m for _, m in sorted(members, key=lambda pair: pair[0].revision))
             self._live_lives = frozenset((m.node_id, m.incarnation) for m in self._live)
         return self._live
+
+    def deciding_order(self) -> tuple[str, ...]:
+        """Return the node ids of the live members: active nodes in slot order, then standbys."""
+        live, head = dict.fromkeys(m.node_id for m in self.live_members()), self.head()
+        active = dict.fromkeys(n.node_id for n in head.active if n.node_id in live) if head is not None else {}
+        return (*active, *(n for n in live if n not in active))
 
     def peer_losses(self) -> dict[str, tuple[tuple[int, PeerLoss], ...]]:
         """Return the reports of broken connections to each live node, by node id, with their revisions. Only live

@@ -239,7 +239,7 @@ def test_in_a_large_run_agents_that_do_not_decide_freeze_too() -> None:
         node.see(holdings=None)
     let_tell(nodes, ms=500)
     crash(far)
-    let_tell(nodes, ms=250)
+    let_tell(nodes, ms=500)  # an observer reads the evidence, and calls the others
     assert {orders.freeze(n.outcome) for n in nodes if n.agent.cache.observer_index() is None} == {1}
     let_tell(nodes, ms=1500)
     assert generation(far) == 2

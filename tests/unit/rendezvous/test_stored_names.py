@@ -11,6 +11,7 @@ from lmres.scout.hangs.report import HangReport
 
 KEYS = {
     "Banned": "reg/banned/{step}/{origin}",
+    "Call": "ctl/call/{node_id}",
     "Declined": "reg/declined/{number}",
     "Done": "reg/done/{generation}/{node_id}",
     "Door": "reg/door",
@@ -37,6 +38,7 @@ KEYS = {
     "Sighting": "reg/sighting/{generation}/{node_id}",
     "StopRequest": "reg/stop",
     "Unprotected": "reg/unprotected/{generation}/{node_id}",
+    "VaultAddress": "reg/vault/{node_id}",
 }
 
 

@@ -28,6 +28,7 @@ from lmres.rendezvous.protocol.plan import (
     Fallback,
     Plan,
     Streak,
+    some_names,
 )
 from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, preemption, rehearsal
 from lmres.rendezvous.protocol.planner.planning import (
@@ -221,7 +222,7 @@ class _Rules:
         names = untold(self.view, head, but) if self.checkpointing.enabled else ()
         if not names:
             return None
-        return Wait(reason=f"waiting for reports on saved state from {', '.join(names)}", freeze=True, untold=names)
+        return Wait(reason=f"waiting for reports on saved state from {some_names(names)}", freeze=True, untold=names)
 
     def wait_for_state(self, head: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
         """Return a ``Wait``, and in the end a stop, if a node may have a state that is not known.
@@ -249,7 +250,7 @@ class _Rules:
         moving = () if self.observed.pause_overdue else pausing.moving(self.view, head)
         if not moving:
             return None
-        reason = f"{why}; first all workers stop at the same step; waiting for those of {', '.join(moving)}"
+        reason = f"{why}; first all workers stop at the same step; waiting for those of {some_names(moving)}"
         return Wait(reason=reason, pause=True)
 
     def resume(self, head: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
@@ -298,10 +299,10 @@ def _start(rules: _Rules) -> Decision:
     view, min_nodes = rules.view, rules.config.min_nodes
     usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
     ready = [m for m in usable if view.unfit_reason(m.node_id) is None]
-    unhealthy = [m for m in usable if m not in ready]
+    unhealthy = [m for m in usable if view.unfit_reason(m.node_id) is not None]
     reason = f"{len(ready)} nodes have joined, {min_nodes} are needed"
     if len(ready) < min_nodes:
-        names = ", ".join(m.node_id for m in ready) or "none"
+        names = some_names([m.node_id for m in ready]) or "none"
         reason = f"{len(ready)} of {min_nodes} nodes have joined ({names})"
         reason += "".join(f"; {m.node_id} is unhealthy ({view.unfit_reason(m.node_id)})" for m in unhealthy)
         if len(usable) < min_nodes or not rules.observed.healthy_overdue:
@@ -406,7 +407,7 @@ def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume, made: int)
         state,
         rules.known(head).held,
         homes=homes,
-        silent=[n for n in untold(rules.view, head, frozenset()) if n in homes.values()],
+        silent=sorted(set(untold(rules.view, head, frozenset())).intersection(homes.values())),
         directory=directory,
         made=made,
     )
@@ -438,7 +439,7 @@ def _rehearse(rules: _Rules, head: Plan, request: Rehearsal) -> Decision:
     if obstacle := rehearsal.obstacle(view, head, rules.checkpointing):
         return decline(obstacle)
     if moving := pausing.moving(view, head):
-        late = f"the workers of {', '.join(moving)} did not stop at a step with their state saved in time"
+        late = f"the workers of {some_names(moving)} did not stop at a step with their state saved in time"
         return rules.wait_for_pause(head, why) or decline(late)
     waits = rules.wait_for_holdings(head, rules.observed.silent - {n.node_id for n in head.active})
     if waits is not None:
@@ -483,7 +484,7 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     vague = first is not None and first.weight != "primary"
     unheard = observed.unconfirmed - {v.node.node_id for v in vacancies if v.hard}
     if vague and unheard:
-        names = ", ".join(sorted(unheard))
+        names = some_names(sorted(unheard))
         return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat of {names}", freeze=True)
     final = any(
         w.fit or w.slot is not None for w in found
@@ -557,7 +558,7 @@ def _look(rules: _Rules, head: Plan, done: frozenset[str], *, is_vague: bool) ->
     names = tuple(n for n in hang_reports.unseen(rules.view, head, done) if n not in rules.observed.sightings_overdue)
     if names:
         what = "workers lost the connection to a peer" if is_vague else "a worker makes no progress"
-        reason = f"{what}; waiting for reports on the workers of {', '.join(names)}"
+        reason = f"{what}; waiting for reports on the workers of {some_names(names)}"
         return Wait(reason=reason, freeze=is_vague, unseen=names)
     found = hang_reports.behind_failures(rules.view, head) if is_vague else hang_reports.localized(rules.view, head)
     if found is None or found.excused:

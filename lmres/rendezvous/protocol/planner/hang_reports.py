@@ -36,7 +36,7 @@ def alarmed(view: View, head: Plan) -> int | None:
 
 def is_wanted(view: View, head: Plan) -> bool:
     """Return whether there is an active alarm or a failure."""
-    return _since(view, head) > 0
+    return wanted_since(view, head) > 0
 
 
 def reported_workers(view: View, head: Plan) -> dict[str, HangReport]:
@@ -44,7 +44,7 @@ def reported_workers(view: View, head: Plan) -> dict[str, HangReport]:
 
     Older reports do not count, because the ranks have moved since.
     """
-    since, reports = _since(view, head), _of_active(view, head)
+    since, reports = wanted_since(view, head), _of_active(view, head)
     return {n: s for n, s in reports.items() if view.revision_of(HangReport, head.generation, n) >= since}
 
 
@@ -148,7 +148,7 @@ def _of_active(view: View, head: Plan) -> dict[str, HangReport]:
     }
 
 
-def _since(view: View, head: Plan) -> int:
+def wanted_since(view: View, head: Plan) -> int:
     """Return the revision of the first active alarm, else of the first failure, else 0."""
     alarm = alarmed(view, head)
     if alarm is not None:

@@ -200,6 +200,7 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         recovery_step=state.step,
         recovery_origin=state.from_origin,
         recovery_source=state.source,
+        holders=state.holders,
         trust=state.trust,
         origin=state.origin,
         doubts=state.doubts,

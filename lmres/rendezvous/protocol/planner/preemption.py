@@ -19,13 +19,13 @@ the whole run to stop (``store_request``). The same parts follow, and the exit c
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.gemini.protocol.inventory import PART_NAMES, Holdings, Key, StatePart
+from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.resume import Resume
 from lmres.rendezvous.protocol.records import Saved, StopRequest, after_store_end
 from lmres.rendezvous.protocol.view import View
@@ -48,6 +48,7 @@ WARNINGS = frozenset({"SIGUSR1"})
 SAME_SIGNAL_MS = 1_000
 """Launchers may forward a signal that the agent already got. A second one this soon after the first counts as the
 same."""
+_MAX_PROBLEMS = 32
 
 
 # -- one agent's signals ----------------------------------------------------------------------------------------------
@@ -183,12 +184,13 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
     if not nodes:
         return None
     reasons = {notice.reason for n in nodes if (notice := view.leaving(n)) is not None}
-    what = f"{', '.join(nodes)}: {', '.join(sorted(reasons))}"
-    if phase == "gather" and any(m.node_id not in nodes for m in view.live_members()):
+    what = f"{some_names(nodes)}: {', '.join(sorted(reasons))}"
+    told = set(nodes)
+    if phase == "gather" and any(m.node_id not in told for m in view.live_members()):
         return Shutdown(reason=f"{what}; waiting to see whether the whole job was told to end", gathering=True)
     if len(nodes) <= spare:
         return None
-    if all(n.node_id in nodes for n in head.active if view.is_live(n.node_id, n.incarnation)):
+    if all(n.node_id in told for n in head.active if view.is_live(n.node_id, n.incarnation)):
         return Shutdown(reason=f"the job was told to end ({what})", nodes=nodes, whole=True)
     if not others_wait:
         reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
@@ -215,7 +217,7 @@ def with_files(
     held: tuple[Holdings, ...],
     *,
     homes: Mapping[int, str],
-    silent: Collection[str],
+    silent: Sequence[str],
     directory: str,
     made: int,
 ) -> Plan:
@@ -226,13 +228,13 @@ def with_files(
     if not state.step:
         why = "no state that all ranks have is left"
         if silent:
-            why = f"{', '.join(silent)} did not report in time what is in memory"
+            why = f"{some_names(silent)} did not report in time what is in memory"
         return replace(plan, reason=f"{plan.reason}; of {made} steps made none is written to {directory}: {why}")
     key = Key(state.step, state.from_origin)
     writers = writers_of(held, key, homes)
     scattered = [str(rank) for rank, node in writers.items() if node is None]
     if scattered:
-        why = f"no host has all parts of rank {', '.join(scattered)}"
+        why = f"no host has all parts of rank {some_names(scattered)}"
         return replace(plan, reason=f"{plan.reason}; the state of step {key.step} is not written: {why}")
     lost = f", of {made} made," if made > key.step else ""
     return replace(
@@ -252,7 +254,7 @@ def sharing_of(held: Iterable[Holdings], key: Key, ranks: Iterable[int]) -> tupl
     These are replicas in data-parallel training.
     """
     parts: dict[int, set[StatePart]] = {}
-    for copy in (c for h in held for c in h.copies if c.key == key):
+    for copy in (c for h in held for c in h.copies if (c.step, c.origin) == key):
         parts.setdefault(copy.rank, set()).add(copy.shared)
     found, seen = [], set[StatePart]()
     for rank in sorted(parts.keys() & ranks):
@@ -270,22 +272,18 @@ def writers_of(held: Collection[Holdings], key: Key, homes: Mapping[int, str]) -
     """
     nodes: dict[int, set[str]] = {}
     for h in held:
-        for copy in h.copies:
-            if copy.key == key and (copy.place == "durable" or _has_all(h, copy)):
+        # A part may be stored with another copy in the same vault.
+        copies = [copy for copy in h.copies if (copy.step, copy.origin) == key]
+        is_spread = any(len(copy.has) < len(PART_NAMES) for copy in copies)
+        there = {part for c in h.copies if c.place == "memory" for part in c.held()} if is_spread else set()
+        for copy in copies:
+            if copy.place == "durable" or not is_spread or all(part in there for _, part in copy.parts()):
                 nodes.setdefault(-1 if copy.for_all else copy.rank, set()).add(h.node_id)
     of_all = nodes.get(-1, set())
     return {
         rank: home if home in of_all or home in nodes.get(rank, ()) else min(nodes.get(rank, of_all), default=None)
         for rank, home in homes.items()
     }
-
-
-def _has_all(held: Holdings, copy: Copy) -> bool:
-    """Return whether the node has all parts of this copy. A part may be stored with another copy in the same vault."""
-    if set(copy.has) == set(PART_NAMES):
-        return True
-    there = {part for c in held.copies if c.place == "memory" for part in c.held()}
-    return all(part in there for _, part in copy.parts())
 
 
 def loss_notice(made: int) -> str:
@@ -315,15 +313,17 @@ def files_result(view: View, head: Plan) -> str:
     saved = view.by_node(Saved, head.generation)
     writers = sorted({*head.writers.values()})
     problems = [f"{n}: {saved[n].problem}" for n in writers if n in saved and saved[n].problem]
-    unfinished = ", ".join(n for n in writers if n not in saved)
+    unfinished = some_names([n for n in writers if n not in saved])
     if not problems and not unfinished:
         few = view.config is not None and len(head.active) < view.config.min_nodes
         limit = f" if it has --nnodes={len(head.active)}" * few  # a run of the usual size can not use them
         return f"; all files are written, and the next run with this --rdzv-id continues from them{limit}"
     older = _newest_in_files(view, head)
     left = f"from step {older}, which is in files" if older else "from the program's own checkpoint, if it has one"
+    if view.keys.is_large:  # no vault may have read the files of all ranks
+        left = "from the newest step that is complete in files, if there is one"
     if problems:
-        return f"; some files are missing ({'; '.join(problems)}), so the next run continues {left}"
+        return f"; some files are missing ({'; '.join(problems[:_MAX_PROBLEMS])}), so the next run continues {left}"
     late = f"{unfinished} had not finished writing when this agent ended"
     return f"; {late}; without these files the next run continues {left}"
 

@@ -9,17 +9,20 @@ The wait for reports has a limit. A silent member is declared lost when its leas
 heartbeats but no report is skipped after ``TELL_MS``. A silent standby is waited for only if the plan would use it, or
 if the state would be lost without it. But a missing report never counts as "no state": if nothing else can be restored,
 the run waits for it, and in the end stops (``unknown``).
+
+In a large run each vault reports only the files of its own ranks. If nothing can be restored from these reports, the
+run waits in the same way for the first observer, whose vault then reads the whole directory.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from lmres.gemini.protocol.inventory import Doubt, Holdings, newest_first, topology_text
 from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, Stock, choose, choose_despite
 from lmres.policy.schema import Policy
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
 from lmres.rendezvous.protocol.records import Formed, Member, RunConfig
 from lmres.rendezvous.protocol.view import View
 
@@ -80,10 +83,15 @@ class Resume:
     refused: bool = False
     doubts: tuple[Doubt, ...] = ()
     silence: str = ""
+    holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 def valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
     """Return the valid reports of the live vaults, sorted by node id."""
+    return view.derived(("valid holdings", generation), lambda: _valid_holdings(view, generation))
+
+
+def _valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
     formed = view.revision_of(Formed, generation) if generation else 0
     found = view.holdings()
     return tuple(
@@ -106,22 +114,31 @@ def untold(view: View, head: Plan | None, but: frozenset[str]) -> tuple[str, ...
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Known:
-    """The reports received so far and their summary, computed once for each decision."""
+    """The reports received so far and their summary, computed again only after a change."""
 
     held: tuple[Holdings, ...]
     stock: Stock
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether there is a directory of which no vault has read all."""
+        return bool(self.held) and all(h.is_partial for h in self.held)
+
     @staticmethod
     def of(view: View, head: Plan | None) -> Known:
-        held = valid_holdings(view, head.generation if head is not None else 0)
-        return Known(held=held, stock=Stock.of(held))
+        generation = head.generation if head is not None else 0
+        held = valid_holdings(view, generation)
+        return view.derived(("known", generation), lambda: Known(held=held, stock=Stock.of(held)))
 
 
 def unknown(view: View, known: Known) -> dict[str, str]:
     """Return the live members that may have a state that is not in the reports, each with the reason."""
     heard = {h.node_id for h in known.held}
     silent = {m.node_id: "has not reported its saved state" for m in view.live_members() if m.node_id not in heard}
-    return silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
+    found = silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
+    if not found and known.is_partial:
+        return {view.deciding_order()[0]: "has not read the files of all ranks"}
+    return found
 
 
 def newest_in_part(known: Known) -> tuple[int, int] | None:
@@ -200,7 +217,8 @@ def resume(
     found, silence = pick(doubts, trusted), _without(view, held)
     best = pick(doubts, trusted, frozenset()) if banned else found
     newest_key = (best.step, best.origin) if isinstance(best, RestoreChoice) else None
-    if head is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and not silence:
+    knows_all = not silence and not known.is_partial
+    if head is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and knows_all:
         found, doubts = choose_despite(pick, head.doubts, doubts) or (found, doubts)
     elif head is not None and isinstance(found, RestoreChoice) and trusted is None and _is_corrupt(view, head):
         found = replace(found, trust="unverified")
@@ -215,6 +233,7 @@ def resume(
                 words=f"resumes at {found.reason}{silence}",
                 newest=newest_key or (found.step, found.origin),
                 doubts=doubts,
+                holders={str(s): nodes for s, nodes in found.holders.items()} if view.keys.is_large else {},
             )
         case NothingToRestore():
             began_again = head is not None and not head.recovery_step and bool(known.stock.copies)
@@ -290,4 +309,4 @@ def _from_nothing(
 
 def _without(view: View, held: tuple[Holdings, ...]) -> str:
     missing = sorted({m.node_id for m in view.live_members()} - {h.node_id for h in held})
-    return f"; without a report from {', '.join(missing)}" if missing else ""
+    return f"; without a report from {some_names(missing)}" if missing else ""
