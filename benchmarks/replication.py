@@ -1,143 +1,188 @@
-"""Compare a transfer between two vaults with a bare ``sendfile`` and ``recv_into`` of the same bytes.
+"""Compare the way of a sharded state through real vaults with a plain TCP stream and a plain copy in memory.
 
-    python -m benchmarks.replication [--runs 7] [--large] [--json FILE]
+    python -m benchmarks.replication [--gb 1] [--runs 5] [--json FILE]
 
-Two processes on one host use the loopback network. The bytes are in a memfd; the receiver's memory is touched before.
-Runs are interleaved, and the table shows medians:
+One rank, whose state no other rank has, and two vaults on the loopback network. It needs six times the state in memory.
+All memory is touched before. Both sides of a comparison take turns, and the table shows medians:
 
-- ``pull``: the vault's transfer, with requests, retries and a check of the digest
-- ``pair``: the bare transfer over one connection
-- ``best pair``: the fastest bare transfer over 1, 2 or 4 connections
-- ``ratio``, ``to best``: speed of ``pull`` relative to ``pair``, and to ``best pair``
+- ``copy``: from the seal until the step is safe, with the digests in both vaults. The plain stream is ``sendfile`` and
+  ``recv_into`` over one connection.
+- ``restore``: from the order until a new worker has copied the state out of its own vault, with the check of the
+  digest. The plain copy is one ``memcpy``.
+
+``cpu`` compares the processor time of all processes, which says more than the clock on a busy host.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
-import mmap
-import multiprocessing
 import os
 import random
 import socket
 import statistics
-import struct
+import tempfile
 import threading
 import time
 from collections.abc import Callable
-from multiprocessing.connection import Connection
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
-import xxhash
+import psutil
 
-from lmres.gemini.memory import PartIndex, Segment
-from lmres.gemini.protocol.inventory import StatePart
-from lmres.gemini.vault.replication.transfer import PartServer, Puller
+from lmres.gemini.client.agent import SOCKET_NAME, Vault
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.memory import Segment
+from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions, VaultPeer
 
-RUN = "benchmark"
 CALL_BYTES = 4 << 20
-RANGE = struct.Struct("!QQ")
-CONNECTIONS = (1, 2, 4)
+OWN_BYTES = 4096
+FIRST_ROUNDS = 2
+BOUND_S = 120.0
+Times = tuple[float, float]
+"""Seconds on the clock, and of processor time."""
 
 
-def send(length: int, pipe: Connection) -> None:
-    """Run the sending process: a part server, and the bare sender, for the same bytes."""
-    segment = Segment(length)
-    block = random.Random(1).randbytes(1 << 20)
-    with segment.view(0, length) as memory:
-        for start in range(0, length, len(block)):
-            memory[start : start + len(block)] = block[: length - start]
-        part = StatePart(digest=xxhash.xxh3_128_hexdigest(memory), length=length)
-    contents = PartIndex()
-    contents.add(part, segment, rank=0)
-    listener, bare_listener = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
-    server = PartServer(contents, listener, run_id=RUN, log=print)
-    pipe.send((part, server.port, bare_listener.getsockname()[1]))
-    while True:
-        threading.Thread(target=send_bare, args=(bare_listener.accept()[0], segment.fd), daemon=True).start()
+def wait(condition: Callable[[], object], what: str) -> None:
+    end_s = time.monotonic() + BOUND_S
+    while not condition():
+        if time.monotonic() > end_s:
+            raise SystemExit(f"not within {BOUND_S:g} s: {what}")
+        time.sleep(0.002)
 
 
-def send_bare(sock: socket.socket, fd: int) -> None:
-    with sock, contextlib.suppress(OSError):
-        start, end = RANGE.unpack(sock.recv(RANGE.size, socket.MSG_WAITALL))
-        while start < end:
-            start += os.sendfile(sock.fileno(), fd, start, min(end - start, CALL_BYTES))
+def stream(source: Segment, target: memoryview) -> None:
+    def send(sock: socket.socket) -> None:
+        with sock:
+            at = 0
+            while at < len(target):
+                at += os.sendfile(sock.fileno(), source.fd, at, min(len(target) - at, CALL_BYTES))
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sock:
+        sender = threading.Thread(target=send, args=(listener.accept()[0],))
+        sender.start()
+        at = 0
+        while at < len(target):
+            at += sock.recv_into(target[at : at + CALL_BYTES])
+        sender.join()
 
 
-def receive_bare(port: int, into: memoryview, connections: int) -> float:
-    def one(start: int, end: int) -> None:
-        with socket.create_connection(("127.0.0.1", port)) as sock:
-            sock.sendall(RANGE.pack(start, end))
-            while start < end:
-                start += sock.recv_into(into[start : min(end, start + CALL_BYTES)])
+class Pair:
+    """The vault of a rank, and the vault that holds its copies."""
 
-    edges = [len(into) * n // connections for n in range(connections + 1)]
-    began = time.perf_counter()
-    threads = [threading.Thread(target=one, args=edges[n : n + 2]) for n in range(connections)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return time.perf_counter() - began
+    def __init__(self, stack: ExitStack, folder: Path, size: int) -> None:
+        self._size = size
+        self._socket = folder / "owner" / SOCKET_NAME
+        self._generation = self._step = 1
+        self.vaults = []
+        for name in ("owner", "holder"):
+            (folder / name).mkdir()
+            options = VaultOptions(run_id="benchmark", node_id=name, address="127.0.0.1", memory_limit_fraction=0.9)
+            self.vaults.append(Vault.start(options, state_dir=folder / name, on_event=lambda *_: None))
+            stack.callback(self.vaults[-1].end)
+        self._begin(None)
+        stack.callback(self._end_worker)
+        self._worker.reserve(shared_bytes=size, own_bytes=OWN_BYTES)
+
+    def _end_worker(self) -> None:
+        self._worker.close()
+
+    def _begin(self, safe: tuple[int, int] | None) -> None:
+        owner, holder = self.vaults
+        first, second = (
+            VaultPeer(node_id=name, address=vault.address, port=vault.port)
+            for name, vault in (("owner", owner), ("holder", holder))
+        )
+        task = Assignment(generation=self._generation, ranks=(), world_size=1, topology="one rank", safe=safe)
+        holder.assign(replace(task, hub=first))
+        owner.assign(replace(task, ranks=(0,), peers=(second,), members=("owner",)))
+        self._worker = WorkerVault.connect(self._socket, rank=0, generation=self._generation)
+
+    def timed(self, work: Callable[[], object]) -> Times:
+        def cpu_s() -> float:
+            return time.process_time() + sum(sum(psutil.Process(vault.pid).cpu_times()[:2]) for vault in self.vaults)
+
+        began_cpu_s, began_s = cpu_s(), time.perf_counter()
+        work()
+        return time.perf_counter() - began_s, cpu_s() - began_cpu_s
+
+    def copy(self, state: memoryview) -> Times:
+        worker, self._step = self._worker, self._step + 1
+        wait(worker.poll_grant, "a buffer")
+        grant = worker.poll_grant()
+        assert grant is not None
+        state[:8] = self._step.to_bytes(8, "little")
+        grant.shared[: self._size] = state
+
+        def work() -> None:
+            worker.seal(grant, step=self._step, shared_length=self._size, own_length=OWN_BYTES, log_length=0)
+            # With two buffers the next grant comes when this step is safe. Only the first step finds an empty one.
+            wait(worker.poll_grant, "the next buffer")
+            wait(lambda: self.vaults[0].status()["safe"] == [self._step, self._generation], "the step is safe")
+
+        times = self.timed(work)
+        if self._step not in [copy.step for copy in self.vaults[1].snapshots()]:
+            raise SystemExit(f"step {self._step} is safe without a copy: {self.vaults[0].status()['copies']}")
+        return times
+
+    def restore(self, target: memoryview, origin: int) -> Times:
+        self._end_worker()
+        self._generation += 1
+
+        def work() -> None:
+            self.vaults[0].prepare(Prepare(generation=self._generation, step=self._step, origin=origin, ranks=(0,)))
+            self._begin((self._step, origin))
+            found = self._worker.await_restore(BOUND_S)
+            assert found is not None
+            target[:] = found.shared
+
+        return self.timed(work)
+
+    @property
+    def allocated(self) -> int:
+        return sum(vault.status()["allocated_bytes"] for vault in self.vaults)
 
 
-def measure(length: int, runs: int) -> dict[str, list[float]]:
-    """Return the seconds of each run, by kind of transfer."""
-    near, far = multiprocessing.Pipe()
-    sender = multiprocessing.get_context("spawn").Process(target=send, args=(length, far), daemon=True)
-    sender.start()
-    far.close()
-    part, port, bare_port = near.recv()
-    into = memoryview(mmap.mmap(-1, length))
-    for start in range(0, length, mmap.PAGESIZE):
-        into[start] = 1
-    found: dict[str, list[float]] = {}
-    with Puller("127.0.0.1", port, run_id=RUN) as puller:
+def measure(size: int, runs: int) -> tuple[dict[str, list[tuple[Times, Times]]], int]:
+    """Return the times of ours and of the plain way in each run, and the bytes allocated after the first rounds."""
+    source, other = Segment(size), Segment(size)
+    for segment in (source, other):
+        segment.touch()
+    state, target, block = source.view(0, size), other.view(0, size), random.Random(1).randbytes(1 << 20)
+    for start in range(0, size, len(block)):
+        state[start : start + len(block)] = block[: size - start]
 
-        def pull() -> float:
-            began = time.perf_counter()
-            puller.pull(part, into)
-            return time.perf_counter() - began
+    def plain_copy() -> None:
+        target[:] = state
 
-        todo: dict[str, Callable[[], float]] = {"pull": pull}
-        for count in CONNECTIONS:
-            todo[f"pair {count}"] = lambda count=count: receive_bare(bare_port, into, count)  # type: ignore[misc]
-        for run in range(runs + 1):
-            for name, one in todo.items():
-                seconds = one()
-                if run:  # the first warms up
-                    found.setdefault(name, []).append(seconds)
-    sender.kill()
-    sender.join()
-    return found
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        pair = Pair(stack, Path(folder), size)
+        for _ in range(FIRST_ROUNDS):
+            pair.copy(state)
+        before = pair.allocated
+        found = {"copy": [(pair.copy(state), pair.timed(lambda: stream(source, target))) for _ in range(runs)]}
+        found["restore"] = [(pair.restore(target, 1), pair.timed(plain_copy)) for _ in range(runs)]
+        return found, pair.allocated - before
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--runs", type=int, default=7)
-    parser.add_argument("--large", action="store_true", help="4 GB too (8 GB of memory)")
+    parser.add_argument("--gb", type=float, default=1.0, help="the size of the state")
+    parser.add_argument("--large", action="store_const", const=4.0, dest="gb", help="the same as --gb 4")
+    parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
-    results = []
-    print(
-        f"{'GB':>5}{'pull s':>9}{'GB/s':>7}{'pair s':>9}{'GB/s':>7}{'best pair':>11}{'GB/s':>7}"
-        f"{'ratio':>8}{'to best':>9}"
-    )
-    for gigabytes in (0.1, 1.0, 4.0) if args.large else (0.1, 1.0):
-        runs = measure(int(gigabytes * 1e9), args.runs)
-        middle = {name: statistics.median(seconds) for name, seconds in runs.items()}
-        pull, pair = middle["pull"], middle["pair 1"]
-        best = min(CONNECTIONS, key=lambda count: middle[f"pair {count}"])
-        best_s = middle[f"pair {best}"]
-        print(
-            f"{gigabytes:5.1f}{pull:9.3f}{gigabytes / pull:7.2f}{pair:9.3f}{gigabytes / pair:7.2f}"
-            f"{best_s:9.3f}/{best}{gigabytes / best_s:7.2f}{pair / pull:8.2f}{best_s / pull:9.2f}",
-            flush=True,
+    found, allocated = measure(int(args.gb * 1e9), args.runs)
+    print(f"{'':8}{'GB/s':>7}{'plain':>7}{'ratio':>7}{'cpu':>7}")
+    for name, runs in found.items():
+        ours, plain, ours_cpu, plain_cpu = (
+            statistics.median(run[side][kind] for run in runs) for kind in (0, 1) for side in (0, 1)
         )
-        results.append({"GB": gigabytes, "ratio": pair / pull, "ratio_to_best": best_s / pull, "runs_s": runs})
+        print(f"{name:8}{args.gb / ours:7.2f}{args.gb / plain:7.2f}{plain / ours:7.2f}{plain_cpu / ours_cpu:7.2f}")
+    print(f"allocated after the first {FIRST_ROUNDS} rounds: {allocated} bytes")
     if args.json is not None:
-        args.json.write_text(json.dumps(results, indent=1))
+        args.json.write_text(json.dumps({"GB": args.gb, "runs_s": found, "allocated_bytes": allocated}, indent=1))
 
 
 if __name__ == "__main__":

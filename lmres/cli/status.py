@@ -11,6 +11,7 @@ from lmres.cli.command import Command, CommandOutput
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import columns, size_text, table, wrap
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
+from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.replicas import find_replicas
 from lmres.observer.run import Unreadable
@@ -64,6 +65,9 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         lines.append(f"world size  {value.world_size or '-'} ({shape}; {limit})")
     if value.step is not None:
         lines.append(f"step        {value.step}")
+    if value.lag is not None:
+        text = f"{lag_text(value.lag)}; a step is safe {value.lag.safe_after_s:.2f} s after its capture"
+        lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
     return lines + wrap(way_back_text(value.way_back), width=width, indent="way back    ", hanging=" " * 12)
 
 
@@ -75,6 +79,11 @@ def way_back_text(tried: WayBack) -> str:
     lost = f", {lost_text(tried.steps_lost)}" if tried.steps_lost is not None else ""
     reason = f": {tried.reason}" if tried.reason else ""
     return f"{tried.level} at the last try (generation {tried.generation}{took}{lost}){reason}"
+
+
+def lag_text(lag: MeasuredLag) -> str:
+    """Say what a fault would have cost lately, at worst."""
+    return f"up to {lag.lag_s:.1f} s, {lag.lag_steps} step{'s' * (lag.lag_steps != 1)}"
 
 
 def lost_text(steps: int) -> str:
@@ -194,7 +203,7 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
         [[COST_NAMES.get(name, name), f"{part:.1%}"] for name, part in parts], width=width, shrink=(0,), indent="  "
     )
     if budget is not None and total > budget:
-        text = f"more than overhead_budget ({budget:.1%}): with rarer captures, a fault would cost over 10 s of work"
+        text = f"more than overhead_budget ({budget:.1%}): captures are not made rarer than every 5 s of work"
         lines += wrap(text, width=width, indent="  ")
     return lines
 

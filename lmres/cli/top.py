@@ -21,7 +21,7 @@ from lmres.cli.command import Command, CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.live import LiveRun
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.status import age_text, ranks_text, role_text, way_back_text
+from lmres.cli.status import age_text, lag_text, ranks_text, role_text, way_back_text
 from lmres.cli.text import cut, table, wrap
 from lmres.errors import ConfigError
 from lmres.observer.incidents import Incident
@@ -69,6 +69,7 @@ def _number_lines(view: LiveView, width: int) -> list[str]:
     found = {
         "step": f"{view.status.step}{speed}" if view.status.step is not None else None,
         "restorable": view.restorable_step,
+        "lag": None if view.status.lag is None else lag_text(view.status.lag),
         "verified": view.verified_step,
         "protection": None if view.overhead is None else f"{view.overhead:.1%} of a step",
         "standbys": view.status.standbys,

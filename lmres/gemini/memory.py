@@ -12,11 +12,13 @@ Rules:
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import mmap
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -31,8 +33,10 @@ from lmres.system import cgroups, linux
 
 PAGE_BYTES = mmap.PAGESIZE
 _TOUCH_BYTES = 64 << 20
-_COPY_BYTES = 1 << 20
+_TOUCHERS = 4
+_COPY_BYTES = 4 << 20
 _LARGE_BYTES = 16 << 20
+_SLACK_BYTES = 1 << 20  # a larger segment would take memory that the budget has given to something else
 _HASH_BYTES = 8 << 20  # short enough that another thread gets its turn
 
 
@@ -45,23 +49,40 @@ def whole_pages(size: int) -> int:
     return max(PAGE_BYTES, -(-size // PAGE_BYTES) * PAGE_BYTES)
 
 
-def digest_of(view: memoryview) -> str:
+def _nothing() -> None:
+    pass
+
+
+def digest_of(view: memoryview, on_progress: Callable[[], None] = _nothing) -> str:
     """Return the xxh3_128 digest of the bytes. Other threads can run meanwhile."""
     hasher = xxhash.xxh3_128()
-    add_to(hasher, view)
+    add_to(hasher, view, on_progress)
     return hasher.hexdigest()
 
 
-def add_to(hasher: xxhash.xxh3_128, view: memoryview) -> None:
+def add_to(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable[[], None] = _nothing) -> None:
     for start in range(0, len(view), _HASH_BYTES):
         with view[start : start + _HASH_BYTES] as piece:
             hasher.update(piece)
+        on_progress()
 
 
 def copy_bytes(source: memoryview, target: memoryview) -> None:
-    """Copy in pieces, since each copy holds the interpreter lock."""
+    """Copy between two writable views of one length, without the interpreter lock."""
+    assert len(source) == len(target)
+    if len(source):
+        first, second = ctypes.c_char.from_buffer(source), ctypes.c_char.from_buffer(target)
+        ctypes.memmove(ctypes.addressof(second), ctypes.addressof(first), len(source))
+
+
+def copy_with_digest(source: memoryview, target: memoryview, on_progress: Callable[[], None]) -> str:
+    """Copy, and return the digest of ``target``. Each piece is hashed while it is still in the processor's cache."""
+    hasher = xxhash.xxh3_128()
     for start in range(0, len(source), _COPY_BYTES):
-        target[start : start + _COPY_BYTES] = source[start : start + _COPY_BYTES]
+        with source[start : start + _COPY_BYTES] as here, target[start : start + _COPY_BYTES] as there:
+            copy_bytes(here, there)
+            add_to(hasher, there, on_progress)
+    return hasher.hexdigest()
 
 
 class Segment:
@@ -216,7 +237,8 @@ class SegmentPool:
         wanted = sum(map(whole_pages, capacities))
         with self._lock:
             room = self._room(self._held)
-            if not room.fits(wanted):
+            # Spare segments stay if their memory would not be enough, or they would be allocated again and again.
+            if not room.fits(wanted) and room.fits(wanted - sum(segment.charged for segment in self._spare)):
                 self._drop_spare()
                 room = self._room(self._held)
             if not room.fits(wanted):
@@ -235,31 +257,46 @@ class SegmentPool:
             self.allocated += wanted
             return segments
 
-    def take_touched(self, capacity: int, what: str) -> Segment:
+    def take_touched(self, capacity: int, what: str, on_progress: Callable[[], None] = _nothing) -> Segment:
         """Return one segment with allocated pages, a spare one if its size fits. Raises MemoryRefused."""
         with self._lock:
-            fits = [s for s in self._spare if capacity <= s.capacity <= 2 * capacity + (1 << 16) and not s.readers]
+            most = capacity + min(capacity + (1 << 16), _SLACK_BYTES)
+            fits = [s for s in self._spare if capacity <= s.capacity <= most and not s.readers]
             if fits:
                 best = min(fits, key=lambda s: s.capacity)
                 self._spare.remove(best)
                 return best
         (segment,) = self.take([capacity], what)
+
+        def touch(start: int) -> None:
+            segment.touch(start, start + _TOUCH_BYTES)
+            on_progress()
+
         try:
-            segment.touch()
+            with ThreadPoolExecutor(_TOUCHERS, "touch") as threads:
+                list(threads.map(touch, range(0, segment.capacity, _TOUCH_BYTES)))
         except MemoryRefused:
             self.give_back(segment)
             raise
         return segment
 
-    def spare(self, segment: Segment, *, most: int) -> None:
+    def spare(self, segment: Segment, *, most: int | None = None) -> None:
         """Keep the segment for reuse. If there are more than ``most`` spare ones, close the oldest."""
         with self._lock:
             self._spare.append(segment)
-            gone = self._spare.pop(0) if len(self._spare) > most else None
+            gone = self._spare.pop(0) if most is not None and len(self._spare) > most else None
             if gone is not None:
                 self._held -= gone.charged
         if gone is not None:
             gone.close()
+
+    def unspare(self, segments: Iterable[Segment]) -> None:
+        """Free those of these segments that are still spare."""
+        with self._lock:
+            left = [segment for segment in segments if segment in self._spare]
+            self._spare = [segment for segment in self._spare if segment not in left]
+        for segment in left:
+            self.give_back(segment)
 
     def give_back(self, segment: Segment) -> None:
         with self._lock:

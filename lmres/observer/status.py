@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.progress import current_state, current_step
 from lmres.observer.run import (
     RoleName,
@@ -99,7 +100,7 @@ class RunStatus:
     ``overhead_budget`` is the allowed cost of protection as a fraction of step time, None if the capture interval is
     fixed. ``advice`` says how to bring a node that the run waits for. ``refused`` lists agents that could not join.
     ``not_covered`` lists the failures that the run is not protected from, with its settings, its standbys and
-    its captures.
+    its captures. ``lag``: the worst figures of the active nodes, None until a captured step is safe.
     """
 
     state: State
@@ -121,6 +122,7 @@ class RunStatus:
     not_covered: tuple[str, ...]
     unreadable: tuple[Unreadable, ...]
     way_back: WayBack = field(default_factory=WayBack)
+    lag: MeasuredLag | None = None
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -162,6 +164,19 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         ),
         unreadable=unreadable(snapshot),
         way_back=way_back(view) if can_return or config is None else WayBack(level="none"),
+        lag=_lag(nodes),
+    )
+
+
+def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
+    states = (n.state for n in nodes if n.role == "active" and n.state is not None)
+    kept = [state for state in states if state.safe_step is not None and state.lag_s is not None]
+    if not kept:
+        return None
+    return MeasuredLag(
+        safe_after_s=max(state.safe_after_s or 0.0 for state in kept),
+        lag_s=max(state.lag_s or 0.0 for state in kept),
+        lag_steps=max(state.lag_steps or 0 for state in kept),
     )
 
 
@@ -206,6 +221,7 @@ def status_of_replicas(
         not_covered=(*unprotected_lines(nodes), *no_standby, *losses),
         unreadable=tuple(item for slot in order for item in found[slot].unreadable),
         way_back=worst_way_back(found[slot].way_back for slot in order),
+        lag=_lag(nodes),
     )
 
 

@@ -385,6 +385,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     resumes = job["mode"] == "resume"
     restored = vault.restored(job["step"], job["later"]) if resumes else None
     report = SimpleNamespace(
+        loaded=lambda size: None,
         captured=note("captured"),
         restored=note("restored"),
         returned=note("returned"),
@@ -450,6 +451,7 @@ class FileVault:
         self._grants: list[Any] = []
         self.memories: tuple[memoryview, ...] = ()
         self._turn = 0
+        self.round_s = 0.0
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)

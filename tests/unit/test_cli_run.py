@@ -296,7 +296,17 @@ def test_status_shows_the_cost_of_protection_and_why_it_exceeds_the_budget() -> 
         run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=keeping))
     text = " ".join(run.text().split())
     assert mentions(text, "2.1%", "64 steps", "captures 2.0%", "each step 0.1%")
-    assert mentions(text, "overhead_budget", "1.0%", "10 s")
+    assert mentions(text, "overhead_budget", "1.0%", "5 s")
+
+
+def test_status_shows_the_worst_lag_of_the_nodes() -> None:
+    run = Run("a", "b")
+    assert "is safe" not in run.text()
+    kept = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=1, copies=2, copies_wanted=2)
+    for node, after_s, lag_s, steps in (("a", 17.0, 35.0, 8), ("b", 16.0, 36.5, 7)):
+        keeping = replace(kept, safe_after_s=after_s, lag_s=lag_s, lag_steps=steps)
+        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, step=9, keeping=keeping))
+    assert mentions(" ".join(run.text().split()), "lag", "36.5 s", "8 steps", "17.00 s")
 
 
 def test_status_says_what_fits_into_memory() -> None:

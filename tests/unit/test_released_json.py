@@ -29,7 +29,8 @@ STATUS = {
     "failure_domain strikes restarts_left state_dir taken_out kernel lmres torch python "
     "pulse_port clock_ahead_s warm_workers",
     "nodes.state": "memory_bytes memory_limit_bytes safe_step copies copies_wanted durable_step verified_step "
-    "interval_steps overhead bytes_per_s problem state_bytes copies_bytes buffers lacks shortage",
+    "interval_steps overhead bytes_per_s problem state_bytes copies_bytes buffers lacks shortage "
+    "safe_after_s lag_s lag_steps",
     "findings": "failure_class node_id rank detail reaction",
     "refused": "node_id host reason",
     "unreadable": "key problem",

@@ -26,6 +26,7 @@ from lmres.adapters.resume.patches import (
     scalars,
     steps,
 )
+from lmres.adapters.resume.pause import PAUSE_ROUNDS
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.writes import outputs, suppress, tensorboard
 from lmres.adapters.runtime import graphs
@@ -36,7 +37,7 @@ from lmres.errors import ResumeError
 
 PROGRESS_EVERY_S = 5.0
 LIMIT_S = 30.0
-"""The longest that one internal call may block the program. Copying takes a second for each 5 to 10 GB of state."""
+"""The longest that one internal call may block the program. A large state gets more, as in a pause."""
 
 
 class Attachment:
@@ -79,7 +80,7 @@ def build(
         on_problem=report.off,
         on_failure=on_failure,
         on_aside=on_aside,
-        limit=Limits(LIMIT_S),
+        limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
     )
     for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step, ResumeEngine.read):
         untraced(ours.__code__, all_below=True)

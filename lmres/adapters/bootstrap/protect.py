@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from lmres.adapters.runtime.reporter import Reporter
 
 RESTORE_S = 600.0
+"""How long the vault may make no progress with the state to restore."""
 
 
 def attach(text: str, session: WorkerSession, counter: StepCounter) -> None:
@@ -58,7 +59,7 @@ def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter
         advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0" if may_be_helper else ""
         end_worker(session, f"lmres.errors.{type(error).__name__}", f"{error}{advice}")
 
-    vault, restored = open_vault(settings, int(os.environ["RANK"]))
+    vault, restored = open_vault(settings, int(os.environ["RANK"]), reporter)
     session.attachment = build(
         settings,
         vault,
@@ -71,14 +72,14 @@ def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter
     counter.follow(settings.resume_step)
 
 
-def open_vault(settings: Any, rank: int) -> tuple[Any, Any]:
+def open_vault(settings: Any, rank: int, reporter: Reporter) -> tuple[Any, Any]:
     """Return the connection to the vault, and the state that this worker start restores, None if there is none. Raises
     VaultError and StateError."""
     from lmres.errors import StateError
     from lmres.gemini.client.worker import WorkerVault
 
     vault = WorkerVault.connect(settings.vault, rank=rank, generation=settings.generation, run_id=settings.run_id)
-    restored = vault.await_restore(RESTORE_S) if settings.resume_step else None
+    restored = vault.await_restore(RESTORE_S, reporter.alive) if settings.resume_step else None
     if settings.resume_step and (restored is None or restored.step != settings.resume_step):
         available = f"step {restored.step}" if restored is not None else "no state"
         raise StateError(f"the vault has {available} for rank {rank}, but the plan needs step {settings.resume_step}")

@@ -109,8 +109,8 @@ class Checkpointer:
         self._kept_log = Extent(0)
         self._loaders = loaders
         self._report = report
-        self._pause = WorkerPause(report)
-        self._saved_step = self._nonfinite_step = -1
+        self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
+        self._saved_step = self._nonfinite_step = self._flushing_step = -1
         self._copier = Copier()
         self._collector = Collector()
         self._player: Player | None = None
@@ -151,6 +151,7 @@ class Checkpointer:
         if self._restored is None:
             self._engine.record_in(ResumeJournal(self._vault.log))
         else:
+            self._report.loaded(self._restored.bytes)
             self._restorer.prepare(self._restored, self._vault.log)
             assert self._engine.reader is not None
             self._kept_log = self._engine.reader.extent
@@ -422,6 +423,15 @@ class Checkpointer:
         self._vault.pace(interval=pace.interval, wanted=wanted, replay_interval=replays, overhead=pace.overhead)
 
     def _save(self, step: int, arguments: tuple[Any, Any]) -> bool:
+        """Capture exactly this step. Return False until the vault is done with it. Raises CanNotSave."""
+        flushing, self._flushing_step = self._flushing_step, -1  # if the vault has died, the step is captured again
+        if flushing != step and not self._capture_now(step, arguments):
+            return False
+        is_flushed: bool = self._vault.poll_flushed(step)
+        self._flushing_step = -1 if is_flushed else step
+        return is_flushed
+
+    def _capture_now(self, step: int, arguments: tuple[Any, Any]) -> bool:
         """Capture and seal exactly this step. Return False if that is not possible yet. Raises CanNotSave."""
         if self._pending is None or self._pending.step != step:
             self._capture(step, arguments)

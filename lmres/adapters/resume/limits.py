@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+from collections.abc import Callable
 from types import FrameType
 
 from lmres.errors import LmresError
@@ -24,10 +25,14 @@ class TookTooLong(LmresError):
 
 
 class Limits:
-    """Limits the time of a ``with`` block in the main thread. Nested blocks count as one."""
+    """Limits the time of a ``with`` block in the main thread. Nested blocks count as one.
 
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+    ``more_s``: returns the time that a large state adds to ``seconds``. It must never return less than before.
+    """
+
+    def __init__(self, seconds: float, more_s: Callable[[], float] = lambda: 0.0) -> None:
+        self._least_s = seconds
+        self._more_s = more_s
         self._depth = 0
         self._spent_s = 0.0
         self._main = threading.get_ident()
@@ -36,6 +41,10 @@ class Limits:
         signal.signal(SIGNAL, self._interrupt)
         self._pid = os.getpid()
         threading.Thread(target=self._count, name="lmres-limits", daemon=True).start()
+
+    @property
+    def _seconds(self) -> float:
+        return self._least_s + self._more_s()
 
     def __enter__(self) -> None:
         if self._depth == 0:

@@ -1,8 +1,8 @@
 """Choose how often the state is captured when the policy says ``auto``: as often as the overhead budget allows.
 
 The budget covers everything that protection costs. First comes what each step pays anyway. Captures get most of the
-rest, and replays of parts of the model get what remains. A fault must not cost more than ``MAX_LOSS_S`` of work, so the
-interval never gets longer than that, even if the budget is exceeded.
+rest, and replays of parts of the model get what remains. The interval never gets longer than ``MAX_LOSS_S`` of work,
+even if the budget is exceeded. A fault costs that and the time until a capture is safe (``gemini.protocol.lag``).
 
 Ranks measure different costs but must capture the same steps. Each rank therefore only requests an interval, and the
 vaults agree on the longest request. Every interval is a power of two, so its steps are also steps of every shorter
@@ -17,7 +17,6 @@ from collections import deque
 from dataclasses import dataclass
 
 MAX_LOSS_S = 5.0
-"""Two intervals (10 s) can be lost if a capture fails or its copies are not complete yet."""
 LEAST_SHARE = 0.05
 """The part of the budget that captures and replays get even if the steps alone use it up."""
 REPLAY_SHARE = 0.25

@@ -2,7 +2,8 @@
 
 The agent writes one number to the progress page: the step to pause at, ``NEXT`` for the next boundary, or 0 for none.
 The worker reads it once a step. While it is paused it still marks progress, so that it does not look hung. It continues
-when the number changes, or after ``MAX_PAUSE_S`` at the latest, even if the agent is gone.
+when the number changes, or after a time limit, even if the agent is gone. The limit is ``MAX_PAUSE_S`` and
+``PAUSE_ROUNDS`` times what the state may take to become safe.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from lmres.errors import VaultAway
 
 NEXT = 1
 MAX_PAUSE_S = 10.0
+PAUSE_ROUNDS = 3
+"""One until a buffer is free, one for this step, and one for the vault of a host that is about to go."""
 _POLL_S = 0.005
 _MARK_S = 0.05
 
@@ -29,14 +32,17 @@ class CanNotSave(Exception):
 
 
 class WorkerPause:
-    """Pauses this worker when the agent requests it."""
+    """Pauses this worker when the agent requests it. ``round_s``: returns ``WorkerVault.round_s``."""
 
     def __init__(
         self,
         agent: Reporter,
         now_s: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
+        *,
+        round_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._round_s = round_s
         self._agent = agent
         self._now_s = now_s
         self._sleep = sleep
@@ -52,7 +58,7 @@ class WorkerPause:
         end_s = self._now_s() + MAX_PAUSE_S
         while 0 < (word := agent.pause_at()) <= step:
             now_s = self._now_s()
-            if now_s >= end_s or NEXT < word < step:
+            if now_s >= end_s + PAUSE_ROUNDS * self._round_s() or NEXT < word < step:
                 self._ignored = word
                 if word < step and word != NEXT:
                     agent.paused(step, not_before=step + 1)  # the requested step is over

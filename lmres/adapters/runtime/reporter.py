@@ -31,6 +31,10 @@ class Reporter:
         self._last_s = now
         self._send({"kind": "captured", "step": step, "bytes": size, "blocking_ms": round(blocking_ms, 3)})
 
+    def loaded(self, size: int) -> None:
+        """Report the size of the state that will be copied into the program, which takes time without progress."""
+        self._send({"kind": "loaded", "bytes": size})
+
     def restored(self, step: int, source: str, size: int, duration_ms: float) -> None:
         self._send(
             {

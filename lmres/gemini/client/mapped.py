@@ -9,10 +9,13 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmres.gemini.client.populate import forget, populate, remove
+from lmres.gemini.client.populate import forget, populate, read_ahead, remove
+
+_AHEAD_BYTES = 32 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -95,7 +98,17 @@ def map_writable(fd: int, length: int, *, touch: bool = True) -> memoryview:
 
 
 def map_readonly(fd: int, length: int) -> memoryview:
-    return memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED, mmap.PROT_READ))[:length]
+    """Map a part to restore. Its page faults take nearly as long as its copy, so a thread takes them beforehand."""
+    view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED, mmap.PROT_READ))
+
+    def ahead() -> None:
+        with contextlib.suppress(OSError):  # then only the copy is slower
+            read_ahead(view)
+
+    if length >= _AHEAD_BYTES:
+        with contextlib.suppress(RuntimeError):  # no more threads: likewise
+            threading.Thread(target=ahead, name="lmres-read-ahead", daemon=True).start()
+    return view[:length]
 
 
 def give_back(view: memoryview, owner: int) -> None:

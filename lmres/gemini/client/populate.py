@@ -11,7 +11,7 @@ import errno
 import mmap
 import os
 
-_POPULATE_WRITE = 23  # MADV_POPULATE_WRITE, Linux 5.14
+_POPULATE_READ, _POPULATE_WRITE = 22, 23  # MADV_POPULATE_*, Linux 5.14
 _PIECE_BYTES = 32 << 20
 
 
@@ -21,6 +21,11 @@ def populate(view: memoryview) -> bool:
     Return False if this system does not support it. Raises OSError if there is too little memory.
     """
     return _advise(view, _POPULATE_WRITE)
+
+
+def read_ahead(view: memoryview) -> bool:
+    """Create the page table entries of pages that exist. ``view`` may be read-only."""
+    return _advise(view, _POPULATE_READ)
 
 
 def forget(view: memoryview) -> bool:
@@ -41,8 +46,9 @@ def _advise(view: memoryview, advice: int) -> bool:
     except (OSError, AttributeError):
         return False
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
-    holder = ctypes.c_char.from_buffer(view)
-    address = ctypes.addressof(holder)
+    holder = (ctypes.c_void_p * 16)()  # room for a Py_buffer, which begins with the address
+    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), holder, 0)  # ``from_buffer`` refuses a read-only view
+    address = holder[0] or 0
     try:
         for start in range(0, len(view), _PIECE_BYTES):
             if madvise(address + start, min(_PIECE_BYTES, len(view) - start), advice):
@@ -51,5 +57,5 @@ def _advise(view: memoryview, advice: int) -> bool:
                     return False
                 raise OSError(code, os.strerror(code))
     finally:
-        del holder
+        ctypes.pythonapi.PyBuffer_Release(holder)
     return True

@@ -4,7 +4,7 @@ Rules:
 
 1. Training never waits here. ``poll_grant`` reads a field. Sealing sends one small message and does not wait for an
    answer. A thread connects, reads the vault's messages and maps memory. Only ``connect`` and ``await_restore`` wait,
-   with a time limit.
+   with a time limit. That of a restore begins again whenever the vault reports progress.
 2. A grant is used once: it is sealed or discarded. Its memory is not written again before the next grant.
 3. If the vault dies, hangs or sends invalid data, only the current capture is lost (``VaultAway``). The thread connects
    to the next vault, which the agent starts at the same path. Any other ``VaultError`` is final: this worker is no
@@ -39,6 +39,7 @@ from lmres.gemini.client.mapped import (
 )
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed
+from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, pack
 
@@ -71,6 +72,10 @@ class WorkerVault:
         """Steps between two captures, as the group has agreed; 0 if it has not."""
         self.replay_interval = 0
         """Steps between two replays, likewise."""
+        self.round_s = 0.0
+        """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
+        self._flush_step = self._flushed_step = -1
+        self._loadings = 0
         self._paced: messages.Pace | None = None
         self._wanted: messages.Reserve | None = None
         self._slots: dict[tuple[int, str], MappedPart] = {}  # replaced as a whole, since two threads read it
@@ -160,6 +165,7 @@ class WorkerVault:
         Raises VaultAway if the vault that granted the slot is gone.
         """
         self._use_up(grant)
+        self._flush_step = self._flushed_step = -1
         self._send(
             messages.Seal(
                 slot=grant.slot,
@@ -176,6 +182,17 @@ class WorkerVault:
                 checksum=checksum,
             )
         )
+
+    def poll_flushed(self, step: int) -> bool:
+        """Return whether the vault is done with the digests and the copies of this sealed step. The first call asks.
+
+        Raises VaultAway if the vault is gone.
+        """
+        self._check()
+        if self._flush_step != step:
+            self._send(messages.Flush(step))
+            self._flush_step = step
+        return self._flushed_step == step
 
     def spoilt(self, step: int, *, layout: str) -> None:
         """Report that this step has no snapshot, because its parameters are not finite. Replicas may have one."""
@@ -214,16 +231,28 @@ class WorkerVault:
             raise VaultError(self._off or self._disconnected)
         return self._log
 
-    def await_restore(self, timeout_s: float = 600.0) -> Restored | None:
+    def await_restore(
+        self, timeout_s: float = 600.0, on_progress: Callable[[], None] = lambda: None
+    ) -> Restored | None:
         """Return the snapshot that this generation starts from, or None if it starts from step 0.
 
-        Raises StateError if no source has a complete snapshot, VaultError if the vault does not answer in time.
+        ``on_progress`` is called about once a second while the vault is loading it. Raises StateError if no source has
+        a complete snapshot, VaultError if there is no progress for ``timeout_s``.
         """
         self._restore_answer = None
         self._awaits = True
         self._send_or_skip(messages.Await())
         what = f"the state of rank {self.rank} for generation {self.generation}"
-        self._wait(lambda: self._restore_answer is not None, timeout_s, what)
+        seen = self._loadings
+
+        def is_answered() -> bool:
+            return self._restore_answer is not None
+
+        while not is_answered():
+            self._wait(lambda: is_answered() or self._loadings > seen, timeout_s, what)  # noqa: B023
+            if self._loadings > seen:
+                seen = self._loadings
+                on_progress()
         answer = self._restore_answer or ""
         if answer not in ("restored", "nothing"):
             raise StateError(answer)
@@ -359,6 +388,7 @@ class WorkerVault:
             case messages.SlotMemory():
                 self._map_slot(message, fds)
             case messages.GrantSlot():
+                self.round_s = max(self.round_s, message.round_s)
                 self._grant = Grant(
                     slot=message.slot,
                     number=message.number,
@@ -373,7 +403,14 @@ class WorkerVault:
                 self.replay_interval = message.replay_interval or self.replay_interval
             case messages.ClientRefused():
                 self._end(message.why)
+            case messages.Flushed():
+                self._flushed_step = message.step
+            case messages.Loading():
+                with self._changed:
+                    self._loadings += 1
+                    self._changed.notify_all()
             case messages.Found():
+                self.round_s = max(self.round_s, round_limit_s(message.bytes))
                 self._restored = Restored(
                     step=message.step,
                     origin=message.origin,

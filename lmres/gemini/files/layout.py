@@ -340,7 +340,14 @@ def set_aside_after(directory: str | Path, run_id: str, image: Copy) -> list[Pat
     return found
 
 
-def read_part(directory: str | Path, run_id: str, image: Copy, part: str, into: memoryview) -> None:
+def read_part(
+    directory: str | Path,
+    run_id: str,
+    image: Copy,
+    part: str,
+    into: memoryview,
+    moved: Callable[[], None] = lambda: None,
+) -> None:
     """Read the part into ``into[:length]`` and check its digest. If it raises ``DurableError``, ignore the bytes."""
     wanted = image.part(part)
     if len(into) < wanted.length:
@@ -356,6 +363,7 @@ def read_part(directory: str | Path, run_id: str, image: Copy, part: str, into: 
                 with into[start : min(start + _READ_BYTES, wanted.length)] as view:
                     file.readinto(view)
                     state.update(view)
+                moved()
     except (OSError, RecordError) as error:
         raise DurableError(f"{path} cannot be read: {error}") from error
     if state.hexdigest() != wanted.digest:

@@ -1,4 +1,4 @@
-"""How much memory a vault may hold, and how long it may take to write it. Pure.
+"""How much memory a vault may hold, and how long it may take to move or write it. Pure.
 
 The limit is a fraction of the memory that the host or the container could give if this vault held nothing, that is, the
 available memory plus the memory that the vault holds. So the limit does not shrink when the vault grows.
@@ -10,6 +10,17 @@ from dataclasses import dataclass
 
 _WRITE_S = 60.0
 _WRITE_BYTES_PER_S = 10 << 20
+_SLOW_BYTES_PER_S = 1e9
+_ROUND_MARGIN = 2
+MAX_ROUND_S = 1800.0
+
+
+def round_limit_s(size: int, measured_s: float | None = None) -> float:
+    """Return how long a state of ``size`` bytes may take from its capture until it is safe, or to be copied back.
+
+    Each wait that depends on this adds it to a fixed time for everything else. ``measured_s``: how long it took lately.
+    """
+    return min(size / _SLOW_BYTES_PER_S if measured_s is None else _ROUND_MARGIN * measured_s, MAX_ROUND_S)
 
 
 def write_limit_s(size: int) -> float:

@@ -187,6 +187,12 @@ class Await(_Message):
     """The worker waits for the snapshot to continue from."""
 
 
+class Flush(_Message):
+    """The worker asks for ``Flushed``, since it is paused at this step and has sealed it."""
+
+    step: Count
+
+
 # -- to a worker
 
 
@@ -209,12 +215,23 @@ class SlotMemory(_Message):
 
 
 class GrantSlot(_Message):
-    """See ``mapped.Grant``."""
+    """See ``mapped.Grant``. ``round_s``: see ``limits.round_limit_s``."""
 
     slot: Count
     number: Count
     stores_shared: bool = True
     wants_checksum: bool = False
+    round_s: Number = 0.0
+
+
+class Flushed(_Message):
+    """The digests of this step are computed, and other vaults hold its copies or have had their time for that."""
+
+    step: Count
+
+
+class Loading(_Message):
+    """The snapshot to continue from is not there yet, but the vault makes progress with it."""
 
 
 class Gate(_Message):
@@ -442,9 +459,9 @@ class NoPart(_Message):
 
 
 FromWorker: TypeAlias = (
-    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await
+    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await | Flush
 )
-ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | Found | NotFound
+ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | Flushed | Loading | Found | NotFound
 WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
 WithVault: TypeAlias = (
     VaultHello | VaultWelcome | Ping | Pong | Manifest | Held | NotHeld | Report | Verdict | WhoHas | Holders

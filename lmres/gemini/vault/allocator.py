@@ -103,6 +103,11 @@ class Allocator:
         return self._budget is not None and not self._budget.stores_once
 
     @property
+    def state_bytes(self) -> int:
+        """The size of the distinct local state, 0 while it is not known."""
+        return 0 if self._budget is None else self._budget.state_bytes
+
+    @property
     def shortage(self) -> str:
         """Return what does not fit and what to do, or ""."""
         if self._budget is None or not self._budget.lacks:

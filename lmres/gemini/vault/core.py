@@ -14,9 +14,12 @@ import time
 from collections.abc import Callable
 
 from lmres.gemini.files import layout
+from lmres.gemini.memory import Segment
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, newest_steps, to_report
+from lmres.gemini.protocol.lag import LagMeter
+from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
@@ -52,6 +55,7 @@ class VaultCore:
         self._bases: dict[int, Key] = {}
         self._histories: dict[int, int] = {}  # by generation, if it continues from a state
         self._restoration: Restoration | None = None
+        self._lent: list[Segment] = []  # buffers of copies that the restore may reuse
         self._set_aside_jobs: list[SetAsideJob] = []
         self._listing = Listing(services, on_begin=self._listing_begins, on_found=self._know_files)
         self.ranks: dict[int, LocalRank] = {}
@@ -60,6 +64,7 @@ class VaultCore:
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
         self._reported_safe = False
+        self.lag = LagMeter()
         self.receiver = CopyReceiver(
             services, local_parts=self._local_parts, on_need=self._copies_need_memory, on_change=self.changed
         )
@@ -80,8 +85,12 @@ class VaultCore:
             on_disk=self.persister.on_disk,
             is_held=lambda rank, key: self.announcer.verdict(rank, key) is True,
             world_size=lambda: self.assignment.world_size if self.assignment is not None else 0,
+            round_s=self._round_s,
             until=self._conditions.until,
         )
+
+    def _round_s(self) -> float:
+        return round_limit_s(self.allocator.state_bytes, self.lag.safe_after_s)
 
     # -- connections from this host (``reception``)
 
@@ -204,6 +213,7 @@ class VaultCore:
             ranks,
             listed=self._listing.found.images,
             is_held=lambda: bool(self._set_aside_jobs),
+            make_room=lambda: self._keep_only(prepare.key),
             done=self._restored,
         )
 
@@ -213,7 +223,25 @@ class VaultCore:
             self.ranks[number].drop_except(self._is_past_of(prepare.key))
             self.ranks[number].free_empty()
         self.receiver.drop_except(self._is_past_of(prepare.key))
-        self.receiver.free_spare()
+        self._lend_buffers()
+
+    def _keep_only(self, key: Key) -> None:
+        """Drop all snapshots that are not being restored, and free their memory, since the restore lacks some."""
+        assert self._restoration is not None
+        for number, rank in (*self.ranks.items(), *self._retired.items()):
+            if not rank.restoring:
+                rank.drop_except(lambda other: other == key)
+                if number not in self._restoration.prepare.ranks:
+                    rank.free_empty()
+        self.receiver.drop_except(lambda other: other == key)
+        self._lend_buffers()
+
+    def _lend_buffers(self) -> None:
+        """Offer the free buffers of copies to the restore. A standby has buffers of just the size that it needs."""
+        for segment in self.receiver.hand_over():
+            self._services.memory.spare(segment)
+            self._lent.append(segment)
+        self.allocator.needs_changed()
 
     def _reclaim(self, is_overdue: bool) -> None:
         """Free what other ranks have left here in earlier generations, as far as no vault still restores from it."""
@@ -221,7 +249,7 @@ class VaultCore:
         if is_overdue or self.receiver.has_new_key or any(rank.has_new_key for rank in self.ranks.values()):
             self.receiver.drop_former(None)
             self._close_retired()
-        self.receiver.free_spare(keep_wanted=True)
+        self.receiver.free_spare()
 
     def _close_retired(self) -> None:
         for number in list(self._retired):
@@ -276,6 +304,7 @@ class VaultCore:
         self.changed()
 
     def _new_generation(self, assignment: Assignment, safe: Key | None, history: int) -> None:
+        self.lag = LagMeter()
         keep = (lambda _: False) if safe is None else self._is_past_of(safe)
         if safe is not None:
             self._bases.setdefault(assignment.generation, safe)
@@ -317,6 +346,27 @@ class VaultCore:
         rank.reserve(asked)
         self.allocator.needs_changed(measure=True)
         self.changed()
+
+    def seal(self, rank: LocalRank, message: messages.Seal) -> None:
+        """See ``LocalRank.seal``."""
+        rank.seal(message)
+        self.lag.captured(message.step, time.monotonic() - message.blocking_ms / 1000)
+
+    def flush(self, rank: LocalRank, step: int, answer: Callable[[], None]) -> None:
+        """Call ``answer`` when the rank's digests are computed, and its snapshot of this step has its copies.
+
+        A freeze does not wait long for digests, and this host may leave before another one has fetched the step. The
+        copies get the time of one round, since their holder may never take them.
+        """
+        key, end_s = Key(step, self.generation), time.monotonic() + self._round_s()
+
+        def ready() -> bool:
+            if rank.busy or (self.announcer.verdict(rank.rank, key) is False and time.monotonic() < end_s):
+                return False
+            answer()
+            return True
+
+        self._conditions.until(ready)
 
     def _answer_workers(self) -> None:
         for rank in self.ranks.values():
@@ -368,11 +418,14 @@ class VaultCore:
         self._balance()
         for rank in self.ranks.values() if not self._set_aside_jobs else ():
             if not self._is_restoring(rank.rank):
-                rank.offer(verdict.reusable)
+                rank.offer(verdict.reusable, self._round_s())
 
     def _balance(self) -> None:
         is_assigned = self.assignment is not None and self.assignment.generation == self.generation
         if is_assigned and not self._set_aside_jobs and not any(map(self._is_restoring, self.ranks)):
+            if self._lent:
+                self._services.memory.unspare(self._lent)
+                self._lent = []
             self.allocator.balance(self.coordinator.verdict, self.generation, frozen=self.frozen)
 
     def _is_restoring(self, rank: int) -> bool:
@@ -430,6 +483,7 @@ class VaultCore:
             self._reported_safe = True
             self._services.emit("safe", {"step": verdict.safe.step})
         if verdict.safe is not None and verdict.safe.origin == self.generation:
+            self.lag.became_safe(verdict.safe.step, time.monotonic())
             self._close_retired()
         if gate_moved:
             for rank in self.ranks.values():

@@ -8,6 +8,7 @@ Rules:
 3. If no source is left, the error names the rank, the step and what was tried. A vault that does not answer may still
    have the part. So it is asked again for a while, and then the error does not blame the snapshot (``VaultError``).
 4. A rank without memory for its shared part uses that of a local replica, if one has loaded the same part.
+5. A lack of memory says nothing about the snapshot. It ends the load at once (``MemoryRefused``).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from itertools import islice
 
 from lmres.errors import DigestMismatch, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini.files import layout
-from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes, digest_of
+from lmres.gemini.memory import Segment, copy_with_digest, digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.locator import PartHolder, PartLocator
@@ -52,7 +53,8 @@ class Fetch:
     """Loads the snapshot of one rank, in a thread. Meanwhile no one else uses its slot ``index`` and its log.
 
     ``locks``: one for each digest. One thread loads a part, and the others then find it in memory. ``loaded``: the
-    shared parts that the threads of this restore have checked so far.
+    shared parts that the threads of this restore have checked so far. ``on_progress`` is called after every few
+    megabytes of work.
     """
 
     def __init__(
@@ -67,7 +69,9 @@ class Fetch:
         files: Callable[[], Iterable[Copy]],
         locks: Mapping[str, threading.RLock],
         loaded: dict[StatePart, Segment],
+        on_progress: Callable[[], None],
     ) -> None:
+        self._on_progress = on_progress
         self._services = services
         self._rank = rank
         self._index = index
@@ -173,7 +177,7 @@ class Fetch:
         segment = slot.segments.get(name)
         if slot.copy is not None and segment is not None and slot.copy.part(name) == part:
             with segment.view(0, part.length) as view:
-                if digest_of(view) == part.digest:
+                if digest_of(view, self._on_progress) == part.digest:
                     return "local"
             self._tried.append(f"the {name} part in the slot of rank {self._rank.rank} has another digest")
         segment = self._segment(name, part)
@@ -199,10 +203,7 @@ class Fetch:
             slot.segments[name] = slot.coming.pop(name)
             return slot.segments[name]
         what = f"restoring the {name} part of rank {self._rank.rank}"
-        try:
-            slot.segments[name] = self._services.memory.take_touched(part.length, what)
-        except MemoryRefused as error:
-            raise _PartUnavailable(str(error)) from error
+        slot.segments[name] = self._services.memory.take_touched(part.length, what, self._on_progress)
         return slot.segments[name]
 
     def _fill(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
@@ -223,9 +224,8 @@ class Fetch:
             if place is None or place.part != part:
                 return False
             with place.segment.view(0, part.length) as there:
-                copy_bytes(there, view)
-        if digest_of(view) == part.digest:
-            return True
+                if copy_with_digest(there, view, self._on_progress) == part.digest:
+                    return True
         self._tried.append(f"part {part.digest} of rank {place.rank} in this vault has another digest")
         self._services.contents.remove(place)
         return self._from_memory(part, view, segment)
@@ -249,7 +249,7 @@ class Fetch:
                 if self._cancelled:
                     raise TransferError("the load was cancelled")
                 self._puller = puller
-            puller.pull(part, view)
+            puller.pull(part, view, on_progress=self._on_progress)
 
     def _from_files(self, name: str, part: StatePart, view: memoryview) -> bool:
         options = self._services.options
@@ -259,7 +259,7 @@ class Fetch:
                 continue
             tried.add(copy)
             try:
-                layout.read_part(options.durable_directory, options.run_id, copy, name, view)
+                layout.read_part(options.durable_directory, options.run_id, copy, name, view, self._on_progress)
             except VaultError as error:
                 self._tried.append(str(error))
                 continue

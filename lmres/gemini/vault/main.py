@@ -43,6 +43,7 @@ _SWITCH_S = 0.0005
 _WRITER_S = 1.0  # so that incomplete files can be removed
 _CONNECTING = 4  # a vault has links to the hub and to the holders of its copies
 _TOUCHING = 8
+_MOVING = 8  # one for each rank of a usual host
 _WANTED_FILES = 16384
 
 
@@ -62,9 +63,9 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         connecting=Threads(loop, "connect", _CONNECTING),
         memory=SegmentPool(lambda held: host_room(held, services.options.memory_limit_fraction)),
         contents=PartIndex(),
-        hashing=Threads(loop, "hash", max(1, min(4, cores // 2)), low_priority=True),
+        hashing=Threads(loop, "hash", max(1, min(_MOVING, cores // 2)), low_priority=True),
         touching=Threads(loop, "touch", max(2, min(_TOUCHING, cores))),
-        pulling=Threads(loop, "pull", 4, low_priority=True),
+        pulling=Threads(loop, "pull", max(4, min(_MOVING, cores // 4)), low_priority=True),
         restoring=Threads(loop, "restore", 8),
         scanning=Threads(loop, "scan", 1),
         writing=Threads(loop, "write", 1, low_priority=True),

@@ -2,8 +2,8 @@
 
 Rules:
 
-1. Snapshots are first copied to spare memory, so that a slow disk does not block a slot. If there is too little memory,
-   the slot itself is written, and captures into it wait.
+1. Snapshots are first copied to spare memory, so that a slow disk does not block a slot. That memory is kept for the
+   next key. If there is too little, the slot itself is written. Captures into it wait, and the lag shows that.
 2. One key is written at a time, in one thread. A key that becomes due meanwhile is written only if it is still in
    memory afterwards. A failure is reported once. The failed key is not tried again, but the next one is.
 3. A key is durable in this vault when the files of all local ranks are complete.
@@ -237,8 +237,8 @@ class _Job:
         """
         memory = self._services.memory
         try:
-            for name in self._segments:
-                self._aside[name] = memory.take_touched(self.copy.part(name).length, "writing to files")
+            for name, segment in self._segments.items():  # the size of the slot, since that of a part varies
+                self._aside[name] = memory.take_touched(segment.capacity, "writing to files")
         except MemoryRefused:
             self._drop_aside()
             return False

@@ -271,8 +271,8 @@ class LocalRank:
         elif segment is not None:
             self.slots[index].coming[name] = segment
 
-    def offer(self, reusable: Callable[[Key], bool]) -> None:
-        """Send the worker its memory, and grant it a slot if one may be overwritten."""
+    def offer(self, reusable: Callable[[Key], bool], round_s: float) -> None:
+        """Send the worker its memory, and grant it a slot if one may be overwritten. ``round_s``: for its waits."""
         if self.worker is None or not self._has_asked or not self._sizes:
             return
         self._reserved = self._reserved or not self._allocating
@@ -289,7 +289,11 @@ class LocalRank:
         self._granted_checksum = self._wants_checksum
         self.worker.send(
             messages.GrantSlot(
-                slot=index, number=self._number, stores_shared=self.stores_shared, wants_checksum=self._wants_checksum
+                slot=index,
+                number=self._number,
+                stores_shared=self.stores_shared,
+                wants_checksum=self._wants_checksum,
+                round_s=round_s,
             )
         )
 

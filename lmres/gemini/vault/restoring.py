@@ -2,6 +2,10 @@
 
 There is one request at a time. Each rank's snapshot is loaded in its own thread (``fetch``). If one rank has no
 complete copy left, only this rank fails. The snapshots that were loaded stay sealed for the next attempt.
+
+A restore that lacks memory drops the snapshots of all other keys, and waits for the old workers to return theirs. If
+that does not help, it fails without blaming the snapshot. Waiting workers are told whenever there was progress, so a
+large state may take as long as it needs.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from functools import partial
 
 from lmres.errors import DurableError, StateError, VaultError
 from lmres.gemini.files import layout
-from lmres.gemini.memory import Segment
+from lmres.gemini.memory import MemoryRefused, Segment
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, whole_in_files
 from lmres.gemini.protocol.messages import Prepare
@@ -25,6 +29,10 @@ from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.locator import PartLocator
 from lmres.gemini.vault.services import Services
 
+MEMORY_S = 10.0
+"""How long a restore waits for memory."""
+_MEMORY_POLL_S = 0.1
+_PROGRESS_S = 1.0
 _POLL_S = 0.005
 _RANKS_AT_ONCE = 8
 _new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
@@ -75,7 +83,7 @@ class Restoration:
     """The work for one request. ``done`` gets each rank with the loaded snapshot, or with the reason it failed.
 
     ``listed``: the snapshots in files, as they were last listed. ``is_held``: returns whether the slots must not be
-    written to yet.
+    written to yet. ``make_room``: frees what the restore can do without.
     """
 
     def __init__(
@@ -86,12 +94,17 @@ class Restoration:
         *,
         listed: Sequence[Copy],
         is_held: Callable[[], bool],
+        make_room: Callable[[], None],
         done: Callable[[LocalRank, Fetched | None, str], None],
     ) -> None:
         self._services = services
         self.prepare = prepare
         self._is_held = is_held
+        self._make_room = make_room
         self._done = done
+        self._ranks = ranks
+        self._starved_s: dict[int, float] = {}  # by rank, since when it lacks memory
+        self._has_progressed = self._is_telling = False
         self._left: set[int] = set()
         self._results: dict[int, Fetched | _ImageFailure] = {}
         self._fetches: list[Fetch] = []
@@ -132,6 +145,25 @@ class Restoration:
         if rank.rank not in self._left and rank.rank not in self._results:
             self._left.add(rank.rank)
             self._when_idle(rank)
+            self._tell_later()
+
+    def _progressed(self) -> None:
+        """Note that bytes were allocated, moved or checked. Any thread."""
+        self._has_progressed = True
+
+    def _tell_later(self) -> None:
+        if self._left and not self._cancelled and not self._is_telling:
+            self._is_telling = True
+            self._services.loop.after(_PROGRESS_S, self._tell)
+
+    def _tell(self) -> None:
+        """Tell the waiting workers of any progress. Digests and files that hold up the restore end by themselves."""
+        has_progressed, self._has_progressed, self._is_telling = self._has_progressed, False, False
+        if not self._cancelled and (has_progressed or self._is_held() or any(rank.busy for rank in self._ranks)):
+            for rank in self._ranks:
+                if rank.worker is not None and rank.worker.awaits:
+                    rank.worker.send(messages.Loading())
+        self._tell_later()
 
     def running(self, rank: int) -> bool:
         return rank in self._left
@@ -182,28 +214,44 @@ class Restoration:
             files=self._files,
             locks=self._locks,
             loaded=self._loaded,
+            on_progress=self._progressed,
         )
         self._fetches.append(fetch)
         rank.restoring = True
         self._services.restoring.run(fetch.run, partial(self._finish, rank, index))
 
     def _finish(self, rank: LocalRank, index: int, fetched: Fetched | None, error: Exception | None) -> None:
-        self._left.discard(rank.rank)
         rank.restoring = False
+        if isinstance(error, MemoryRefused) and not self._cancelled and self._waits_for_memory(rank, index):
+            return
+        self._left.discard(rank.rank)
         if self._cancelled:
-            rank.table_clear(index)
+            if fetched is None or fetched.moved or rank.table.key(index) != self.prepare.key:
+                rank.table_clear(index)  # else it was only checked, and the next restore may need it
             return
         if fetched is not None:
             rank.put(index, fetched.copy)
             self._results[rank.rank] = fetched
             self._done(rank, fetched, "")
             return
-        rank.table_clear(index)
+        if not isinstance(error, MemoryRefused) or rank.table.key(index) != self.prepare.key:
+            rank.table_clear(index)
         why = str(error) if isinstance(error, VaultError) else f"rank {rank.rank} could not be restored: {error!r}"
         why = f"{self.prepare.key}: {why}"
         passing = isinstance(error, VaultError) and not isinstance(error, StateError)
         self._results[rank.rank] = _ImageFailure(why, final=not passing)
         self._done(rank, None, why)
+
+    def _waits_for_memory(self, rank: LocalRank, index: int) -> bool:
+        """Make room and try again soon. Return False if the rank has waited long enough."""
+        loop = self._services.loop
+        if loop.attended_s - self._starved_s.setdefault(rank.rank, loop.attended_s) >= MEMORY_S:
+            return False
+        if rank.table.key(index) != self.prepare.key:
+            rank.table_clear(index)
+        self._make_room()
+        loop.after(_MEMORY_POLL_S, partial(self._when_idle, rank))
+        return True
 
 
 def _target_has_memory(rank: LocalRank, key: Key) -> bool:

@@ -30,7 +30,7 @@ from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
 
 SEAL_S = 5.0
-"""How long to wait for snapshots to be sealed here, or for copies on other hosts."""
+"""How long to wait for snapshots to be sealed here, or for copies on other hosts. A round's time is added."""
 _WRITERS = 4
 
 
@@ -42,6 +42,7 @@ class Saver:
     - ``on_disk``: returns the ranks whose snapshots of a key are already in files.
     - ``is_held``: returns whether other vaults hold this rank's snapshot.
     - ``world_size``: returns how many ranks make a step complete.
+    - ``round_s``: returns how long a snapshot may take from its capture until it is safe.
     - ``until``: calls a function again and again until it returns True.
     """
 
@@ -54,6 +55,7 @@ class Saver:
         on_disk: Callable[[Key], Collection[int]],
         is_held: Callable[[int, Key], bool],
         world_size: Callable[[], int],
+        round_s: Callable[[], float],
         until: Callable[[Callable[[], bool]], None],
     ) -> None:
         self._services = services
@@ -62,6 +64,7 @@ class Saver:
         self._on_disk = on_disk
         self._is_held = is_held
         self._world_size = world_size
+        self._round_s = round_s
         self._until = until
         self._cancel = threading.Event()
         self._threads: Threads | None = None
@@ -79,7 +82,8 @@ class Saver:
         self._begun = key, frozenset(ranks)
         directory = self._services.options.durable_directory
         wanted = frozenset(ranks) - frozenset(self._on_disk(key) if directory is not None else ())
-        end_s = time.monotonic() + SEAL_S
+        limit_s = SEAL_S + self._round_s()
+        end_s = time.monotonic() + limit_s
 
         def ready() -> bool:
             images = {copy.rank: copy for copy in self._copies() if copy.key == key and copy.rank in wanted}
@@ -95,7 +99,7 @@ class Saver:
             elif all(self._is_held(rank, key) for rank in images):
                 self._tell(key, "")
             elif late:
-                self._tell(key, f"no other host holds a copy of {key} yet")
+                self._tell(key, f"no other host holds a copy of {key} after {limit_s:.0f} s")
             else:
                 return False
             return True

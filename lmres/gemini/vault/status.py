@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable
+from dataclasses import asdict
 from typing import Any
 
 from lmres.gemini.memory import SegmentPool
@@ -12,7 +14,7 @@ from lmres.gemini.vault.core import VaultCore
 
 
 def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
-    safe = core.coordinator.safe
+    safe, lag = core.coordinator.safe, core.lag.worst(time.monotonic())
     return {
         "pid": os.getpid(),
         "generation": core.generation,
@@ -22,6 +24,7 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         "allocated_bytes": memory.allocated,
         "budget": core.allocator.status(),
         "safe": None if safe is None else list(safe),
+        "lag": None if lag is None else asdict(lag),
         "verified": _newest(core.coordinator.verdict.verified),
         "anchor": _newest([key for key in (core.coordinator.verdict.anchor,) if key is not None]),
         "gate": core.coordinator.verdict.gate,

@@ -54,7 +54,7 @@ class WorkerLink:
                     self._core.when_restored(self.rank, lambda: self._reserve(message))
                     return
                 case messages.Seal():
-                    self.rank.seal(message)
+                    self._core.seal(self.rank, message)
                 case messages.Discard():
                     self.rank.discard(message)
                 case messages.Spoilt():
@@ -69,6 +69,9 @@ class WorkerLink:
                     self._core.withdraw(self.rank, message.step)
                 case messages.NewLog():
                     self.rank.begin_log()
+                case messages.Flush():
+                    self._core.flush(self.rank, message.step, lambda: self.send(messages.Flushed(message.step)))
+                    return
                 case messages.Await():
                     self.awaits = True
                     self._core.answer_worker(self.rank)

@@ -56,7 +56,7 @@ REAL_BATCHES = 4
 class LogMemory:
     """Has the log of tensor reads, in place of a vault. It takes no captures."""
 
-    interval = replay_interval = gate = 0
+    interval = replay_interval = gate = round_s = 0
     memories = ()
 
     def __init__(self) -> None:

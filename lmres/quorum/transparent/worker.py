@@ -179,7 +179,7 @@ def _open_vault(
     if state is not None:
         settings = decode(state)
         try:
-            vault, stored = open_vault(settings, rank)
+            vault, stored = open_vault(settings, rank, reporter)
             settings = replace(
                 settings,
                 resume="fast_forward",

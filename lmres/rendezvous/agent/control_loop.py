@@ -249,7 +249,12 @@ class ControlLoop:
             on_out_of_memory=lambda: self._vault.squeeze() if self._vault is not None else None,
         )
         if Checkpointing.of(self._policy if self._attach else None).enabled:
-            self._vault = VaultController(context, on_event=self._on_vault_event, why_killed=self.workers.why_killed)
+            self._vault = VaultController(
+                context,
+                on_event=self._on_vault_event,
+                why_killed=self.workers.why_killed,
+                step=lambda: self.workers.step,
+            )
             self._vault.start()
         self._detectors = Detectors(context, self.workers)
         self._guardian.start()

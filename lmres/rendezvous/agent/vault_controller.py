@@ -44,7 +44,10 @@ RESCUE_POLL_S = 0.05
 
 
 class VaultController:
-    """All public methods return at once, except ``close``. ``why_killed``: see ``VaultSupervisor``."""
+    """All public methods return at once, except ``close``. ``why_killed``: see ``VaultSupervisor``.
+
+    ``step``: returns the newest step that a local worker has completed.
+    """
 
     def __init__(
         self,
@@ -52,7 +55,9 @@ class VaultController:
         *,
         on_event: Callable[[str, Mapping[str, Any]], None],
         why_killed: Callable[[int], str] = lambda _: "",
+        step: Callable[[], int | None] = lambda: None,
     ) -> None:
+        self._step = step
         self._context = context
         self._on_event = on_event
         self._supervisor = VaultSupervisor(
@@ -457,12 +462,12 @@ class VaultController:
             self.keeping = None
             self._start()
             return
-        status = self._supervisor.ask()
+        step, status = self._step(), self._supervisor.ask()
         if status is None:
             return  # ``ask`` has killed it, which leads to ``_on_vault_death``
         copies, durable, safe = status["copies"], status["durable"], status["safe"]
         newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
-        budget = status.get("budget") or {}
+        budget, lag = status.get("budget") or {}, status.get("lag") or {}
         self.keeping = VaultSummary(
             memory_bytes=status["memory_bytes"],
             memory_limit_bytes=status["memory_limit_bytes"],
@@ -479,6 +484,9 @@ class VaultController:
             buffers=budget.get("buffers"),
             lacks=budget.get("lacks", ""),
             shortage=budget.get("reason", ""),
+            safe_after_s=lag.get("safe_after_s"),
+            lag_s=lag.get("lag_s"),
+            lag_steps=max(lag["lag_steps"], (step or 0) - safe[0]) if lag and safe is not None else None,
             problem=str(
                 durable.get("problem") or "; ".join(p["problem"] for p in copies["peers"].values() if p["problem"])
             ),

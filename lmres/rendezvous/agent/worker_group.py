@@ -393,6 +393,8 @@ class WorkerGroup:
                     log.info("if rank %d aborts, its message will not be known: %s", worker.place.rank, error)
             case "watch":
                 _note_watch(worker, message)
+            case "loaded" if isinstance(size := message.get("bytes"), int) and 0 <= size < 1 << 63:
+                reported.restore_bytes = size
             case "holding":
                 reported.holding = True
                 self._keep_output(worker)

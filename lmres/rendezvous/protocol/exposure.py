@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from lmres.gemini.protocol.limits import round_limit_s
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.consensus import ranks
 
@@ -22,8 +23,6 @@ PATIENCE_MS = 15_000
 MAX_PATIENCE_MS = 600_000
 STEP_MS = 5_000
 """The most that one step counts, because its time may include an evaluation."""
-BYTES_PER_MS = 1_000_000
-"""A large state takes long to be copied: there is a second more for each GB in the vault."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,8 +100,7 @@ class Exposure:
         if self.reason or step - since <= MISSED_INTERVALS * interval:
             return None
         self._overdue_ms += min(took_ms, STEP_MS)
-        copying_ms = keeping.memory_bytes // BYTES_PER_MS if keeping is not None else 0
-        if self._overdue_ms < self._patience_ms + copying_ms or is_explained:
+        if self._overdue_ms < self._patience_ms + _copying_ms(keeping) or is_explained:
             return None
         self._patience_ms = min(2 * self._patience_ms, MAX_PATIENCE_MS)  # captures that are only slow are named rarely
         kept = "no step can be restored" if safe is None else f"the newest step that can be restored is {safe}"
@@ -118,3 +116,10 @@ class Exposure:
             return f"no capture is completed on {ranks(idle)} ({problem or f'the cause is not known; {guess}'})"
         guess = "another node may not capture, copies may not arrive, or replicas may differ"
         return f"captures do not become complete on all nodes ({problem or f'the cause is not known; {guess}'})"
+
+
+def _copying_ms(keeping: VaultSummary | None) -> float:
+    """Return the time that a large state adds: by the memory in the vault, or as measured if the link is slower."""
+    if keeping is None:
+        return 0.0
+    return 1000 * max(round_limit_s(keeping.memory_bytes), round_limit_s(0, keeping.safe_after_s))

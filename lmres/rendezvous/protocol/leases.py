@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from lmres.errors import RecordError
 from lmres.rendezvous.protocol.codec import decode
-from lmres.rendezvous.protocol.records import Lease
+from lmres.rendezvous.protocol.records import Lease, VaultSummary
 from lmres.store.api import StoreEntry
 
 
@@ -90,6 +90,10 @@ class LeaseTable:
 
     def seen(self, node_id: str) -> SeenLease:
         return self._seen.get(node_id, _NOTHING)
+
+    def kept(self, node_ids: Iterable[str]) -> list[VaultSummary]:
+        """Return what the vaults of these nodes keep, as far as their leases say it."""
+        return [found for node_id in node_ids if (found := self.seen(node_id).lease.keeping) is not None]
 
     def heard_since_gap(self, node_id: str) -> bool:
         """Return whether the node has sent a heartbeat since this observer could read again.

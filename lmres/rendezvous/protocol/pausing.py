@@ -9,14 +9,18 @@ boundary. This takes two moves and needs no leader:
 2. When all agents have published it, the highest limit is a step at which every worker can still stop. Workers that are
    paused before it continue to it. There all workers capture their state and pause until the plan stops them.
 
-The wait has a limit, and ends at once if a worker can not take part. The plan is then committed without the pause. If
-the reason for the plan is withdrawn, the workers continue, and each agent withdraws its report.
+The wait has a limit, which grows with the time that a state needs to become safe. It ends at once if a worker can not
+take part. The plan is then committed without the pause. If the reason for the plan is withdrawn, the workers continue,
+and each agent withdraws its report.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from lmres.gemini.protocol.limits import round_limit_s
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Done, Paused
+from lmres.rendezvous.protocol.records import Done, Paused, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
 NEXT_BOUNDARY = 1
@@ -25,12 +29,18 @@ PAUSE_MS = 5_000
 ``MAX_PAUSE_MS``."""
 PAUSE_STEPS = 3
 MAX_PAUSE_MS = 120_000
+STATE_ROUNDS = 2
+"""A paused worker waits until the last capture is safe and frees a buffer, and then for the copies of its own."""
 
 
-def allowed_ms(generation_ms: int, steps: int) -> int:
-    """Return how long to wait until the workers are paused. ``steps``: those completed in ``generation_ms``."""
+def allowed_ms(generation_ms: int, steps: int, kept: Iterable[VaultSummary] = ()) -> int:
+    """Return how long to wait until the workers are paused. ``steps``: those completed in ``generation_ms``.
+
+    ``kept``: what the vaults of the active nodes report.
+    """
+    round_s = max((round_limit_s(each.state_bytes, each.safe_after_s) for each in kept), default=0.0)
     step_ms = generation_ms // steps if steps > 0 else 0
-    return min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS)
+    return min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS) + round(STATE_ROUNDS * round_s * 1000)
 
 
 def target(view: View, head: Plan) -> int:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
+from lmres.gemini.protocol.limits import write_limit_s
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
 from lmres.rendezvous.protocol.plan import Plan, some_names
@@ -93,7 +94,11 @@ class PreemptionState:
         left = unsaved(view, head) if head is not None and view.finished is None else ()
         if self._over_ms is None:
             self._over_ms = inputs.now_ms
-        if head is None or not left or is_late or inputs.now_ms - self._over_ms >= UNHURRIED_MS:
+        # In a large run an agent sees only some leases, and perhaps none of those that still write.
+        active = (node.node_id for node in head.active) if head is not None else ()
+        size = max((kept.state_bytes for kept in self.cache.leases.kept(active)), default=0)
+        limit_ms = max(UNHURRIED_MS, 1000 * write_limit_s(size))
+        if head is None or not left or is_late or inputs.now_ms - self._over_ms >= limit_ms:
             return end_of_run(view)
         ranks = tuple(sorted(int(rank) for rank, node in head.writers.items() if node == me))
         if me in left:

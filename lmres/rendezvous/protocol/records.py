@@ -311,6 +311,9 @@ class VaultSummary:
     The memory budget: ``state_bytes`` and ``copies_bytes`` are one buffer of the distinct local state and of the copies
     for other nodes. ``buffers``: how many of them fit, None if not known yet. ``lacks``: the first of "state", "copies"
     and "replay" that does not fit. ``shortage``: the numbers for that, and what to do.
+
+    The lag (``gemini.protocol.lag``), None until a captured step is safe. ``safe_after_s``: from a capture until its
+    step is safe. ``lag_s``, ``lag_steps``: the most that a fault would have cost lately.
     """
 
     memory_bytes: int
@@ -329,6 +332,9 @@ class VaultSummary:
     buffers: int | None = None
     lacks: str = ""
     shortage: str = ""
+    safe_after_s: float | None = None
+    lag_s: float | None = None
+    lag_steps: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

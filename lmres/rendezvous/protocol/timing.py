@@ -164,7 +164,8 @@ class Timing:
         head = self.cache.view.head()
         if head is None or self._pausing_ms is None:
             return False
-        return attended_ms - self._pausing_ms >= allowed_ms(generation_ms, self._newest_step() - head.recovery_step)
+        steps, kept = self._newest_step() - head.recovery_step, self.cache.leases.kept(n.node_id for n in head.active)
+        return attended_ms - self._pausing_ms >= allowed_ms(generation_ms, steps, kept)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""

@@ -26,7 +26,7 @@ class Reported:
     - ``stacks``: the signal that makes it write its stacks, and the file descriptor that it writes them to.
     - ``paused_at``: the step at whose boundary it waits with its state saved. ``unprotected``: it can not save it.
     - ``lasting``: checksums of the files that it keeps open for writing. None before its first step.
-    - ``last_words``: what its compiled code has printed last.
+    - ``last_words``: what its compiled code has printed last. ``restore_bytes``: the size of the state it restores.
     """
 
     attached: bool = False
@@ -39,6 +39,7 @@ class Reported:
     unprotected: bool = False
     lasting: frozenset[int] | None = None
     last_words: LastWords | None = None
+    restore_bytes: int = 0
 
 
 class ReportReader:

@@ -49,7 +49,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from lmres.scout.hangs.devices import DeviceGraph, device_state
-from lmres.scout.hangs.report import HangReport, OpMark
+from lmres.scout.hangs.report import NOT_ARMED, HangReport, OpMark
 from lmres.scout.hangs.timeout import SLOW_LEAST_MS
 from lmres.scout.hangs.wait_graph import (
     DOING_ALL,
@@ -201,7 +201,8 @@ def _awaits_way_back(graph: WaitGraph) -> bool:
 
     def advances(rank: Rank) -> bool:
         if rank.observation.blind:  # it still starts, or fetches its state
-            return rank.observation.state != "Z" and longest_ms < SLOW_LEAST_MS
+            loads = rank.observation.blind == NOT_ARMED and rank.observation.quiet_ms < LONG_STALL_MS
+            return rank.observation.state != "Z" and (loads or longest_ms < SLOW_LEAST_MS)
         may_wait = rank.phase in ("collective", "backward")
         return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _MOVING_MS)
 

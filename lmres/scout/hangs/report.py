@@ -25,6 +25,8 @@ WORK_PHASES: tuple[Phase, ...] = ("user", "forward", "backward", "optimizer", "l
 
 MAX_RECENT = 16
 MAX_STACK_LINES = 40
+NOT_ARMED = "its page has no entries"
+"""Why a worker is blind while it starts. It still marks the progress of the state that its vault loads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

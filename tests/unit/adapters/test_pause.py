@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from lmres.adapters.resume.pause import MAX_PAUSE_S, NEXT, CanNotSave, WorkerPause
+from lmres.adapters.resume.pause import MAX_PAUSE_S, NEXT, PAUSE_ROUNDS, CanNotSave, WorkerPause
 from lmres.errors import VaultAway
 
 
@@ -84,6 +84,14 @@ def test_it_continues_after_a_time_limit_and_ignores_that_request() -> None:
     assert not agent.boundary(8)
     agent.words = ((0, 9),)
     assert not agent.boundary(8) and agent.worker_pause.is_asked(9), "another word is another request"
+
+
+def test_a_large_state_may_wait_long_for_its_buffer_but_not_for_ever() -> None:
+    agent = Agent((0, 7))
+    agent.worker_pause = WorkerPause(agent, lambda: agent.now_s, agent.sleep, round_s=lambda: 34.0)
+    agent.boundary(7, lambda: agent.passed_s > 34)
+    assert agent.told == [(7, 0, "")] and agent.gone_on == [7]
+    assert agent.passed_s == pytest.approx(MAX_PAUSE_S + PAUSE_ROUNDS * 34, abs=0.1)
 
 
 def test_saving_is_tried_again() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from lmres.rendezvous.protocol.pausing import (
@@ -14,6 +16,7 @@ from lmres.rendezvous.protocol.pausing import (
     target,
 )
 from lmres.rendezvous.protocol.planner.decide import Commit, Wait
+from lmres.rendezvous.protocol.records import VaultSummary
 from tests.golden.story import Story, started
 
 
@@ -80,6 +83,14 @@ def test_no_worker_pauses_before_the_group_forms_or_if_one_can_not() -> None:
 )
 def test_slow_steps_get_more_time(generation_ms: int, steps: int, allowed: int) -> None:
     assert allowed_ms(generation_ms, steps) == allowed
+
+
+def test_a_large_state_gets_time_for_a_buffer_and_for_its_copy() -> None:
+    small = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=1, copies=2, copies_wanted=2)
+    unmeasured = replace(small, state_bytes=208 * 10**9)
+    assert allowed_ms(60_000, 600, [small]) == PAUSE_MS
+    assert allowed_ms(60_000, 600, [small, replace(unmeasured, safe_after_s=17.0)]) == PAUSE_MS + 68_000
+    assert allowed_ms(60_000, 600, [unmeasured]) == PAUSE_MS + 416_000
 
 
 def test_without_states_there_is_nothing_to_save() -> None:

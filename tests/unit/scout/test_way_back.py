@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from lmres.scout.hangs.localize import localize
-from lmres.scout.hangs.report import HangReport, Phase, WorkerObservation
+from lmres.scout.hangs.report import NOT_ARMED, HangReport, Phase, WorkerObservation
 from lmres.scout.hangs.timeout import History, timeout_ms, way_back_ms
 
 QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
@@ -57,6 +57,14 @@ def test_all_ranks_may_wait_for_a_batch_for_ten_minutes() -> None:
     assert not is_excused(dead, dead)
     assert not is_excused(slow, slow, auto=False)
     assert not is_excused(slow, {"phase": "collective", "quiet_ms": 70_000})
+
+
+def test_a_rank_whose_state_is_still_arriving_excuses_any_wait() -> None:
+    waits = {"phase": "collective", "quiet_ms": 10**7, "on_way_back": True}
+    loads = {"phase": "start", "quiet_ms": 1_000, "on_way_back": True, "blind": NOT_ARMED}
+    assert is_excused(waits, loads)
+    assert not is_excused(waits, loads | {"quiet_ms": 600_000})
+    assert not is_excused(waits, loads | {"blind": "the page has 0 bytes"})
 
 
 @pytest.mark.parametrize("auto", [True, False])

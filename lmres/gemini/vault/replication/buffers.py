@@ -113,15 +113,20 @@ class CopyBuffers:
         """Whether every buffer is wanted."""
         return not match_sizes(self._wanted, (segment.capacity for segment in self._all))[1]
 
-    def free_unwanted(self, apart: Collection[Segment], *, keep_wanted: bool = True) -> None:
-        """Give back the free buffers that the budget does not give, or all free ones."""
-        wanted = self._wanted if keep_wanted else []
-        for size in match_sizes(wanted, (each.capacity for each in self._all if each not in apart))[1]:
+    def free_unwanted(self, apart: Collection[Segment]) -> None:
+        """Give back the free buffers that the budget does not give."""
+        for size in match_sizes(self._wanted, (each.capacity for each in self._all if each not in apart))[1]:
             segment = next((each for each in self._free if each.capacity == size), None)
             if segment is not None:
                 self._free.remove(segment)
                 self._all.remove(segment)
                 self._memory.give_back(segment)
+
+    def hand_over(self) -> list[Segment]:
+        """Return all free buffers. They belong to the caller from now on."""
+        free, self._free = self._free, []
+        self._all = [segment for segment in self._all if segment not in free]
+        return free
 
     def take(self, rank: int, names: Iterable[str]) -> dict[str, Segment] | None:
         """Return a free buffer for each of these parts of the rank, or None if one is missing."""

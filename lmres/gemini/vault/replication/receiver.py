@@ -203,9 +203,13 @@ class CopyReceiver:
     def log_bytes(self) -> int:
         return sum(held.journal.segment.charged for held in self._held.values())
 
-    def free_spare(self, *, keep_wanted: bool = False) -> None:
-        """Free the buffers that hold no copy. ``keep_wanted``: only those that the budget does not give."""
-        self._buffers.free_unwanted(self._former_buffers(), keep_wanted=keep_wanted)
+    def free_spare(self) -> None:
+        """Free the buffers that hold no copy and that the budget does not give."""
+        self._buffers.free_unwanted(self._former_buffers())
+
+    def hand_over(self) -> list[Segment]:
+        """See ``CopyBuffers.hand_over``."""
+        return self._buffers.hand_over()
 
     def drop_former(self, ranks: Collection[int] | None) -> None:
         """Drop the copies of these ranks (None: of any), if they are left over from an earlier generation."""

@@ -8,7 +8,7 @@ Rules:
    They are hashed in order as they arrive.
 3. Memory may be overwritten while it is sent. The client notices that by the digest, and does not use the bytes.
 4. If a connection is lost, a new one continues after the last byte received. A pull fails after several useless
-   connections in a row, and after a time limit.
+   connections in a row, and if a chunk takes too long. So a large part may take as long as it needs.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from lmres.errors import DigestMismatch, NotTrusted, PartMissing, RecordError, T
 from lmres.gemini.memory import PartIndex, add_to
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import StatePart
+from lmres.gemini.protocol.limits import size_text
 from lmres.gemini.wire.channel import pack, read_message
 from lmres.system.auth import Secret
 from lmres.system.handshake import PARTS, TIMEOUT_S, shake_hands
@@ -49,8 +50,8 @@ class ConnectionLost(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullLimits:
-    """``idle_s``: time without a byte. ``attempts``: useless connections in a row. ``total_s``: a pull, which may
-    end ``idle_s`` later if it is waiting for a byte then."""
+    """``idle_s``: time without a byte. ``attempts``: useless connections in a row. ``total_s``: one chunk. The pull
+    may end ``idle_s`` later if it is waiting for a byte then."""
 
     idle_s: float = 10.0
     attempts: int = 4
@@ -83,7 +84,13 @@ class Puller:
         self._closed = threading.Event()
 
     def pull(
-        self, part: StatePart, into: memoryview, *, have: int = 0, state: xxhash.xxh3_128 | None = None
+        self,
+        part: StatePart,
+        into: memoryview,
+        *,
+        have: int = 0,
+        state: xxhash.xxh3_128 | None = None,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> xxhash.xxh3_128:
         """Read the part into ``into[:part.length]``, check its digest, and return the hash state to continue from.
 
@@ -95,12 +102,12 @@ class Puller:
             _Chunk(start, min(start + CHUNK_BYTES, part.length), start)
             for start in range(have, part.length, CHUNK_BYTES)
         ]
-        fetch = partial(self._fetch, part, into, time.monotonic() + self._limits.total_s)
+        fetch = partial(self._fetch, part, into)
         pool = ThreadPoolExecutor(STREAMS, "parts-pull")
         try:
             for chunk in (pool.map if len(chunks) > 1 else map)(fetch, chunks):
                 with into[chunk.start : chunk.end] as view:
-                    add_to(state, view)
+                    add_to(state, view, on_progress)
         finally:
             pool.shutdown(cancel_futures=True)
         if state.hexdigest() != part.digest:
@@ -130,9 +137,9 @@ class Puller:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _fetch(self, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> _Chunk:
+    def _fetch(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
         """Fetch a chunk, over several connections if one is lost. Raises ``TransferError``."""
-        useless = 0
+        useless, end_s = 0, time.monotonic() + self._limits.total_s
         while True:
             before, left_s = chunk.have, self._left_s(part, end_s)
             try:
@@ -148,10 +155,11 @@ class Puller:
             self._closed.wait(min(_MAX_BACKOFF_S, _BACKOFF_S * 2**useless, self._left_s(part, end_s)))
 
     def _left_s(self, part: StatePart, end_s: float) -> float:
-        """Return the seconds that a pull has left. Raises ``TransferError`` if there are none."""
+        """Return the seconds that a chunk has left. Raises ``TransferError`` if there are none."""
         left_s = end_s - time.monotonic()
         if left_s <= 0:
-            raise TransferError(f"part {part.digest} did not arrive from {self} within {self._limits.total_s:g} s")
+            what = f"the next {size_text(min(CHUNK_BYTES, part.length))} of part {part.digest}"
+            raise TransferError(f"{what} did not arrive from {self} within {self._limits.total_s:g} s")
         return left_s
 
     def _receive(self, sock: socket.socket, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Literal
 
+from lmres.gemini.protocol.limits import round_limit_s
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.stacks import read_stacks
-from lmres.scout.hangs.report import WORK_PHASES, DevicePace, RankPace, WorkerObservation
+from lmres.scout.hangs.report import NOT_ARMED, WORK_PHASES, DevicePace, RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, teaches, timeout_ms, way_back_ms
 
 _SURE_STATES = frozenset("TtZX")
@@ -98,6 +99,8 @@ class WatchedWorker:
             stopped=self.is_stopped,
             first_batch=view is not None and view.first_batch,
         )
+        if self.on_way_back and not self.is_stopped:  # copying the state into the program shows no progress
+            self.timeout_ms += round(1000 * round_limit_s(self.worker.reported.restore_bytes))
 
     @property
     def on_way_back(self) -> bool:
@@ -167,7 +170,7 @@ class WatchedWorker:
     def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
         """Return this worker's part of the node's report."""
         place, view = self.worker.place, self.view
-        blind = self.problem if view is None or self.problem else "" if view.armed else "its page has no entries"
+        blind = self.problem if view is None or self.problem else "" if view.armed else NOT_ARMED
         return WorkerObservation(
             rank=place.rank,
             local_rank=place.local_rank,

@@ -1,0 +1,69 @@
+"""Measure how far the newest safe step is behind the training. Pure.
+
+    capture 8       8 is safe       capture 16      16 is safe
+    ────┼───────────────┼───────────────┼───────────────┼────▶ time
+        │                               ├─ safe_after_s ┤
+        ├───────────────────── lag_s ───────────────────┤
+
+The lag is largest just before a step becomes safe, since a fault then still leads back to the step before. All figures
+are the worst ones of the last ``WINDOW_S``. Times are seconds of the vault's own clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+WINDOW_S = 60.0
+_MAX_OPEN = 64
+_MAX_ROUNDS = 4096
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeasuredLag:
+    """``safe_after_s``: from a capture until its step is safe. ``lag_s``, ``lag_steps``: what a fault would cost."""
+
+    safe_after_s: float
+    lag_s: float
+    lag_steps: int
+
+
+class LagMeter:
+    """Follows the captures of one vault in one generation. ``safe_after_s``: of the newest safe step."""
+
+    def __init__(self) -> None:
+        self.safe_after_s: float | None = None
+        self._open: dict[int, float] = {}  # by step, when its first capture began
+        self._safe: tuple[int, float] | None = None  # likewise
+        self._rounds: deque[tuple[float, MeasuredLag]] = deque(maxlen=_MAX_ROUNDS)
+
+    def captured(self, step: int, began_s: float) -> None:
+        """Note that a local rank has handed over this step."""
+        self._open[step] = min(began_s, self._open.get(step, began_s))
+        if len(self._open) > _MAX_OPEN:
+            del self._open[min(self._open)]
+
+    def became_safe(self, step: int, now_s: float) -> None:
+        """Note the newest safe step. One that is known already, or was not captured here, changes nothing."""
+        began_s = self._open.get(step)
+        if began_s is None:
+            return
+        self._open = {later: at_s for later, at_s in self._open.items() if later > step}
+        before, before_s = self._safe or (step, began_s)
+        self._safe, self.safe_after_s = (step, began_s), now_s - began_s
+        # The vault sees only captured steps. Those made since the capture follow from the speed between two captures.
+        steps = int((step - before) * (now_s - before_s) / (began_s - before_s)) if began_s > before_s else 0
+        self._rounds.append((now_s, MeasuredLag(safe_after_s=now_s - began_s, lag_s=now_s - before_s, lag_steps=steps)))
+        while now_s - self._rounds[0][0] > WINDOW_S:
+            self._rounds.popleft()
+
+    def worst(self, now_s: float) -> MeasuredLag | None:
+        """Return the figures, None before a captured step is safe. While no newer one becomes safe, the lag grows."""
+        if self._safe is None:
+            return None
+        rounds = [found for _, found in self._rounds]
+        return MeasuredLag(
+            safe_after_s=round(max(found.safe_after_s for found in rounds), 3),
+            lag_s=round(max(now_s - self._safe[1], *(found.lag_s for found in rounds)), 3),
+            lag_steps=max(found.lag_steps for found in rounds),
+        )

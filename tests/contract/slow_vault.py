@@ -1,0 +1,58 @@
+"""A vault that a test can slow down, as a large state would. The test creates and removes files in the vault's folder.
+
+``link``, ``digest``, ``disk``: this work stands still. ``trickle``: the link brings a chunk every 0.1 s. ``tight``: the
+host has no more memory to give. ``brief``: a restore does not wait long for memory; it counts when the vault starts.
+With ``SLOW_DIGEST_S`` in the environment, each digest of a captured part takes that long.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.gemini.vault import fetch, persisting, ranks, restoring, saving
+from lmres.gemini.vault import main as vault
+from lmres.gemini.vault.replication import transfer
+from tests.contract.steady_vault import HOST_BYTES
+
+CHUNK_BYTES = 64 << 10
+
+
+def _after(delay_s: float, work: Callable[..., Any], *arguments: Any) -> Any:
+    time.sleep(delay_s)
+    return work(*arguments)
+
+
+def main(argv: list[str]) -> None:
+    folder = Path(argv[1]).parent
+
+    def held_by(gate: str, work: Callable[..., Any]) -> Callable[..., Any]:
+        def held(*arguments: Any, **named: Any) -> Any:
+            while (folder / gate).exists():
+                (folder / f"{gate}-reached").touch()
+                time.sleep(0.005)
+            if gate == "link" and (folder / "trickle").exists():
+                time.sleep(0.1)
+            return work(*arguments, **named)
+
+        return held
+
+    def room(held: int, fraction: float) -> MemoryRoom:
+        if (folder / "tight").exists():
+            return MemoryRoom(available=0, held=held, fraction=fraction)
+        return MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)
+
+    vault.host_room = room
+    transfer.CHUNK_BYTES, transfer.STREAMS = CHUNK_BYTES, 1
+    transfer._receive = held_by("link", transfer._receive)
+    ranks.digest_of = fetch.digest_of = held_by("digest", ranks.digest_of)
+    ranks.digest_of = partial(_after, float(os.environ.get("SLOW_DIGEST_S", "0")), ranks.digest_of)
+    persisting.write_image = held_by("disk", persisting.write_image)
+    restoring._PROGRESS_S, saving.SEAL_S = 0.05, 0.0
+    restoring.MEMORY_S = 0.2 if (folder / "brief").exists() else 600.0
+    vault.main(argv)

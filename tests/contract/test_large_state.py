@@ -1,0 +1,246 @@
+"""Real vaults whose link, digests or disk are as slow as with a large state: waits, the lag, and reuse of memory."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tests
+from lmres.errors import StateError, VaultError
+from lmres.gemini.client.worker import WorkerVault
+from lmres.system.daemon import start_detached
+from tests.contract import slow_vault
+from tests.contract.steady_vault import HOST_BYTES
+from tests.contract.vault_kit import BOUND_S, Group, Node, capture, check_whole, restore, until, wait_grant
+
+SIZE = 2 << 20
+OWN = 64 << 10
+LONG_ROUND_S = 0.5
+
+
+@pytest.fixture
+def stack(monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
+    def start(_: str, arguments: list[str], *, libraries: list[Any], **more: Any) -> Any:
+        return start_detached(slow_vault.__name__, arguments, libraries=[*libraries, tests], **more)
+
+    monkeypatch.setattr("lmres.gemini.client.agent.start_detached", start)
+    with ExitStack() as stack:
+        yield stack
+
+
+def started(stack: ExitStack, folder: Path, *, standbys: int = 1, **options: Any) -> tuple[Group, WorkerVault]:
+    """Return one rank's vault, with a standby that holds its copies."""
+    group = Group(folder, 1, copies=1 + standbys, standbys=standbys, **options)
+    stack.callback(group.close)
+    group.assign(1)
+    worker = connect(stack, group.nodes[0], 1)
+    worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
+    return group, worker
+
+
+def connect(stack: ExitStack, node: Node, generation: int) -> WorkerVault:
+    worker = node.connect(0, generation)
+    stack.callback(worker.close)
+    return worker
+
+
+def train(group: Group, worker: WorkerVault, *steps: int) -> None:
+    for step in steps:
+        capture(worker, step, size=SIZE)
+        group.until_safe(step)
+
+
+def limit_of(buffers: float) -> float:
+    return buffers * (SIZE + OWN) / HOST_BYTES
+
+
+@contextmanager
+def gate(node: Node, name: str) -> Iterator[None]:
+    (node.folder / name).touch()
+    yield
+    (node.folder / name).unlink()
+    (node.folder / f"{name}-reached").unlink(missing_ok=True)
+
+
+def reached(node: Node, name: str) -> None:
+    until((node.folder / f"{name}-reached").exists, f"{node.name} waits for its {name}")
+
+
+def slow_round(group: Group, worker: WorkerVault, step: int) -> None:
+    """Make a step safe over a link that needs at least ``LONG_ROUND_S``."""
+    with gate(group.nodes[1], "link"):
+        capture(worker, step, size=SIZE)
+        reached(group.nodes[1], "link")
+        time.sleep(LONG_ROUND_S)  # the slowness of the link
+    group.until_safe(step)
+
+
+def test_a_slow_link_shows_in_the_lag_and_lengthens_the_waits(stack: ExitStack, tmp_path: Path) -> None:
+    group, worker = started(stack, tmp_path)
+    owner = group.nodes[0]
+    assert owner.status()["lag"] is None
+    train(group, worker, 4)
+    slow_round(group, worker, 8)
+    lag = owner.status()["lag"]
+    assert lag["lag_s"] >= lag["safe_after_s"] >= LONG_ROUND_S and lag["lag_steps"] >= 4
+    until(lambda: worker.round_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
+
+
+def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: ExitStack, tmp_path: Path) -> None:
+    group, worker = started(stack, tmp_path)
+    owner, holder = group.nodes
+    grant = wait_grant(worker)
+    grant.shared[:SIZE] = bytes(SIZE)
+    long_ago_ms = 1000 * BOUND_S  # so this round counts as very long
+    worker.seal(grant, step=1, shared_length=SIZE, own_length=8, log_length=0, blocking_ms=long_ago_ms)
+    group.until_safe(1)
+    with gate(holder, "link"):
+        with gate(owner, "digest"):
+            capture(worker, 2, size=SIZE)
+            assert not worker.poll_flushed(2)
+            owner.vault.save(2, 1, (0,))  # it has no fixed time here
+            reached(owner, "digest")
+            assert owner.safe_step() == 1 and not worker.poll_flushed(2)
+        reached(holder, "link")
+        assert owner.safe_step() == 1 and not worker.poll_flushed(2) and not owner.told("saved")
+    until(lambda: worker.poll_flushed(2), "the step is flushed")
+    assert 2 in {copy.step for copy in holder.vault.snapshots()}
+    assert until(lambda: owner.told("saved"), "the step is saved")[0]["problem"] == ""
+
+
+def test_a_copy_that_never_arrives_holds_up_a_pause_for_one_round_only(stack: ExitStack, tmp_path: Path) -> None:
+    group, worker = started(stack, tmp_path)
+    with gate(group.nodes[1], "link"):
+        capture(worker, 1, size=SIZE)
+        until(lambda: worker.poll_flushed(1), "the step is flushed")
+        assert [copy.step for copy in group.nodes[0].vault.freeze(1)] == [1]
+
+
+def test_the_lag_grows_while_captures_wait_for_the_disk(stack: ExitStack, tmp_path: Path) -> None:
+    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 2}
+    group, worker = started(stack, tmp_path, standbys=0, memory_limit_fraction=limit_of(2.5), **files)
+    (node,) = group.nodes
+    with gate(node, "disk"):
+        train(group, worker, 1, 2, 3)
+        reached(node, "disk")
+        before = node.status()["lag"]["lag_s"]
+        until(lambda: node.status()["lag"]["lag_s"] > before, "the lag grows")
+        assert worker.poll_grant() is None
+    train(group, worker, 4)
+
+
+@pytest.mark.parametrize("buffers", [2.5, 100], ids=["no room to spare", "plenty"])
+def test_copies_and_files_allocate_nothing_after_the_first_rounds(
+    stack: ExitStack, tmp_path: Path, buffers: float
+) -> None:
+    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 1}
+    group, worker = started(stack, tmp_path, memory_limit_fraction=limit_of(buffers), **files)
+
+    def allocated_after(*steps: int) -> list[int]:
+        for step in steps:
+            capture(worker, step, size=SIZE, own=step * 8192)  # the own part of a real program varies
+            until(lambda step=step: step in [e["step"] for e in group.nodes[0].told("durable")], f"files of {step}")
+        return [node.status()["allocated_bytes"] for node in group.nodes]
+
+    assert allocated_after(1, 2, 3) == allocated_after(4, 5, 6, 7)
+
+
+@pytest.mark.parametrize("buffers", [2.5, 100], ids=["no room to spare", "plenty"])
+def test_a_standby_restores_into_the_buffers_of_its_copies(stack: ExitStack, tmp_path: Path, buffers: float) -> None:
+    group, worker = started(stack, tmp_path, memory_limit_fraction=limit_of(buffers))
+    owner, standby = group.nodes
+    train(group, worker, 1, 2)
+    until(lambda: [copy["step"] for copy in standby.status()["replicas"]] == [2], "the older copy is dropped")
+    owner.close()
+    before = standby.status()["allocated_bytes"]
+    restore(standby, 2, standby.vault.freeze(1), (2, 1), (0,))
+    until(lambda: standby.told("restored"), "the state is restored")
+    assert standby.status()["allocated_bytes"] - before < SIZE
+    worker = connect(stack, standby, 2)
+    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+
+
+def test_a_restore_that_lacks_memory_drops_the_other_step(stack: ExitStack, tmp_path: Path) -> None:
+    group, worker = started(stack, tmp_path, memory_limit_fraction=limit_of(2.5))
+    owner, standby = group.nodes
+    train(group, worker, 1)
+    with gate(standby, "link"):
+        capture(worker, 2, size=SIZE)
+        reached(standby, "link")
+        owner.vault.freeze(1)  # so step 2 never becomes safe, and the standby keeps both
+    until(lambda: len(standby.status()["replicas"]) == 2, "the standby holds two steps")
+    owner.close()
+    restore(standby, 2, standby.vault.freeze(1), (2, 1), (0,))
+    worker = connect(stack, standby, 2)
+    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+
+
+def newcomer(stack: ExitStack, folder: Path, *files: str) -> tuple[Node, Any]:
+    """Return an empty vault with these files, and a function that has it restore step 1 from another vault."""
+    group, worker = started(stack, folder, standbys=0)
+    train(group, worker, 1)
+    (folder / "new").mkdir()
+    for name in files:
+        (folder / "new" / name).touch()
+    node, copies = Node(folder, "new"), group.nodes[0].vault.freeze(1)
+    stack.callback(node.close)
+
+    def begin(generation: int) -> WorkerVault:
+        restore(node, generation, copies, (1, 1), (0,), sources=(group.nodes[0].peer,))
+        return connect(stack, node, generation)
+
+    return node, begin
+
+
+def test_a_restore_waits_for_memory(stack: ExitStack, tmp_path: Path) -> None:
+    node, begin = newcomer(stack, tmp_path, "tight")
+    worker = begin(2)
+    with pytest.raises(VaultError, match="did not arrive"):
+        worker.await_restore(0.3)
+    (node.folder / "tight").unlink()
+    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+
+
+def test_a_restore_without_memory_does_not_blame_the_state(stack: ExitStack, tmp_path: Path) -> None:
+    node, begin = newcomer(stack, tmp_path, "tight", "brief")
+    with pytest.raises(VaultError, match="host memory") as raised:
+        begin(2).await_restore(BOUND_S)
+    assert not isinstance(raised.value, StateError), "the agent would ban the step"
+    (node.folder / "tight").unlink()
+    worker = begin(3)
+    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+
+
+def test_a_restore_reports_progress_and_only_progress(stack: ExitStack, tmp_path: Path) -> None:
+    node, begin = newcomer(stack, tmp_path, "trickle")
+    marks: list[None] = []
+    with gate(node, "link"):
+        worker = begin(2)
+        with pytest.raises(VaultError, match="did not arrive"):
+            worker.await_restore(0.3)
+
+    def on_progress() -> None:
+        marks.append(None)
+        if len(marks) == 3:
+            (node.folder / "trickle").unlink()
+
+    check_whole(worker.await_restore(BOUND_S, on_progress), 0, worker.log)
+    assert len(marks) >= 3
+
+
+def test_a_second_failure_during_a_long_restore_keeps_the_local_state(stack: ExitStack, tmp_path: Path) -> None:
+    group, worker = started(stack, tmp_path, standbys=0)
+    (node,) = group.nodes
+    train(group, worker, 1)
+    copies = node.vault.freeze(1)
+    with gate(node, "digest"):
+        restore(node, 2, copies, (1, 1), (0,))
+        reached(node, "digest")
+        restore(node, 3, copies, (1, 1), (0,))
+    worker = connect(stack, node, 3)
+    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
