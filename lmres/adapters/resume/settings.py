@@ -24,7 +24,8 @@ class ResumeSettings:
     ``exact_only``: fail rather than continue at the level ``state``. ``direct``: restore the state at the first
     training forward, wherever the loop is, because repeating the loop has failed. ``distrusts_log``: the steps after
     ``resume_step`` may have been computed wrongly before the restart, so their results prove nothing.
-    ``is_new_job``: this job found the state in files, and has not made a step yet.
+    ``is_new_job``: this job found the state in files, and has not made a step yet. ``failures``: how often the
+    way back has failed in a row; after a failure it takes no shortcut that may be wrong.
     """
 
     vault: str
@@ -44,6 +45,7 @@ class ResumeSettings:
     direct: bool = False
     distrusts_log: bool = False
     is_new_job: bool = False
+    failures: int = 0
 
     def encode(self) -> str:
         return json.dumps(asdict(self))

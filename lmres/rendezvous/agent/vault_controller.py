@@ -211,6 +211,7 @@ class VaultController:
             direct=plan.fallback.direct,
             distrusts_log=plan.failure_class == "silent_corruption",
             is_new_job=plan.is_new_job,
+            failures=plan.fallback.failures,
         )
 
     def close(self, *, hurry: bool = False) -> None:
