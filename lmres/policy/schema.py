@@ -94,7 +94,7 @@ class Workers(Section):
     preload: bool = setting(
         False, "Fork the first workers too. For programs that set no environment variables before they import torch."
     )
-    resume: Literal["auto", "exact", "framework", "env", "fast_forward", "none"] = setting(
+    resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
         "auto", "How an unchanged program gets back to its step; exact: end the run if that is not possible."
     )
 

@@ -73,10 +73,18 @@ def build(
     ``ResumeEngine`` describes the callbacks. Raises StateError when the state cannot be read."""
     builtin.register()
     findings, inner_step = Findings(), steps.InnerStep()
+    resume = "auto" if settings.resume == "hop" else settings.resume
+    hopper = None
+
+    def on_step_with_hops(step: int) -> None:
+        on_step(step)
+        if hopper is not None:
+            hopper.stepped(step)
+
     engine = ResumeEngine(
         resume_step=settings.resume_step if restored is not None else 0,
-        resume=settings.resume,
-        on_step=on_step,
+        resume=resume,
+        on_step=on_step_with_hops if settings.resume == "hop" else on_step,
         on_problem=report.off,
         on_failure=on_failure,
         on_aside=on_aside,
@@ -84,7 +92,7 @@ def build(
     )
     for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step, ResumeEngine.read):
         untraced(ours.__code__, all_below=True)
-    if settings.resume in ("auto", "framework"):
+    if resume in ("auto", "framework"):
         reads_env.watch(engine)
     scalars.install(engine)
     forwards = compute.install(engine, inner_step)
@@ -105,6 +113,10 @@ def build(
     checkpointer.prepare()
     outputs.Outputs(engine, suppressor, findings)
     engine.protect_with(checkpointer)
+    if settings.resume == "hop":
+        from lmres.adapters.hop.hopper import Hopper
+
+        hopper = Hopper(engine, noted, findings, has_failed=settings.failures > 0)
     if settings.adapter is not None:
         own.add(settings.adapter, engine, forwards)
     atexit.register(engine.ended)

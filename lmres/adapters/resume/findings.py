@@ -11,3 +11,5 @@ class Findings:
     """Why the run will differ from the one before the restart."""
     other_names: dict[str, str] = field(default_factory=dict)
     """Texts that the program's variables had before the restart, each with the present one. Set at the restore."""
+    shortcut: str = ""
+    """What has left out steps and may be the cause of a difference. Then the way back fails, and is made without."""

@@ -13,7 +13,8 @@ from lmres.adapters.resume.boundaries import ForwardUse
 from lmres.adapters.resume.journal import JournalReader, ResumeJournal
 from lmres.adapters.resume.position import Counted
 from lmres.adapters.resume.registry import WeakRegistry
-from lmres.adapters.spi.engine import KeptState, Memory, Position, Reads, Steps
+from lmres.adapters.spi.engine import KeptState, Loop, Memory, Position, Reads, Steps
+from lmres.errors import ResumeError
 
 LOOP_BEGAN = "time at which the loop first began"
 ARRAYS_END = "last step whose arrays are logged"
@@ -104,6 +105,12 @@ class OutputEngine(Memory, Protocol):
 
     @property
     def journal(self) -> ResumeJournal | None: ...
+
+
+class HopEngine(Loop, Protocol):
+    """For ``adapters.hop``."""
+
+    def fail(self, error: ResumeError) -> ResumeError: ...
 
 
 class SharedState(KeptState, Protocol):

@@ -140,7 +140,7 @@ class LoopJump(ABC):
         engine = self.engine
         if self.history() > MAX_HISTORY:
             return
-        problem = self.problem() or _file_problem() or self._change()
+        problem = self.problem() or file_problem() or self._change()
         if any(torch.is_tensor(value) for group in self._groups() for value in group.values()):
             problem = "a setting of the optimizer is a tensor"
         engine.learned[_PROBLEM] = problem
@@ -263,7 +263,7 @@ def foreign_class(thing: Any) -> type:
     return object
 
 
-def _file_problem() -> str:
+def file_problem() -> str:
     """Return a sentence if a file is open that each process writes from its beginning: it would get a gap."""
     streams = [os.fstat(1), os.fstat(2)]
     for number in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE
 
-Resume = Literal["auto", "framework", "env", "fast_forward", "none"]
+Resume = Literal["auto", "framework", "hop", "env", "fast_forward", "none"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

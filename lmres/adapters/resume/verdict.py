@@ -19,7 +19,7 @@ from lmres.adapters.resume.journal import results_after
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.errors import NotExact
+from lmres.errors import NotExact, ResumeError
 
 MAX_SHOWN = 6
 _WAYS_OUT = "Set workers.resume: auto to continue all the same, or start the loop at LMRES_RESUME_STEP"
@@ -73,6 +73,7 @@ class Verdict:
     def restored(self, step: int) -> None:
         """Judge the restore of ``step`` after the next step."""
         self._step = step
+        self._blame_shortcut([*self.findings.differences, *self.doubts])
         if self._engine.reader is not None and self._engine.reader.has_missed:
             self.doubts.append(_DROPPED)
         if self.doubts:  # a step that changes no sampled element, as of frozen layers, proves nothing
@@ -105,9 +106,14 @@ class Verdict:
         findings = [sentence([*differences, *doubts]) if differences else "", sentence(doubts), "yes" * is_repeated]
         differs, doubted, repeated = findings if engine.is_followed else _of_any_rank(findings)
         if differs or (doubted and not repeated):
+            self._blame_shortcut([differs] if differs else [])
             self._lower([differs or doubted])
         else:
             self._report.returned("exact", self._step, "")
+
+    def _blame_shortcut(self, reasons: Sequence[str]) -> None:
+        if reasons and self.findings.shortcut:
+            raise self._engine.fail(ResumeError(f"{self.findings.shortcut} has failed: {sentence(reasons)}"))
 
     def _lower(self, reasons: Sequence[str]) -> None:
         self.expected = {}

@@ -108,6 +108,8 @@ class Loaders:
         self._batches: dict[Any, Any] = {}
         self.keeping = False
         """``itertools.cycle`` stores the batches of the next iterator."""
+        self.fetches_all = False
+        """The way back uses torch's own iterators and fetches every batch, because a hop will move them."""
         engine.hooks.ended.append(self._batches.clear)
         engine.hooks.restored.append(self.forget_batches)
 
@@ -134,6 +136,19 @@ class Loaders:
         for old in sorted(self.live)[:-KEPT_ITERATORS]:
             del self.live[old]
         return number, known
+
+    def place_of(self, iterator: Any) -> tuple[int, int] | None:
+        """Return the number of an iterator and its deliveries, None if it has no notes."""
+        number = vars(iterator).get("_lmres", (0,))[0]
+        return (number, self.live[number].delivered) if number in self.live else None
+
+    def move(self, iterator: Any, number: int, delivered: int) -> None:
+        """Note that an iterator was given the state that the one of this number had after so many deliveries."""
+        old, _, loader = iterator._lmres
+        live = self.live[number] = self.live.pop(old)
+        if (known := self.wanted.get(number)) is not None:
+            live.take_over(known)
+        live.delivered, iterator._lmres = delivered, (number, known, loader)
 
     def forget_batches(self) -> None:
         for live in self.live.values():
@@ -408,7 +423,7 @@ def install(engine: LoaderEngine) -> Loaders:
             if (
                 engine.skipping
                 and known is None
-                and not kept
+                and not (kept or loaders.fetches_all)
                 and self.num_workers
                 and self._dataset_kind != iterable
                 and loaders.exact
@@ -435,7 +450,11 @@ def install(engine: LoaderEngine) -> Loaders:
             rng = loaders.rng_of_delivery(known, live.delivered + 1 if live is not None else 0)
             if rng is not None:
                 set_rng(rng)
-            elif engine.skipping and (engine.reader is None or not engine.reader.needs_batches):
+            elif (
+                engine.skipping
+                and not loaders.fetches_all
+                and (engine.reader is None or not engine.reader.needs_batches)
+            ):
                 with engine.ours:
                     indices = self._next_index()
                 self._num_yielded += 1
