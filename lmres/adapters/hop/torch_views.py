@@ -11,6 +11,7 @@ import functools
 import os
 import random
 import sys
+import types
 import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -31,8 +32,8 @@ from lmres.adapters.hop.views import (
     inert,
     is_own_class,
     look,
-    name_of,
 )
+from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.runtime.import_watch import when_imported
 
 SMALL_BYTES = 1 << 16
@@ -50,6 +51,12 @@ _SETTINGS = (
     lambda: torch.backends.cudnn.deterministic,
     lambda: torch.backends.cudnn.allow_tf32,
     lambda: sys.float_info.min / 2 == 0,  # ``set_flush_denormal``
+)
+_GLOBAL_HOOKS = (
+    ("torch.optim.optimizer", "_global_optimizer_pre_hooks"),
+    ("torch.optim.optimizer", "_global_optimizer_post_hooks"),
+    ("torch.nn.modules.module", "_global_forward_pre_hooks"),
+    ("torch.nn.modules.module", "_global_forward_hooks"),
 )
 _weights: dict[Flat, Any] = {}
 _names: dict[int, Flat] = {}
@@ -114,7 +121,8 @@ def _tensor(value: Any) -> View:
     if not is_plain(value):
         return View(FIXED, (type(value).__name__, tuple(value.shape), value.is_leaf and value.requires_grad), {})
     if isinstance(value, torch.nn.Parameter) or (value.is_leaf and value.requires_grad):
-        return View(FIXED, ("a parameter", tuple(value.shape), value.requires_grad), {})
+        hooks = _hooks(value._backward_hooks, value._post_accumulate_grad_hooks)
+        return attributes(("a parameter", tuple(value.shape), value.requires_grad, len(hooks)), {}, value, hooks)
     base = value._base
     is_view = base is not None and base.dtype == value.dtype and not base.requires_grad
     where = Flat((value.storage_offset(), tuple(value.shape), value.stride()))
@@ -167,32 +175,55 @@ def _array(numpy: Any, value: Any) -> View:
 
 
 def _module(value: Any) -> View:
-    """Of a class from a package only the public plain values are noted, such as ``training``. The rest is its own."""
     own = vars(value)
     if any(map(is_own_class, type(value).__mro__)):
         names = {name: item for name, item in own.items() if name not in _OF_EVERY_MODULE}
     else:
-        names = {name: item for name, item in own.items() if type(item) in ATOMS and not name.startswith("_")}
+        names = _of_program(own)
     fixed = {f"<{name}>": item for name, item in (*value._modules.items(), *value._parameters.items())}
-    tables = value._forward_pre_hooks, value._forward_hooks, value._backward_pre_hooks, value._backward_hooks
-    hooks = [hook for table in tables for hook in table.values() if _is_own(hook)]
-    fixed |= {f"<hook {at}>": hook for at, hook in enumerate(hooks)} | {"<class>": type(value)}
-    return attributes((type(value).__qualname__, len(fixed)), names, own, fixed)
-
-
-def _is_own(hook: Any) -> bool:
-    """Return whether a hook is the program's. lmres and torch add theirs at other moments in each process."""
-    function = getattr(hook, "__func__", getattr(hook, "func", hook))
-    module = sys.modules.get(getattr(function, "__module__", ""))
-    return is_own_class(type(hook)) or (module is not None and (module.__name__ == "__main__" or not name_of(module)))
+    fixed |= _hooks(value._forward_pre_hooks, value._forward_hooks, value._backward_pre_hooks, value._backward_hooks)
+    return attributes((type(value).__qualname__, len(fixed)), names, own, fixed | {"<class>": type(value)})
 
 
 def _optimizer(value: Any) -> View:
     own = vars(value)
-    names = {name: item for name, item in own.items() if type(item) in ATOMS or name in ("param_groups", "defaults")}
     if is_own_class(type(value)):
         names = {name: item for name, item in own.items() if name != "state" and not name.endswith("_hooks")}
-    return attributes(type(value).__qualname__, names, own, {"<class>": type(value)})
+    else:
+        names = _of_program(own) | {name: own[name] for name in ("param_groups", "defaults") if name in own}
+    hooks = _hooks(own.get("_optimizer_step_pre_hooks"), own.get("_optimizer_step_post_hooks"))
+    return attributes((type(value).__qualname__, len(hooks)), names, own, hooks | {"<class>": type(value)})
+
+
+def _of_program(names: dict[str, Any]) -> dict[str, Any]:
+    """Return those attributes of a package's model or optimizer that the program may have set: public plain values,
+    such as ``training``, optimizers, and its own objects. The rest differs after a skipped step."""
+    return {
+        name: item
+        for name, item in names.items()
+        if (
+            not name.startswith("_")
+            if type(item) in ATOMS
+            else isinstance(item, torch.optim.Optimizer) or _is_own(item)
+        )
+    }
+
+
+def _hooks(*tables: Any) -> Parts:
+    """Return the program's hooks. lmres and torch add theirs at other moments in each process."""
+    hooks = [hook for table in tables if table for hook in table.values() if _is_own(hook)]
+    return {f"<hook {at}>": hook for at, hook in enumerate(hooks)}
+
+
+def _is_own(value: Any) -> bool:
+    """Return whether the program has written this function, what it wraps, or the class of this object."""
+    if isinstance(value, types.MethodType):
+        return _is_own(value.__func__) or _is_own(value.__self__)
+    if isinstance(value, functools.partial):
+        return _is_own(value.func)
+    if isinstance(value, types.FunctionType):
+        return is_program(value.__code__.co_filename) or _is_own(vars(value).get("__wrapped__"))
+    return is_own_class(type(value))
 
 
 def _bar(value: Any) -> View:
@@ -209,17 +240,18 @@ class Process:
     def view(self) -> View:
         first, now, numpy = self._first, dict(os.environ), sys.modules.get("numpy.random")
         changed = {(name,): now.get(name) for name in sorted(now | first) if now.get(name) != first.get(name)}
-        generators = {"random": random._inst, "torch": torch.default_generator}
-        generators |= {"numpy": numpy.mtrand._rand} if numpy is not None else {}
+        fixed = _hooks(*(getattr(sys.modules[module], name) for module, name in _GLOBAL_HOOKS))
+        fixed |= {"random": random._inst, "torch": torch.default_generator}
+        fixed |= {"numpy": numpy.mtrand._rand} if numpy is not None else {}
 
         def put(new: Parts) -> None:
-            if any(new.get(name) is not generator for name, generator in generators.items()):
-                raise Doubt("a random generator of the process cannot be written")
-            for key in (changed.keys() | new.keys()) - generators.keys():
+            if any(new.get(name) is not each for name, each in fixed.items()):
+                raise Doubt("a random generator or a global hook cannot be written")
+            for key in (changed.keys() | new.keys()) - fixed.keys():
                 value = new.get(key, first.get(key[0]))
                 os.environ.pop(key[0], None) if value is None else os.environ.update({key[0]: value})
 
-        return View(FIXED, ("the settings of torch", *map(_setting, _SETTINGS)), generators | changed, put)
+        return View(FIXED, ("the settings of torch", *map(_setting, _SETTINGS)), fixed | changed, put)
 
 
 def _setting(read: Any) -> str:

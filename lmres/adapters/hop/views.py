@@ -157,7 +157,10 @@ def look(value: Any) -> View:
     if _layout(kind)[0]:
         return _filled(value)
     try:
-        make, args, state, *more = *value.__reduce_ex__(2), None
+        reduced = value.__reduce_ex__(2)
+        if isinstance(reduced, str):  # the name of a global, such as a function of NumPy
+            return View(FIXED, reduced, {})
+        make, args, state, *more = *reduced, None
         is_told = package in TRANSPARENT and callable(make) and not any(more)
     except (TypeError, ValueError, RuntimeError, NotImplementedError):
         is_told = False
