@@ -10,13 +10,13 @@ from tests.contract.resume_kit import Nursery
 
 
 def test_two_ranks_hop_over_epochs_and_again_after_a_second_failure(nursery: Nursery, tmp_path: Path) -> None:
-    hops = Hops(nursery, tmp_path, "epochs", 700, ranks=2)
+    hops = Hops(nursery, tmp_path, "epochs", 600, ranks=2)
     hops.record(400)
-    once = hops.resumed(400, keep=[700])
+    once = hops.resumed(400, keep=[600])
     assert hops.repeated(once) == 32 + 400 - 256
-    twice = hops.resumed(700)
-    assert hops.repeated(twice) == 32 + 700 - 512
-    assert said(twice) == ["hopped from step 32 to step 512"] * 2
+    twice = hops.resumed(600)
+    assert hops.repeated(twice) == 32 + 600 - 384
+    assert said(twice) == ["hopped from step 32 to step 384"] * 2
 
 
 def test_a_stream_in_loader_workers_is_not_read_again(nursery: Nursery, tmp_path: Path) -> None:

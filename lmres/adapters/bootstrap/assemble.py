@@ -74,12 +74,12 @@ def build(
     builtin.register()
     findings, inner_step = Findings(), steps.InnerStep()
     resume = "auto" if settings.resume == "hop" else settings.resume
-    hopper = None
+    after_step: list[Callable[[int], None]] = []
 
     def on_step_with_hops(step: int) -> None:
         on_step(step)
-        if hopper is not None:
-            hopper.stepped(step)
+        for call in after_step:
+            call(step)
 
     engine = ResumeEngine(
         resume_step=settings.resume_step if restored is not None else 0,
@@ -116,7 +116,7 @@ def build(
     if settings.resume == "hop":
         from lmres.adapters.hop.hopper import Hopper
 
-        hopper = Hopper(engine, noted, findings, has_failed=settings.failures > 0)
+        after_step.append(Hopper(engine, noted, findings, has_failed=settings.failures > 0).stepped)
     if settings.adapter is not None:
         own.add(settings.adapter, engine, forwards)
     atexit.register(engine.ended)

@@ -75,7 +75,7 @@ def install() -> None:
         look.register(kind, inert)
     look.register(torch.utils.hooks.RemovableHandle, inert)
     when_imported("numpy", _install_numpy, "the way back cannot hop over arrays")
-    when_imported("tqdm.std", lambda std: look.register(std.tqdm, _bar), "the way back cannot hop over progress bars")
+    when_imported("tqdm.std", _install_tqdm, "the way back cannot hop over progress bars")
 
 
 @contextlib.contextmanager
@@ -224,6 +224,10 @@ def _is_own(value: Any) -> bool:
     if isinstance(value, types.FunctionType):
         return is_program(value.__code__.co_filename) or _is_own(vars(value).get("__wrapped__"))
     return is_own_class(type(value))
+
+
+def _install_tqdm(module: Any) -> None:
+    look.register(module.tqdm, _bar)
 
 
 def _bar(value: Any) -> View:

@@ -93,15 +93,16 @@ def name_of(value: Any) -> Named | None:
     return Named((owner.__module__, value.__qualname__) if owner else (value.__module__ or "", value.__name__))
 
 
-@functools.lru_cache(maxsize=4096)
-def is_own_class(kind: type) -> bool:
+def is_own_class(kind: Any) -> bool:
     source = getattr(sys.modules.get(kind.__module__), "__file__", None)
     return kind.__module__ == "__main__" or (source is not None and source.endswith(".py") and is_program(source))
 
 
 def built(make: Any, *args: Any, state: Any = None, put: Callable[[Any], object] | None = None) -> View:
     """Return the view of what ``make(*args)`` makes. ``put`` then gets the ``state``."""
-    parts = {MAKE: make, **dict(enumerate(args)), STATE: state}
+    parts: Parts = {MAKE: make}
+    parts |= dict(enumerate(args))
+    parts[STATE] = state
     return View(BUILT, None, parts, None if put is None else lambda new: new[STATE] is None or put(new[STATE]))
 
 
@@ -127,7 +128,7 @@ def attributes(label: Any, names: Mapping[str, Any], owner: Any, fixed: Parts | 
 
 
 @functools.lru_cache(maxsize=4096)
-def _layout(kind: type) -> tuple[bool, Any, dict[str, Any]]:
+def _layout(kind: Any) -> tuple[bool, Any, dict[str, Any]]:
     """Return whether instances have no memory beside attributes and items, their container class, and their slots."""
     base = next((each for each in _CONTAINERS if issubclass(kind, each)), object)
     own = [vars(each) for each in kind.__mro__ if "__slots__" in vars(each) or each is defaultdict]
@@ -148,7 +149,7 @@ def empty(kind: Any, label: Any) -> Any:
 @functools.singledispatch
 def look(value: Any) -> View:
     """Return the view of an object. Special kinds of objects register a function of their own."""
-    kind = type(value)
+    kind: Any = type(value)
     package = kind.__module__.partition(".")[0]
     if package in INERT or kind.__name__ == "SummaryWriter":
         return inert(value)
@@ -160,7 +161,7 @@ def look(value: Any) -> View:
         reduced = value.__reduce_ex__(2)
         if isinstance(reduced, str):  # the name of a global, such as a function of NumPy
             return View(FIXED, reduced, {})
-        make, args, state, *more = *reduced, None
+        make, args, state, *more = [*reduced, None]
         is_told = package in TRANSPARENT and callable(make) and not any(more)
     except (TypeError, ValueError, RuntimeError, NotImplementedError):
         is_told = False
@@ -170,7 +171,7 @@ def look(value: Any) -> View:
 
 
 def _filled(value: Any) -> View:
-    kind = type(value)
+    kind: Any = type(value)
     _, base, members = _layout(kind)
     own = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else {}
     names = dict(sorted(own.items())) | {name: getattr(value, name) for name in members if hasattr(value, name)}
