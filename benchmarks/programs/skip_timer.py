@@ -1,5 +1,6 @@
 """An adapter that only measures: it writes the mean processor time of a skipped step (ms) to a file."""
 
+import itertools
 import os
 from pathlib import Path
 from time import thread_time
@@ -10,14 +11,16 @@ from lmres.adapters.frameworks.interface import Framework
 
 class SkipTimer(Framework):
     def install(self, engine: Any, forwards: Any) -> None:
-        changes: list[tuple[int, float]] = []
+        counts, began_s = itertools.count(), 0.0
 
-        def write() -> None:
-            (first, began_s), (last, ended_s) = changes[-2:]
-            file = Path(os.environ["TIMES_DIR"], f"skipped-{os.environ['RANK']}")
-            file.write_text(str(1000 * (ended_s - began_s) / (last - first)))
+        def skipped(step: int) -> None:
+            nonlocal began_s
+            count = next(counts)
+            if not count:
+                began_s = thread_time()
+            elif step == engine.resume_step:
+                mean_ms = 1000 * (thread_time() - began_s) / count
+                file = Path(os.environ["TIMES_DIR"], f"skipped-{os.environ['RANK']}")
+                engine.hooks.ended.append(lambda: file.write_text(str(mean_ms)))
 
-        hooks = getattr(engine, "hooks", None)  # an older version, to compare with, has none
-        skipping, ended = (hooks.skipping, hooks.ended) if hooks else (engine.on_skipping, engine.on_arrival)
-        skipping.append(lambda _: changes.append((engine.steps, thread_time())))
-        ended.append(write)
+        engine.hooks.skipped.append(skipped)

@@ -52,8 +52,8 @@ class Ddp(Framework):
         return True
 
     def forward_skipped(self, module: Any, *, with_gradients: bool) -> None:
-        """Set whether the next forward broadcasts the buffers."""
-        module.require_forward_param_sync = with_gradients and module.require_backward_grad_sync
+        """Set whether the next forward broadcasts the buffers. A module's ``__setattr__`` is slow."""
+        vars(module)["require_forward_param_sync"] = with_gradients and module.require_backward_grad_sync
 
     def inner(self, root: Any) -> Any:
         return root.module

@@ -25,6 +25,7 @@ already stepped in the current one. The README lists all rules.
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -48,6 +49,7 @@ from lmres.system.torch_names import describe
 
 BLIND_STEPS = 3
 MAX_REAL_STEPS = 16
+NEAR_STEPS = 3
 ASIDE = 1 << 30  # more than any depth of calls
 _NO_LINE = 0
 _OWN = -1
@@ -121,7 +123,7 @@ class ResumeEngine:
 
         # The position.
         self.phase: Phase = "setup"
-        self.skipping = self.logging = False
+        self.skipping = self.is_far = self.logging = False
         self.steps = self.attempts = self.iterators = 0
         self.started_at: int | None = None
         self.evaluation_counts = False
@@ -210,6 +212,7 @@ class ResumeEngine:
     def aim_at(self, step: int) -> None:
         """Change the step to return to: the other replicas train on."""
         self.resume_step = step
+        self._look_ahead()
 
     # -- called by a framework's loop ----------------------------------------------------------------------------------
 
@@ -277,6 +280,16 @@ class ResumeEngine:
         """Handle the start of a training forward of a root module. May raise ResumeError into the program."""
         if graphs.is_recording():
             return
+        if (
+            self.is_far
+            and not self.is_followed
+            and self.reader is not None
+            and self.roots.use_known(module, self.steps)
+        ):
+            if self._stepped_by:  # all that is left of the lines below, for most steps of a way back
+                self._stepped_by = 0
+                self.reader.pass_mark(self.steps)
+            return
         known = len(self.roots)
         if module in self.roots or not self.roots.contain(module):
             self.roots.use(module, self.steps)
@@ -303,7 +316,7 @@ class ResumeEngine:
     def attempted(self, optimizer: Any) -> None:
         """Count an outermost optimizer step, even if it changed nothing. ``optimizer`` is None when the program changes
         its parameters without one."""
-        if graphs.with_replays(lambda: self.attempted(optimizer)):
+        if graphs.is_recording() and graphs.with_replays(functools.partial(self.attempted, optimizer)):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
         self.attempts += 1
@@ -324,6 +337,7 @@ class ResumeEngine:
         if self.phase in ("live", "setup"):
             self._on_step(self.steps)
         elif self.skipping:
+            self.is_far = self.steps < self.resume_step - NEAR_STEPS
             for call in self.hooks.skipped:
                 call(self.steps)
 
@@ -338,6 +352,8 @@ class ResumeEngine:
             self._fail(f"after step {self.steps} a backward needs a forward from before that step")
 
     def before_step(self, optimizer: Any = None) -> None:
+        if self.is_far:  # no capture is under way
+            return
         if self._on_change is not None and self.phase == "live":
             self._on_change(optimizer)
         if self.checkpointer is not None and not graphs.is_recording():
@@ -474,6 +490,10 @@ class ResumeEngine:
     def _count_from(self, step: int, iterators: int) -> None:
         self.steps, self.iterators = step, iterators
         self._rounds.count = step - (self.started_at or 0)
+        self._look_ahead()
+
+    def _look_ahead(self) -> None:
+        self.is_far = self.skipping and self.steps < self.resume_step - NEAR_STEPS
 
     def _return_from(self, mark: Mark, arguments: tuple[Any, Any]) -> None:
         """Go to the wanted step from this one, where the program begins."""
@@ -555,6 +575,7 @@ class ResumeEngine:
     def _set_skipping(self, on: bool) -> None:
         if self.skipping != on:
             self.skipping = on
+            self._look_ahead()
             for call in self.hooks.skipping:
                 call(on)
 

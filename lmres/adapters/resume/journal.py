@@ -386,6 +386,7 @@ class JournalReader:
         unused: dict[Key, list[tuple[int, Any]]] = {}
         self._at, self._unused, self._coming, self.lacks_arrays = at, unused, None, False
         key: Key
+        repeats = False
         while at < length:
             code = memory[at]
             number = _NUMBERS_BY_CODE.get(code)
@@ -407,10 +408,12 @@ class JournalReader:
                 self.lacks_arrays |= tag in entries.FIRST_READS
             if key in unused:
                 unused[key].append((at, value))
+                repeats = True
             else:
                 unused[key] = [(at, value)]
-        for values in unused.values():
-            values.reverse()
+        if repeats:
+            for values in unused.values():
+                values.reverse()
 
     # -- values --------------------------------------------------------------------------------------------------------
 

@@ -35,6 +35,13 @@ class WeakRegistry:
         self._used[number] = step
         return number
 
+    def use_known(self, thing: Any, step: int) -> bool:
+        """Note the step of an object's use, if it is known. Return whether it is."""
+        number = self._numbers.get(id(thing))
+        if number is not None:
+            self._used[number] = step
+        return number is not None
+
     def _drop(self, key: int, number: int) -> None:
         self._numbers.pop(key, None)
         self._found.pop(number, None)

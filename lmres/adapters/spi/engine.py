@@ -57,6 +57,10 @@ class Position(Protocol):
         """Whether steps are repeated without computing."""
 
     @property
+    def is_far(self) -> bool:
+        """Whether steps are skipped, and the wanted one is some steps away: nothing that they compute is used."""
+
+    @property
     def is_followed(self) -> bool:
         """Whether other processes may repeat this one's steps alone, with its log (quorum mode)."""
 

@@ -86,6 +86,10 @@ class WatchedGroup:
         self.written = self.entered = self.left = self.used = 0
 
 
+class _NoWayBack:
+    is_far = False
+
+
 class WorkerWatch:
     """Record the progress of one worker. Every hook checks ``on`` first."""
 
@@ -98,6 +102,8 @@ class WorkerWatch:
         self.sync: tuple[WatchedGroup, int] | None = None
         """A synchronous operation that has just been entered. The next wait is for it."""
         self.on_detach: list[Callable[[], None]] = []
+        self.way_back: Any = _NoWayBack
+        """While its ``is_far`` is true, forwards, backwards and steps do nothing. They are no phases; a forward is progress."""
         self.parts: list[Any] = []
         """Objects that must live as long as the watch."""
         self.device = DeviceTimeline(session.page, self.started)
@@ -171,6 +177,14 @@ class WorkerWatch:
             except BaseException:  # from the program's signal handler
                 del self.codes[depth:], self._timed[depth:]
                 raise
+
+    def progress(self) -> None:
+        """Record progress within the present phase."""
+        try:
+            now = time.monotonic_ns()
+            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, self.codes[-1], now)
+        except Exception as error:
+            self.failed(error)
 
     def _enter(self, code: int) -> None:
         try:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import threading
+import weakref
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,7 +13,7 @@ import torch
 from torch.compiler import is_compiling
 
 from lmres.adapters.resume.interfaces import ComputeEngine
-from lmres.adapters.resume.patches import used_forwards
+from lmres.adapters.resume.patches import shortcuts, used_forwards
 from lmres.adapters.resume.patches.caught_errors import CaughtErrors
 from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, free_graph, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
@@ -26,6 +28,7 @@ def install(engine: ComputeEngine, inner_step: InnerStep) -> ForwardPatch:
     _backwards(engine, errors, inner_step)
     _finalizations(engine)
     _clipping(engine)
+    shortcuts.install(engine)
     return ForwardPatch(engine, errors)
 
 
@@ -44,11 +47,15 @@ class ForwardPatch:
         main = threading.get_ident()
         self._engine = engine
         self._within = False
+        self._trained: dict[int, tuple[weakref.ref[Any], weakref.ref[Any]]] = {}
+        """Modules whose forwards are skipped, each with one of its parameters that is trained."""
+        engine.hooks.ended.append(self._trained.clear)
 
         def __call__(module: Any, *args: Any, **kwargs: Any) -> Any:
             if is_compiling() or engine.inside or threading.get_ident() != main or transformed() is not None:
                 return original(module, *args, **kwargs)
-            if traced() is not None or _is_recorded(engine):
+            # A CUDA graph that is recorded on the way back is replayed in real steps, so nothing of it is skipped.
+            if traced() is not None or (graphs.is_recording() and engine.is_returning):
                 with engine.ours:
                     return original(module, *args, **kwargs)
             self.begin(module, args, kwargs)
@@ -74,8 +81,19 @@ class ForwardPatch:
             return
         # The wrapper of a training model may itself be in evaluation mode.
         trains = module.training or self._engine.evaluation_counts or any(part.training for part in module.children())
-        if trains and any(map(_is_trained, module.parameters())):
+        if trains and (module._modules or module._parameters) and self._has_trained(module):
             self._engine.forward(module, (args, kwargs))
+
+    def _has_trained(self, module: Any) -> bool:
+        if not self._engine.is_far:
+            return any(map(_is_trained, module.parameters()))
+        known = self._trained.get(id(module))
+        if known is not None and known[0]() is module and getattr(known[1](), "requires_grad", False):
+            return True
+        found = next(filter(_is_trained, module.parameters()), None)
+        if found is not None:
+            self._trained[id(module)] = weakref.ref(module), weakref.ref(found)
+        return found is not None
 
     def end(self, module: Any, result: Any) -> None:
         if torch.is_grad_enabled():
@@ -92,11 +110,6 @@ class ForwardPatch:
             return method(*args, **kwargs)
         finally:
             self._within = outer
-
-
-def _is_recorded(engine: ComputeEngine) -> bool:
-    """Return whether a CUDA graph is recorded on the way back. It is replayed in real steps, so nothing is skipped."""
-    return engine.phase in ("real", "skip") and graphs.is_recording()
 
 
 def _is_trained(parameter: Any) -> bool:
@@ -121,10 +134,14 @@ def _backwards(engine: ComputeEngine, errors: CaughtErrors, inner_step: InnerSte
         def call(*args: Any, **kwargs: Any) -> Any:
             if is_compiling() or engine.inside or threading.get_ident() != main:
                 return original(*args, **kwargs)
+            is_skipped = engine.skipping and not graphs.is_recording()
+            if is_skipped and not inner and engine.optimizers:  # no step is hidden in a backward
+                errors.begin()
+                return fake(*args, **kwargs)
             caller = sys._getframe(1)
             site = caller.f_code, caller.f_lineno
             errors.begin()
-            if engine.skipping and not _is_recorded(engine):
+            if is_skipped:
                 result, stepped = fake(*args, **kwargs), inner.get(site)
             else:
                 if site in inner:
@@ -189,8 +206,17 @@ def _nothing(*args: Any, **kwargs: Any) -> None:
 
 
 def _clipping(engine: ComputeEngine) -> None:
+    @functools.lru_cache(maxsize=1)
+    def plain_zero(roots: int) -> Any:
+        """Return a zero if these models have only plain parameters on the CPU. A look at the first one is slow."""
+        parameters = (each for root in engine.roots for each in root.parameters())
+        is_plain = all(type(each) is torch.nn.Parameter and each.is_cpu for each in parameters)
+        return torch.zeros((), device="cpu") if is_plain and not torch.cuda.is_initialized() else None
+
     def zero(parameters: Any, *args: Any, **kwargs: Any) -> Any:
         """Return a zero norm like the real one, which is replicated if the parameters are sharded."""
+        if engine.is_far and (plain := plain_zero(engine.roots.count)) is not None:
+            return plain.clone()
         first = parameters if torch.is_tensor(parameters) else next(iter(parameters), None)
         mesh = getattr(first, "device_mesh", None)
         if first is None or mesh is None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import itertools
 import math
 import weakref
@@ -33,13 +34,14 @@ from lmres.adapters.spi.framework import Framework
 from lmres.adapters.spi.registry import managed
 
 SMALL_BYTES = 1 << 16
-NEAR_STEPS = 3
 MAX_KINDS = 64
 MAX_SIZES = 4096
+MAX_QUICK = 256
 MAX_FAILURES = 3
 MAX_DEPTH = 3
 MAX_ITEMS = 1024
 """A longer container in an object is data, and is not searched."""
+_SIMPLE = frozenset({NoneType, bool, int, float, str})
 _PLAIN = (NoneType, bool, float, str, ModuleType)
 
 Build = Callable[[Iterator[Any]], Any]
@@ -54,20 +56,30 @@ class FakeOutputs:
         self._known: weakref.WeakKeyDictionary[Any, dict[Any, _Output]] = weakref.WeakKeyDictionary()
         self._managed: weakref.WeakKeyDictionary[Any, list[tuple[Framework, weakref.ref[Any]]]]
         self._managed = weakref.WeakKeyDictionary()
-        engine.hooks.ended.extend([self._known.clear, self._managed.clear])
+        self._quick: dict[Any, tuple[weakref.ref[Any], list[Any], Callable[[], Any]]] = {}
+        """For the calls that ``_signature`` knows: the module, its frameworks, and what makes an output."""
+        engine.hooks.ended.extend([self._known.clear, self._managed.clear, self._quick.clear])
 
     def learn(self, module: Any, args: Any, kwargs: Any, output: Any) -> None:
         self._keep(module, *_describe(module, args, kwargs), _Output(output, needs_graph=False))
 
     def of(self, module: Any, args: Any, kwargs: Any) -> Any:
-        engine, (kind, inputs) = self._engine, _describe(module, args, kwargs)
+        engine = self._engine
+        signature = _signature(module, args, kwargs) if engine.is_far else None
+        quick = self._quick.get(signature)
+        if quick is not None and quick[0]() is module:
+            for framework, part in quick[1]:
+                framework.forward_skipped(part(), with_gradients=True)
+            return quick[2]()
+        kind, inputs = _describe(module, args, kwargs)
         known = self._known.get(module, {}).get(kind)
         sizes = known.sizes_for(inputs) if known is not None else None
         if known is None or sizes is None:
             known, sizes = self._find_out(module, args, kwargs)
         self.skipped(module)
-        is_near = not torch.is_grad_enabled() or engine.steps >= engine.resume_step - NEAR_STEPS
-        return known.new(engine, sizes, is_near=is_near)
+        if signature is not None and not known.failures and len(self._quick) < MAX_QUICK:
+            self._quick[signature] = weakref.ref(module), self._managed[module], known.maker(engine, sizes)
+        return known.new(engine, sizes, is_near=not (torch.is_grad_enabled() and engine.is_far))
 
     def skipped(self, module: Any) -> None:
         """Leave the modules inside as a real forward would."""
@@ -101,6 +113,7 @@ class FakeOutputs:
         return output, output.sizes
 
     def _keep(self, module: Any, kind: Any, inputs: Sizes, output: _Output) -> None:
+        self._quick.clear()
         kinds = self._known.setdefault(module, {})
         before = kinds.pop(kind, None)
         if before is not None and before.dimensions == output.dimensions:
@@ -145,6 +158,16 @@ class _Output:
                 made.append(shape[0] if isinstance(maker, int) else torch.Size(shape))
         return self._build(iter(made))
 
+    def maker(self, engine: ComputeEngine, sizes: Sizes) -> Callable[[], Any]:
+        """Return a function that does what ``new`` does far from the end, with all that can be prepared."""
+        rest, makers, build = iter(sizes), list[Callable[[], Any]](), self._build
+        for maker, dimensions in zip(self._makers, self.dimensions, strict=True):
+            shape = tuple(itertools.islice(rest, dimensions))
+            if not isinstance(maker, _Tensor):
+                return functools.partial(self.new, engine, sizes, is_near=False)
+            makers.append(maker.maker(engine, shape))
+        return makers[0] if build is next else lambda: build(iter([make() for make in makers]))
+
 
 class _Tensor:
     """Makes tensors like one of an output, in any shape."""
@@ -168,6 +191,17 @@ class _Tensor:
 
     def _is_small(self, shape: Sizes) -> bool:
         return bool(math.prod(shape) * self._item_bytes <= SMALL_BYTES)
+
+    def maker(self, engine: ComputeEngine, shape: Sizes) -> Callable[[], Any]:
+        """Return a function that makes such tensors, with their graph, far from the end."""
+        is_on_host = self._memory is not None and self._memory.is_cpu
+        make = functools.partial(self.new, shape, is_near=False)
+        if is_on_host and self._is_small(shape):  # a clone has the graph of its source
+            source = with_stale_graph(engine, make()) if self.has_graph else make()
+            return source.clone  # type: ignore[no-any-return]
+        if is_on_host:
+            make = make().detach
+        return (lambda: with_stale_graph(engine, make())) if self.has_graph else make
 
     def new(self, shape: Sizes, *, is_near: bool) -> Any:
         like, is_small = self._like, self._is_small(shape)
@@ -221,12 +255,20 @@ class _Stale(torch.autograd.Function):  # type: ignore[misc]
 
 def with_stale_graph(engine: ComputeEngine, tensor: Any) -> Any:
     """Give this tensor a graph and return it. The engine fails if a backward reaches it after fast-forward."""
-    return _Stale.apply(torch.zeros((), requires_grad=True), engine, [tensor])
+    return _Stale.apply(_graph_source(), engine, [tensor])
+
+
+@functools.cache
+def _graph_source() -> Any:
+    with torch.inference_mode(False):
+        return torch.zeros((), device="cpu", requires_grad=True)
 
 
 def free_graph(engine: ComputeEngine, roots: Any) -> None:
     """Free the tensors that were saved for a backward from these tensors on a device. The engine fails if a backward
     needs one after fast-forward."""
+    if type(roots) is torch.Tensor and roots.is_cpu:
+        return
     roots = roots if isinstance(roots, (list, tuple)) else [roots]
     for node in nodes_of(root for root in roots if torch.is_tensor(root) and not root.is_cpu):
         for saved in saved_by(node):
@@ -281,13 +323,35 @@ def _shape(part: Any) -> Sizes:
     return (part,) if isinstance(part, int) else tuple(part)
 
 
+def _signature(module: Any, args: Any, kwargs: Any) -> tuple[Any, ...] | None:
+    """Return quickly what decides the output of a training forward. None: only ``_describe`` can tell."""
+    if not torch.is_grad_enabled():
+        return None
+    parts = [id(module), module.training, casts(), *kwargs]
+    for each in (*args, *kwargs.values()) if kwargs else args:
+        kind = type(each)
+        if kind is torch.Tensor and not each.is_nested:
+            parts += each.dtype, each.shape
+        elif kind in _SIMPLE:
+            parts.append(kind)
+        else:
+            return None
+    return tuple(parts)
+
+
+def casts() -> tuple[Any, ...]:
+    """Return the types of autocast."""
+    if not torch._C._is_any_autocast_enabled():
+        return ()
+    return tuple(torch.is_autocast_enabled(d) and torch.get_autocast_dtype(d) for d in ("cpu", "cuda"))
+
+
 def _describe(module: Any, args: Any, kwargs: Any) -> tuple[Any, Sizes]:
     """Return the kind of a call, which ends with the types of its arguments, and the sizes of its tensors."""
     leaves = pytree.tree_leaves((args, kwargs))
     tensors = [part for leaf in leaves for part in _take_apart(leaf)[0] if torch.is_tensor(part)]
     types = *map(type, leaves), *((tensor.dtype, len(_shape(tensor))) for tensor in tensors)
-    casts = tuple(torch.is_autocast_enabled(d) and torch.get_autocast_dtype(d) for d in ("cpu", "cuda"))
-    modes = module.training, torch.is_grad_enabled(), torch.is_inference_mode_enabled(), casts
+    modes = module.training, torch.is_grad_enabled(), torch.is_inference_mode_enabled(), casts()
     return (modes, types), tuple(size for tensor in tensors for size in _shape(tensor))
 
 

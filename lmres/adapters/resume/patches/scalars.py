@@ -39,13 +39,12 @@ def _write_back(tensor: Any, value: Any) -> None:
     """Write a value from the log into its tensor, because the program may keep the tensor too (a memory of actions).
     Only a tensor with memory of its own is changed: any other may be a part of a data set, and of another row."""
     if type(tensor) is torch.Tensor and owns_memory(tensor):
-        with torch.no_grad():
-            tensor.detach().fill_(value)
+        tensor.detach().fill_(value)
 
 
 def owns_memory(tensor: Any) -> bool:
     """Return whether no other tensor can have a part of this one's memory that it does not have."""
-    return bool(tensor.untyped_storage().nbytes() == tensor.numel() * tensor.element_size())
+    return bool(tensor.untyped_storage().nbytes() == tensor.nbytes)
 
 
 def _lists(engine: LogEngine) -> None:

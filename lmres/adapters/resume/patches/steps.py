@@ -137,6 +137,8 @@ def _step(engine: OptimizerEngine, inner: InnerStep, original: Any) -> Any:
         if engine.inside or threading.get_ident() != main:
             inner.optimizer = self
             return original(self, *args, **kwargs)
+        if engine.skipping and not args and not kwargs:
+            return engine.attempted(self)
         closure = kwargs.get("closure", args[0] if args and callable(args[0]) else None)
         run = _skipped_step if engine.skipping else _real_step
         result = run(engine, original, self, _Closure(engine, self, closure), args, kwargs)

@@ -1,0 +1,96 @@
+"""Leave out work of torch that a skipped step would still do: loss functions, and ranges of the profiler.
+
+These functions are replaced only while steps are skipped. A loss is left out only far from the wanted step, and only if
+it is one number that needs a gradient. Such a number has no meaning, because the forward before it was skipped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from typing import Any
+
+import torch
+
+from lmres.adapters.resume.interfaces import ComputeEngine
+from lmres.adapters.resume.patches.fake_outputs import casts, with_stale_graph
+from lmres.adapters.resume.patches.wrap import layer
+from lmres.adapters.runtime import graphs
+
+LOSSES = (
+    "cross_entropy_loss",
+    "nll_loss_nd",
+    "mse_loss",
+    "l1_loss",
+    "smooth_l1_loss",
+    "huber_loss",
+    "binary_cross_entropy",
+)
+"""What the functions of ``torch.nn.functional`` call in ``torch._C._nn``."""
+RANGES = ("Optimizer.step#", "enumerate(DataLoader)#")
+MAX_KINDS = 64
+_IDLE = "_lmres_idle"
+
+
+def install(engine: ComputeEngine) -> None:
+    undo = contextlib.ExitStack()
+
+    def replace(owner: Any, name: str, make: Any) -> None:
+        original = getattr(owner, name)
+        undo.callback(setattr, owner, name, original)
+        setattr(owner, name, layer(original, make(engine, original)))
+
+    def switch(skipping: bool) -> None:
+        undo.close()
+        if skipping:
+            for name in LOSSES:
+                replace(torch._C._nn, name, _loss)
+            replace(torch.autograd.profiler.record_function, "__init__", _range)
+            replace(torch.autograd.profiler.record_function, "__enter__", _entered)
+
+    engine.hooks.skipping.append(switch)
+
+
+def _loss(engine: ComputeEngine, original: Any) -> Any:
+    """Compute the first loss of each kind, and return copies of it from then on."""
+    main, transformed = threading.get_ident(), torch._C._functorch.peek_interpreter_stack
+    known: dict[tuple[Any, ...], Any] = {}
+
+    def loss(*args: Any, **kwargs: Any) -> Any:
+        if not engine.is_far or engine.inside or kwargs or threading.get_ident() != main or graphs.is_recording():
+            return original(*args, **kwargs)
+        output, target, *rest = args
+        is_plain = type(output) is type(target) is torch.Tensor and transformed() is None
+        if not (is_plain and output.requires_grad and torch.is_grad_enabled()):
+            return original(*args)
+        if rest and isinstance(rest[0], torch.Tensor):  # the weights of the classes
+            rest[0] = rest[0].dtype
+        kind = (output.dtype, output.ndim, output.device, target.dtype, target.ndim, casts(), *rest)
+        first = known.get(kind)
+        if first is not None:
+            return first.clone()
+        result = original(*args)
+        if result.ndim == 0 and len(known) < MAX_KINDS:
+            known[kind] = with_stale_graph(engine, result.detach().clone())
+        return result
+
+    return loss
+
+
+def _range(engine: ComputeEngine, original: Any) -> Any:
+    """Make torch's own ranges as ones that have ended already. They are entered once, and at once."""
+    known: dict[str, dict[str, Any]] = {}
+
+    def __init__(self: Any, name: str, *args: Any, **kwargs: Any) -> None:
+        if name in known:
+            self.__dict__ = known[name]
+            return
+        original(self, name, *args, **kwargs)
+        if name.startswith(RANGES):
+            known[name] = {**vars(self), "run_callbacks_on_exit": False, _IDLE: True}
+
+    return __init__
+
+
+def _entered(engine: ComputeEngine, original: Any) -> Any:
+    return lambda self: self if _IDLE in self.__dict__ else original(self)
