@@ -68,7 +68,11 @@ def _summary(value: RunStatus, width: int) -> list[str]:
     if value.lag is not None:
         text = f"{lag_text(value.lag)}; a step is safe {value.lag.safe_after_s:.2f} s after its capture"
         lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
-    return lines + wrap(way_back_text(value.way_back), width=width, indent="way back    ", hanging=" " * 12)
+    lines += wrap(way_back_text(value.way_back), width=width, indent="way back    ", hanging=" " * 12)
+    if (back := value.way_back).now_s is not None:
+        how = "measured" if back.is_measured else "estimated"
+        lines += wrap(f"now {back.now_s:.1f} s to repeat {back.now_steps} steps ({how})", width=width, indent=" " * 12)
+    return lines
 
 
 def way_back_text(tried: WayBack) -> str:

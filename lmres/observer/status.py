@@ -163,7 +163,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
             *total_losses(policy, snapshot.store_host),
         ),
         unreadable=unreadable(snapshot),
-        way_back=way_back(view) if can_return or config is None else WayBack(level="none"),
+        way_back=way_back(view, step) if can_return or config is None else WayBack(level="none"),
         lag=_lag(nodes),
     )
 

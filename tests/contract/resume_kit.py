@@ -393,6 +393,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         off=note("off"),
         armed=note("armed"),
         replays=note("replays"),
+        forecast=note("forecast"),
         pause_at=lambda: 0,
     )
     settings = ResumeSettings(

@@ -31,6 +31,7 @@ from lmres.adapters.resume import ranks, tuning
 from lmres.adapters.resume.contents import ProgramContents, command_numbers
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.findings import Findings
+from lmres.adapters.resume.forecast import Forecast
 from lmres.adapters.resume.interfaces import ARRAYS_END
 from lmres.adapters.resume.journal import Extent, JournalReader, Mark, ResumeJournal, fixed_in, marks_left
 from lmres.adapters.resume.meter import Meter, patches_s
@@ -111,6 +112,7 @@ class Checkpointer:
         self._report = report
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._saved_step = self._nonfinite_step = self._flushing_step = -1
+        self._forecast = Forecast(engine, report)
         self._copier = Copier()
         self._collector = Collector()
         self._player: Player | None = None
@@ -372,6 +374,8 @@ class Checkpointer:
             self._guarded(self._send_pace)
         if player is not None and player.is_due(step):
             self._replay(player, step, arguments)
+        if step >= self._forecast.due_step and self._engine.checkpointer is not None:
+            self._forecast.at_boundary(step)
         if self._pause.is_asked(step):
             self._guarded(lambda: self._pause.pause(step, lambda: self._save(step, arguments)))
 

@@ -37,6 +37,7 @@ from lmres.adapters.resume.interfaces import ARRAYS_END, LOOP_BEGAN, SharedState
 from lmres.adapters.resume.journal import JournalError, JournalReader, Mark, ResumeJournal, Unread, has_room
 from lmres.adapters.resume.registry import Roots, WeakRegistry
 from lmres.adapters.resume.settings import Resume
+from lmres.adapters.resume.stopwatch import Stopwatch
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
@@ -96,6 +97,27 @@ class _Ours:
             self._engine.inside -= 1
 
 
+class _TimedOurs(_Ours):
+    """Also stops a stopwatch while entered. It replaces the plain one for a step now and then."""
+
+    __slots__ = ("_stopwatch",)
+
+    def __init__(self, engine: ResumeEngine, stopwatch: Stopwatch) -> None:
+        super().__init__(engine)
+        self._stopwatch = stopwatch
+
+    def __enter__(self) -> None:
+        if threading.get_ident() == self._main:
+            self._stopwatch.stop()
+            self._engine.inside += 1
+
+    def __exit__(self, *error: object) -> None:
+        if threading.get_ident() == self._main:
+            self._engine.inside -= 1
+            if not self._engine.inside:
+                self._stopwatch.start()
+
+
 class ResumeEngine:
     """Keeps the program's position and phase.
 
@@ -120,6 +142,7 @@ class ResumeEngine:
         # Whose code runs. Patches read this, and the position, on every call.
         self.inside = 0
         self.ours = _Ours(self)
+        self._stopwatch: Stopwatch | None = None
 
         # The position.
         self.phase: Phase = "setup"
@@ -193,6 +216,11 @@ class ResumeEngine:
 
     def after_next_step(self, call: Callable[[], None]) -> None:
         self._after_step.append(call)
+
+    def time_program(self, stopwatch: Stopwatch | None) -> None:
+        """Let this stopwatch run only in the program's own code. Call it in the main thread."""
+        self._stopwatch = stopwatch
+        self.ours = _Ours(self) if stopwatch is None else _TimedOurs(self, stopwatch)
 
     # -- called by quorum mode -----------------------------------------------------------------------------------------
 
@@ -280,13 +308,8 @@ class ResumeEngine:
         """Handle the start of a training forward of a root module. May raise ResumeError into the program."""
         if graphs.is_recording():
             return
-        if (
-            self.is_far
-            and not self.is_followed
-            and self.reader is not None
-            and self.roots.use_known(module, self.steps)
-        ):
-            if self._stepped_by:  # all that is left of the lines below, for most steps of a way back
+        if self.is_far and not self.is_followed and self.roots.use_known(module, self.steps):
+            if self._stepped_by and self.reader is not None:  # all that the lines below would do
                 self._stepped_by = 0
                 self.reader.pass_mark(self.steps)
             return
@@ -366,11 +389,15 @@ class ResumeEngine:
                 return self.reader.scalar(site)
             except Unread:  # the comparison of the variables shows whether that matters
                 self.reader.note_unread(self.steps)
+        if self._stopwatch is not None:  # a read may wait for a device
+            self._stopwatch.stop()
         self.inside += 1  # like ``ours``, but faster: programs may read hundreds of values in a step
         try:
             value = original(*arguments)
         finally:
             self.inside -= 1
+            if self._stopwatch is not None and not self.inside:
+                self._stopwatch.start()
         if self.journal is not None and self.phase == "live":
             self._log(self.journal.scalar, value, site)
         return value
@@ -412,10 +439,14 @@ class ResumeEngine:
     def as_program(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run code of the program that torch calls, such as a hook or a closure."""
         outer, self.inside = self.inside, 0
+        if self._stopwatch is not None:
+            self._stopwatch.start()
         try:
             return call(*args, **kwargs)
         finally:
             self.inside = outer
+            if outer and self._stopwatch is not None:
+                self._stopwatch.stop()
 
     # -- phases --------------------------------------------------------------------------------------------------------
 
@@ -667,6 +698,8 @@ class ResumeEngine:
         self.checkpointer = None
         self.journal = None
         self.logging = False
+        if threading.get_ident() == self._main:
+            self.time_program(None)
         self._on_problem(reason)
 
 

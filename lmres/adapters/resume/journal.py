@@ -242,6 +242,8 @@ class JournalReader:
     """The first release has logged the values of this step. It logged no large arrays."""
     needs_batches = False
     """The end is near, so fast-forward fetches real batches."""
+    has_errors = False
+    """A step that was passed has logged an error."""
     has_missed = False
     """The program has asked for a value that was dropped."""
 
@@ -405,6 +407,7 @@ class JournalReader:
                 if tag in b"KZp":
                     continue
                 key, value = entries.key_of(tag, site), value_at(memory, start, at)
+                self.has_errors |= tag == b"e"
                 self.lacks_arrays |= tag in entries.FIRST_READS
             if key in unused:
                 unused[key].append((at, value))
@@ -439,8 +442,7 @@ class JournalReader:
 
     def error(self, call: int) -> bytes | None:
         """Return the error that was logged in this step for this call, None if it raised none."""
-        key = b"e", call & 0xFFFF
-        return self._take(key) if key in self._unused else None
+        return self._take((b"e", call & 0xFFFF))
 
     def _take(self, key: Key) -> bytes | None:
         values = self._unused.get(key)

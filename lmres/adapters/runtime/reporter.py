@@ -51,6 +51,11 @@ class Reporter:
         """Report the level that the way back has reached, once a new step is made. ``reason``: what differs."""
         self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000]})
 
+    def forecast(self, step: int, steps: int, step_s: float, grows: bool, is_measured: bool) -> None:
+        """Report what a way back to this step would cost. ``records.WayBackCost`` describes the values."""
+        cost = {"steps": steps, "step_s": step_s, "grows": grows, "is_measured": is_measured}
+        self._send({"kind": "forecast", "step": step, **cost})
+
     def began(self, step: int, *, loaded: bool) -> None:
         """Report where the program begins by itself."""
         self._send({"kind": "began", "step": step, "loaded": loaded})

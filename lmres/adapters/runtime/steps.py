@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
+COUNTS_STEPS = "_lmres_counts_steps"
+"""An attribute of our hook, which has nothing to do in a skipped step."""
+
 
 def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounter:
     """Start counting, once torch is imported. ``each_step`` is called after every new step; it must be cheap and must
@@ -99,6 +102,7 @@ class StepCounter:
 
         # This is what ``torch.compiler.disable`` sets, without its import. A compiled step must not trace the hook.
         count_step._torchdynamo_disable = True  # type: ignore[attr-defined]
+        setattr(count_step, COUNTS_STEPS, True)
         return count_step
 
     def _rise(self, step: int, moment: int) -> None:

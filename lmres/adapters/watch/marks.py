@@ -103,7 +103,7 @@ class WorkerWatch:
         """A synchronous operation that has just been entered. The next wait is for it."""
         self.on_detach: list[Callable[[], None]] = []
         self.way_back: Any = _NoWayBack
-        """While its ``is_far`` is true, forwards, backwards and steps do nothing. They are no phases; a forward is progress."""
+        """While its ``is_far`` is true, skipped forwards, backwards and steps are no phases; a forward is progress."""
         self.parts: list[Any] = []
         """Objects that must live as long as the watch."""
         self.device = DeviceTimeline(session.page, self.started)

@@ -502,6 +502,23 @@ class Unprotected:
     reason: str
 
 
+@stored("reg/way-back/{generation}/{node_id}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WayBackCost:
+    """A way back to ``step`` would repeat ``steps`` steps of ``step_s`` each. The node of rank 0 writes it.
+
+    ``grows``: each later step adds one. ``is_measured``: the cost is that of an earlier way back, not an estimate.
+    """
+
+    generation: int
+    node_id: str
+    step: int
+    steps: int
+    step_s: float
+    grows: bool
+    is_measured: bool
+
+
 @stored("reg/imports/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgramImports:

@@ -57,6 +57,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     membership, replicas = join_replicas(place, store, "/lmres/test/", "127.0.0.1", size=slots, timeout_s=30.0)
     memory = LogMemory()
     report = SimpleNamespace(off=print, restored=print, returned=print, captured=print, armed=print, pause_at=lambda: 0)
+    report.forecast = lambda *values: None
     attachment = build(WITHOUT_VAULT, memory, None, report, lambda step: None, on_failure=fail)
     engine, set_up_log("info").say = attachment.engine, attachment.suppressor.say
     trouble.install(out, slot)

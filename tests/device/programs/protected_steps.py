@@ -69,6 +69,7 @@ def protect():
         pass
 
     report = SimpleNamespace(captured=ignore, armed=ignore, off=NOTES.problems.append, pause_at=lambda: 0)
+    report.forecast = ignore
     settings = ResumeSettings(
         vault="",
         run_id="",

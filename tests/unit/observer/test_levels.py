@@ -9,10 +9,10 @@ from lmres.cli import incidents
 from lmres.observer.events import incidents_of_events, parse_event
 from lmres.observer.metrics import Figures
 from lmres.observer.status import status_of_replicas
-from lmres.observer.way_back import WayBack
+from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.events import plan_note
-from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected
+from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected, WayBackCost
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests.unit.test_cli_run import CRASH, EVIL, KEYS, Run
 
@@ -49,6 +49,17 @@ def test_the_way_back_is_untried_until_a_try_is_over():
     assert run.status().way_back == run.restarts().status().way_back == WayBack() and "untried" in run.text()
     assert shown(run.incidents()[0]) == (None, None, None)
     assert Run("a", "b").status().way_back.level == "none"
+
+
+@pytest.mark.parametrize(("grows", "steps"), [(True, 1050), (False, 50)])
+def test_the_time_of_the_way_back_follows_the_step_unless_the_loop_jumps(grows, steps):
+    run = Protected()
+    run.write(WayBackCost(generation=1, node_id="a", step=100, steps=50, step_s=0.1, grows=grows, is_measured=True))
+    found = way_back(run.observer.read().view, 1100)
+    assert (found.now_steps, found.now_s, found.is_measured) == (steps, steps / 10, True)
+    assert "5.0 s" in run.text() and "measured" in run.text()
+    assert worst_way_back([WayBack(level="state"), found]) == replace(found, level="state")
+    assert run.restarts().status().way_back.now_s is None
 
 
 def test_the_lowest_level_and_the_slowest_node_count():

@@ -37,6 +37,7 @@ KEYS = {
     "Saved": "reg/saved/{generation}/{node_id}",
     "Sighting": "reg/sighting/{generation}/{node_id}",
     "StopRequest": "reg/stop",
+    "WayBackCost": "reg/way-back/{generation}/{node_id}",
     "Unprotected": "reg/unprotected/{generation}/{node_id}",
     "VaultAddress": "reg/vault/{node_id}",
 }

@@ -29,7 +29,7 @@ class CaughtErrors:
         if self._attempts != engine.attempts:
             self._attempts, self._calls = engine.attempts, 0
         self._calls += 1
-        if engine.reader is not None and (engine.skipping or engine.is_returning):
+        if engine.reader is not None and engine.reader.has_errors and engine.is_returning:
             packed = engine.reader.error(self._calls)
             if packed is not None:
                 raise pickle.loads(packed)

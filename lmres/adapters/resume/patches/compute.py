@@ -13,7 +13,7 @@ import torch
 from torch.compiler import is_compiling
 
 from lmres.adapters.resume.interfaces import ComputeEngine
-from lmres.adapters.resume.patches import shortcuts, used_forwards
+from lmres.adapters.resume.patches import losses, used_forwards
 from lmres.adapters.resume.patches.caught_errors import CaughtErrors
 from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, free_graph, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
@@ -28,7 +28,7 @@ def install(engine: ComputeEngine, inner_step: InnerStep) -> ForwardPatch:
     _backwards(engine, errors, inner_step)
     _finalizations(engine)
     _clipping(engine)
-    shortcuts.install(engine)
+    losses.install(engine)
     return ForwardPatch(engine, errors)
 
 

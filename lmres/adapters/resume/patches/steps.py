@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 from types import CodeType
 from typing import Any
@@ -21,6 +22,8 @@ from lmres.adapters.resume.patches.wrap import is_layer, layer, stand_in
 from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.resume.tuning import settings_of
 from lmres.adapters.resume.variables.frames import is_program
+from lmres.adapters.runtime.steps import COUNTS_STEPS
+from lmres.adapters.runtime.untraced import untraced
 
 
 class InnerStep:
@@ -31,6 +34,7 @@ class InnerStep:
 
 def install(engine: OptimizerEngine, inner: InnerStep) -> None:
     _optimizers(engine, inner)
+    _hooks(engine)
     _scalers(engine)
     for kind in (torch.optim.lr_scheduler.LRScheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
         _register(engine, kind, engine.schedulers)
@@ -67,6 +71,35 @@ def _optimizers(engine: OptimizerEngine, inner: InnerStep) -> None:
     for kind in vars(torch.optim).values():
         if isinstance(kind, type) and issubclass(kind, base):
             _wrap_step(engine, inner, kind, base)
+
+
+def _hooks(engine: OptimizerEngine) -> None:
+    """Torch wraps each ``step`` in a range for its profiler, and in its hooks. That takes as long as all the rest of a
+    skipped step. So it is left out, unless the program has a hook."""
+    base, module = torch.optim.Optimizer, sys.modules["torch.optim.optimizer"]
+    hooked, before, after = (
+        base.profile_hook_step,
+        module._global_optimizer_pre_hooks,
+        module._global_optimizer_post_hooks,
+    )
+
+    def has_hooks(optimizer: Any) -> bool:
+        if before or optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+            return True
+        return len(after) > 1 or (bool(after) and not hasattr(next(iter(after.values())), COUNTS_STEPS))
+
+    def profile_hook_step(bare: Any) -> Any:
+        original = hooked(bare)
+
+        def step(self: Any, *args: Any, **kwargs: Any) -> Any:
+            if is_compiling() or not engine.is_far or has_hooks(self):
+                return original(self, *args, **kwargs)
+            return bare(self, *args, **kwargs)
+
+        untraced(step.__code__)
+        return functools.wraps(bare)(step)
+
+    base.profile_hook_step = staticmethod(functools.wraps(hooked)(profile_hook_step))
 
 
 def _wrap_step(engine: OptimizerEngine, inner: InnerStep, kind: Any, base: Any) -> None:

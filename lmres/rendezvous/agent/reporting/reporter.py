@@ -42,8 +42,7 @@ class AgentReporter:
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the store."""
-        unprotected = self._coverage.record
-        return self._recoveries.records if unprotected is None else (*self._recoveries.records, unprotected)
+        return (*self._recoveries.records, *filter(None, (self._coverage.record, self._coverage.way_back)))
 
     def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None) -> None:
         """Report what a round has changed. ``keeping``: the last status of the vault."""

@@ -1,4 +1,5 @@
-"""Leave out work of torch that a skipped step would still do: loss functions, and ranges of the profiler.
+"""Leave out the loss functions that a program calls outside of its model. On large outputs they would take most of
+a skipped step.
 
 These functions are replaced only while steps are skipped. A loss is left out only far from the wanted step, and only if
 it is one number that needs a gradient. Such a number has no meaning, because the forward before it was skipped.
@@ -27,26 +28,18 @@ LOSSES = (
     "binary_cross_entropy",
 )
 """What the functions of ``torch.nn.functional`` call in ``torch._C._nn``."""
-RANGES = ("Optimizer.step#", "enumerate(DataLoader)#")
 MAX_KINDS = 64
-_IDLE = "_lmres_idle"
 
 
 def install(engine: ComputeEngine) -> None:
     undo = contextlib.ExitStack()
 
-    def replace(owner: Any, name: str, make: Any) -> None:
-        original = getattr(owner, name)
-        undo.callback(setattr, owner, name, original)
-        setattr(owner, name, layer(original, make(engine, original)))
-
     def switch(skipping: bool) -> None:
         undo.close()
-        if skipping:
-            for name in LOSSES:
-                replace(torch._C._nn, name, _loss)
-            replace(torch.autograd.profiler.record_function, "__init__", _range)
-            replace(torch.autograd.profiler.record_function, "__enter__", _entered)
+        for name in LOSSES if skipping else ():
+            original = getattr(torch._C._nn, name)
+            undo.callback(setattr, torch._C._nn, name, original)
+            setattr(torch._C._nn, name, layer(original, _loss(engine, original)))
 
     engine.hooks.skipping.append(switch)
 
@@ -75,22 +68,3 @@ def _loss(engine: ComputeEngine, original: Any) -> Any:
         return result
 
     return loss
-
-
-def _range(engine: ComputeEngine, original: Any) -> Any:
-    """Make torch's own ranges as ones that have ended already. They are entered once, and at once."""
-    known: dict[str, dict[str, Any]] = {}
-
-    def __init__(self: Any, name: str, *args: Any, **kwargs: Any) -> None:
-        if name in known:
-            self.__dict__ = known[name]
-            return
-        original(self, name, *args, **kwargs)
-        if name.startswith(RANGES):
-            known[name] = {**vars(self), "run_callbacks_on_exit": False, _IDLE: True}
-
-    return __init__
-
-
-def _entered(engine: ComputeEngine, original: Any) -> Any:
-    return lambda self: self if _IDLE in self.__dict__ else original(self)
