@@ -4,7 +4,7 @@
 format release     differs from the next line in
 ====== =========== ===================================================================================================
 1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
-1      ``c543680`` no notes about the set-up; in the log, line numbers as sites (``resume.journal``)
+1      ``c543680`` no notes about the set-up; in the log, line numbers as sites (``resume.entries``)
 2      0.2.0       no note about the parts of the log; longer entries in the log, and no sync markers
 3
 ====== =========== ===================================================================================================
@@ -13,7 +13,7 @@ Two releases wrote the number 1, so they are told apart by what an image holds. 
 here, because they are those of the stored files.
 
 The log is never rewritten: a run goes on with the log that it has found. So older entries are read where they are
-used (``resume.journal``, ``repacked``, ``Sample.first_release_number``).
+used (``resume.entries``, ``Captured.open_log``, ``repacked``, ``Sample.first_release_number``).
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.findings import Findings
 from lmres.adapters.resume.forecast import Forecast
 from lmres.adapters.resume.interfaces import ARRAYS_END
-from lmres.adapters.resume.journal import Extent, JournalReader, Mark, ResumeJournal, fixed_in, marks_left
+from lmres.adapters.resume.journal import Extent, JournalReader, LazyMarks, Mark, ResumeJournal, fixed_in, marks_left
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.pace import CapturePace
 from lmres.adapters.resume.patches.loaders import Loaders
@@ -200,8 +200,7 @@ class Checkpointer:
         """Return whether the program's loop begins where it began before the restart."""
         reader, then = self._engine.reader, self._restorer.captured.values
         now = self._contents.walk().values
-        ends = [mark for mark in (reader.first, reader.last) if mark is not None] if reader is not None else []
-        return reader is not None and is_at_beginning(ends, first=then.first, then=then.last, now=now)
+        return reader is not None and is_at_beginning(LazyMarks(reader), first=then.first, then=then.last, now=now)
 
     def find_start(self) -> Mark | None:
         """Return where the program begins, which may be later than the log. None: its loop is not repeated. Raises
@@ -260,7 +259,7 @@ class Checkpointer:
             made = None if is_counted else self._restorer.captured.step_of_optimizers()
             then = self._restorer.captured.counted._replace(made=made)
         now = self.counted()._replace(made=self.step_of_optimizers())
-        step = start_of(reader.marks, alike, then, now, engine.resume_step)
+        step = start_of(LazyMarks(reader), alike, then, now, engine.resume_step)
         if step is None and (beginning in alike or not (alike or has_stepped)):
             return beginning
         return UNKNOWN if step is None else step

@@ -23,7 +23,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -66,6 +66,7 @@ _NUMBER_BYTES = HEAD.size + 9
 _MARK_BYTES = len(SYNC) + STEP.size
 _NUMBERS_BY_CODE = {tag[0]: entry for tag, entry in entries.NUMBERS.items()}
 _NEXT_STEP_CODE = ord("s")
+_new = tuple.__new__  # faster than the constructor of a named tuple
 
 
 def has_room(length: int, step: int, size: int) -> bool:
@@ -280,10 +281,12 @@ class JournalReader:
     def _has_marks(self) -> bool:
         return "marks" in vars(self)
 
+    def each_mark(self) -> Iterator[Mark]:
+        return iter(self.marks) if self._has_marks else marks_in(self._memory, self._extent.start, self._length)
+
     @property
     def first(self) -> Mark | None:
-        marks = self.marks if self._has_marks else marks_in(self._memory, self._extent.start, self._length)
-        return next(iter(marks), None)
+        return next(self.each_mark(), None)
 
     @property
     def last(self) -> Mark | None:
@@ -453,7 +456,24 @@ class JournalReader:
         return bytes(packed)
 
 
-_new = tuple.__new__
+class LazyMarks(Sequence[Mark]):
+    """The marks of a log, for code that mostly needs the first few and the last one."""
+
+    def __init__(self, reader: JournalReader) -> None:
+        self._reader = reader
+
+    def __bool__(self) -> bool:
+        return self._reader.first is not None
+
+    def __iter__(self) -> Iterator[Mark]:
+        return self._reader.each_mark()
+
+    def __len__(self) -> int:
+        return len(self._reader.marks)
+
+    def __getitem__(self, at: Any) -> Any:
+        end = self._reader.first if at == 0 else self._reader.last if at == -1 else None
+        return end or self._reader.marks[at]
 
 
 def read_marks(memory: Any, at: int, length: int) -> list[Mark]:

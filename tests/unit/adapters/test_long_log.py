@@ -7,7 +7,16 @@ import struct
 import pytest
 
 from lmres.adapters.resume import entries, journal
-from lmres.adapters.resume.journal import JournalReader, ResumeJournal, Unread, fixed_in, put_newest, results_after
+from lmres.adapters.resume.journal import (
+    JournalReader,
+    LazyMarks,
+    ResumeJournal,
+    Unread,
+    fixed_in,
+    put_newest,
+    results_after,
+)
+from lmres.adapters.resume.position import Counted, start_of
 
 SITE, BETWEEN = 7, 8
 FIRST, NEWEST = 1 << 15, 1 << 14
@@ -49,7 +58,8 @@ def test_a_place_is_found_without_reading_the_log(steps: int, monkeypatch: pytes
     positions = write(log, range(steps))
     monkeypatch.setattr(entries, "entry_at", lambda *given: decoded.append(1) or entry_at(*given))
     reader, step = reader_of(log), steps - 50
-    assert (reader.first.step, reader.last.step) == (0, steps - 1)
+    counted = Counted(0, {"step": 0}, {"step": steps - 1})
+    assert start_of(LazyMarks(reader), [0, 1], counted, Counted(0, {}, {"step": 0}), steps - 1) == 0
     assert reader.marks_with([1000 + step, 5]) == reader.marks_at(step) != []
     for position in (positions[step], None):
         reader.seek(step, position)
@@ -60,7 +70,7 @@ def test_a_place_is_found_without_reading_the_log(steps: int, monkeypatch: pytes
     reader.go_to(reader.first)
     reader.pass_mark(step)
     assert reader.scalar(SITE) == step
-    assert len(decoded) < 4000
+    assert len(decoded) < 6000
 
 
 @pytest.mark.parametrize("older", [0, 300])

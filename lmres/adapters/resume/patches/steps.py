@@ -77,11 +77,8 @@ def _hooks(engine: OptimizerEngine) -> None:
     """Torch wraps each ``step`` in a range for its profiler, and in its hooks. That takes as long as all the rest of a
     skipped step. So it is left out, unless the program has a hook."""
     base, module = torch.optim.Optimizer, sys.modules["torch.optim.optimizer"]
-    hooked, before, after = (
-        base.profile_hook_step,
-        module._global_optimizer_pre_hooks,
-        module._global_optimizer_post_hooks,
-    )
+    hooked = base.profile_hook_step
+    before, after = module._global_optimizer_pre_hooks, module._global_optimizer_post_hooks
 
     def has_hooks(optimizer: Any) -> bool:
         if before or optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
