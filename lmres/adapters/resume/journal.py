@@ -363,13 +363,13 @@ class JournalReader:
 
     def go_to(self, mark: Mark) -> None:
         """Continue with the first value after the mark."""
-        self._enter(mark.end, mark)
+        self._decode_from(mark.end, mark)
 
     def seek(self, step: int, position: int | None) -> None:
         """Continue at a position that was noted after this step. If there is none, continue before the step's mark."""
         at = None if position is None else self._extent.offset_of(position)
         if at is not None and self.start <= at <= self._length:
-            self._enter(at, next(reversed(self._marks_around(at, at)), None))
+            self._decode_from(at, next(reversed(self._marks_around(at, at)), None))
             return
         marks = marks_in(self._memory, self._sync_before(step), self._length)
         self._coming, self._unused = next((mark for mark in marks if mark.step >= step), None), {}
@@ -379,13 +379,13 @@ class JournalReader:
         """Move past the next mark of ``step``, and past all older ones. The steps count, not the forwards."""
         mark = self._coming
         if mark is not None and step - mark.step > _NEAR_STEPS and (at := self._sync_before(step)) > mark.start:
-            self._enter(at, None)
+            self._decode_from(at, None)
         while (mark := self._coming) is not None and mark.step <= step:
-            self._enter(mark.end, mark)
+            self._decode_from(mark.end, mark)
             if mark.step == step:
                 return
 
-    def _enter(self, at: int, passed: Mark | None) -> None:
+    def _decode_from(self, at: int, passed: Mark | None) -> None:
         """Decode the entries from this offset up to the next mark. ``passed``: the last mark before them."""
         memory, length = self._memory, self._length
         unused: dict[Key, list[tuple[int, Any]]] = {}
