@@ -220,7 +220,7 @@ def status_of_replicas(
         refused=tuple(refused for slot in order for refused in found[slot].refused),
         not_covered=(*unprotected_lines(nodes), *no_standby, *losses),
         unreadable=tuple(item for slot in order for item in found[slot].unreadable),
-        way_back=worst_way_back(found[slot].way_back for slot in order),
+        way_back=worst_way_back([found[slot].way_back for slot in order]),
         lag=_lag(nodes),
     )
 
