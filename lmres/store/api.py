@@ -40,9 +40,15 @@ class Put(_Record, frozen=True, kw_only=True, tag="put"):
 
 
 class DeletePrefix(_Record, frozen=True, kw_only=True, tag="delete"):
-    """Delete every key with this prefix. Used only when a finished run cleans up."""
+    """Delete every key with this prefix. A later ``Range`` does not report that."""
 
     prefix: str
+
+
+class Delete(_Record, frozen=True, kw_only=True, tag="delete_key"):
+    """Delete one key, if it exists."""
+
+    key: str
 
 
 class Range(_Record, frozen=True, kw_only=True, tag="range"):
@@ -62,7 +68,7 @@ class Get(_Record, frozen=True, kw_only=True, tag="get"):
     key: str
 
 
-Op: TypeAlias = Put | DeletePrefix | Range | Get
+Op: TypeAlias = Put | Delete | DeletePrefix | Range | Get
 
 
 class Txn(_Record, frozen=True, kw_only=True):

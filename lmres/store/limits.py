@@ -17,6 +17,7 @@ from lmres.store.api import (
     MAX_KEY_BYTES,
     MAX_TXN_OPS,
     MAX_VALUE_BYTES,
+    Delete,
     DeletePrefix,
     Get,
     Op,
@@ -24,6 +25,7 @@ from lmres.store.api import (
     Range,
     Txn,
 )
+from lmres.store.areas import followed_areas
 
 MAX_TXN_BYTES = 16 << 20
 """Keys and values of all operations of a transaction."""
@@ -40,8 +42,8 @@ def check_txn(txn: Txn) -> None:
     """Raise TxnRejected if the transaction breaks a limit."""
     for name, count in (
         ("compares", len(txn.compares)),
-        ("success", len(txn.success)),
-        ("failure", len(txn.failure)),
+        ("success", _op_count(txn.success)),
+        ("failure", _op_count(txn.failure)),
     ):
         if count > MAX_TXN_OPS:
             raise TxnRejected(
@@ -69,6 +71,11 @@ def entry_bytes(key: str, value: str) -> int:
     return _utf8_length(key) + _utf8_length(value)
 
 
+def _op_count(ops: tuple[Op, ...]) -> int:
+    """Count the operations, with the marker that etcd's client adds for each area."""
+    return len(ops) + (len(followed_areas(ops)) if 2 * len(ops) > MAX_TXN_OPS else 0)
+
+
 def _branch_bytes(ops: tuple[Op, ...]) -> int:
     size = 0
     put: set[str] = set()
@@ -82,6 +89,8 @@ def _branch_bytes(ops: tuple[Op, ...]) -> int:
                 size += _key_bytes(op.key) + _text_bytes(f"value of key {op.key!r}", op.value, MAX_VALUE_BYTES)
             case Get():
                 size += _key_bytes(op.key)
+            case Delete():
+                size += _key_bytes(op.key)
             case DeletePrefix():
                 deleted.append(op.prefix)
                 size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
@@ -90,6 +99,9 @@ def _branch_bytes(ops: tuple[Op, ...]) -> int:
                 _check_revision(op.min_mod_revision, f"range of {op.prefix!r}")
             case _:
                 unreachable(op)
+    for op in ops:
+        if isinstance(op, Delete) and op.key in put:
+            raise TxnRejected(f"key {op.key!r} is put and also deleted in one transaction, only one write is allowed")
     for prefix in deleted:
         for key in sorted(put):
             if key.startswith(prefix):

@@ -15,6 +15,7 @@ from lmres.store.api import (
     MAX_TXN_OPS,
     MAX_VALUE_BYTES,
     Compare,
+    Delete,
     DeletePrefix,
     Get,
     Op,
@@ -190,6 +191,25 @@ def test_range_since_a_revision_includes_changes_at_that_revision(store: Store) 
     assert keys(store, "k/", since=second + 1) == ["k/1", "k/3"]
     assert keys(store, "k/", since=latest) == ["k/1"]
     assert keys(store, "k/", since=latest + 1) == []
+
+
+def test_delete_deletes_one_key_and_not_those_that_begin_with_it(store: Store) -> None:
+    put(store, "n1")
+    before = put(store, "n10")
+    assert run(store, Delete(key="n")).revision == before
+    (left,) = run(store, Delete(key="n1"), Range(prefix="n")).reads
+    assert [entry.key for entry in left] == ["n10"]
+
+
+@pytest.mark.parametrize("prefix", ["/lmres/r/ctl/", "/lmres/r/ctl/plan/", "/lmres/r/"])
+@pytest.mark.parametrize("op", [Put(key="/lmres/r/ctl/plan/1", value="v"), DeletePrefix(prefix="/lmres/")])
+def test_a_wait_in_an_area_is_woken(store: Store, prefix: str, op: Op) -> None:
+    revision, other = put(store, "/lmres/r/ctl/plan/1"), store.clone()
+    timer = threading.Timer(0.05, lambda: run(other, op))
+    timer.start()
+    assert store.wait((prefix, "/lmres/r/reg/"), after_revision=revision, timeout_ms=LONG_MS)
+    timer.join()
+    other.close()
 
 
 def test_delete_prefix_deletes_only_keys_with_the_prefix(store: Store) -> None:

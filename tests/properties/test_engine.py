@@ -6,15 +6,16 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.api import Compare, Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
 from lmres.store.limits import TxnRejected, check_txn
 from lmres.store.tcp.engine import StoreEngine
 
-KEYS = ("a", "a/b", "a/b/c", "a/ü", "b", "b/\U0001f600")
-PREFIXES = ("", "a", "a/", "a/b", "b/", "c")
+KEYS = ("a", "a/b", "a/b/c", "a/ü", "b", "b/\U0001f600", "/lmres/r/a/1", "/lmres/r/a/12", "/lmres/r/b/1")
+PREFIXES = ("", "a", "a/", "a/b", "b/", "c", "/lmres/r/", "/lmres/r/a/", "/lmres/r/a/1")
 
 ops = st.one_of(
     st.builds(Put, key=st.sampled_from(KEYS), value=st.text(max_size=3)),
+    st.builds(Delete, key=st.sampled_from(KEYS)),
     st.builds(DeletePrefix, prefix=st.sampled_from(PREFIXES)),
     st.builds(Range, prefix=st.sampled_from(PREFIXES), min_mod_revision=st.integers(0, 30)),
     st.builds(Get, key=st.sampled_from(KEYS)),
@@ -42,6 +43,9 @@ class Model:
                     key=op.key, value=op.value, create_revision=created, mod_revision=revision
                 )
                 self.changes.append((revision, op.key))
+            elif isinstance(op, Delete):
+                if self.entries.pop(op.key, None) is not None:
+                    self.changes.append((revision, op.key))
             elif isinstance(op, DeletePrefix):
                 for key in [key for key in self.entries if key.startswith(op.prefix)]:
                     del self.entries[key]

@@ -10,6 +10,7 @@
    member may be cut off without a sign.
 5. When a host is lost and comes back, another program may use the port of its member, or another run's etcd. Once the
    cluster has answered, such a member counts as one that is away.
+6. The changes of an area come from a watch of their own (``changes``).
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
 from lmres.store.address import StoreAddress
-from lmres.store.api import ROOT, Get, Txn, TxnResult
+from lmres.store.api import ROOT, Get, Range, StoreEntry, Txn, TxnResult
 from lmres.store.etcd import messages
+from lmres.store.etcd.changes import ChangeReader
 from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login
 from lmres.store.etcd.members import KnownMember, is_started_by_agents
@@ -67,22 +69,22 @@ class EtcdStore:
         self._opening: MemberConnection | None = None
         self._closed = threading.Event()
         self._calls = threading.Lock()
+        self._changes = ChangeReader(
+            prefix=self._prefix,
+            transact=self._transact,
+            read_at=self._read_at,
+            open_watch=lambda area, after, deadline: self._start_watch((area,), after, deadline),
+            cluster=lambda: self._cluster,
+        )
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
         """See ``Store``. Also raises TxnRejected, StoreDenied (access is refused) and StoreLost (another
         cluster answers than before)."""
         check_txn(txn)
-        body = messages.txn_request(txn, prefix=self._prefix, lease=self._address.lease_id)
         deadline = Deadline(timeout_ms)
         with self._calls, self._guarded():
             self._look(deadline)
-            try:
-                reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
-            except messages.LeaseMissing:  # nothing was written
-                self._grant(deadline)
-                reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
-            self._check_cluster(reply.header)
-            result = messages.txn_result(reply, prefix=self._prefix)
+            result = self._changes.transact(txn, deadline)
             if self._role == "agent" and time.monotonic() >= self._renew_at_s:
                 self._renew(deadline)
             return result
@@ -97,7 +99,9 @@ class EtcdStore:
             watch = self._watch
             if watch is None or not watch.covers(prefixes, after):
                 self._drop_watch()
-                watch = self._open_watch(prefixes, after, deadline)
+                watch = self._watch = _Watch(self._start_watch(prefixes, after, deadline), prefixes, after)
+                if self._closed.is_set():  # close() may have run just before the line above
+                    raise StoreUnavailable(f"{self._name}: this connection is closed")
             try:
                 changed = watch.wait(after, deadline)
             except messages.TokenExpired as error:
@@ -171,12 +175,13 @@ class EtcdStore:
         """See ``lmres.store.api.Store``."""
         self._closed.set()
         watch = self._watch.connection if self._watch is not None else None
-        for connection in (self._opening, self._connection, watch):
+        for connection in (self._opening, self._connection, watch, *self._changes.watches()):
             if connection is not None:
                 connection.abort()  # a call in another thread ends now and releases the lock
         with self._calls:
             self._drop()
             self._drop_watch()
+            self._changes.end_watches()
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -192,12 +197,29 @@ class EtcdStore:
         except BaseException as error:
             self._drop()
             self._drop_watch()
+            self._changes.end_watches()
             self._member += 1
             if self._closed.is_set() and isinstance(error, StoreError):
                 raise StoreUnavailable(f"{self._name}: this connection was closed") from error
             if self._cluster and isinstance(error, StoreProtocolError):
                 raise StoreUnavailable(str(error)) from error
             raise
+
+    def _transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
+        body = messages.txn_request(txn, prefix=self._prefix, lease=self._address.lease_id)
+        try:
+            reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
+        except messages.LeaseMissing:  # nothing was written
+            self._grant(deadline)
+            reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
+        self._check_cluster(reply.header)
+        return messages.txn_result(reply, prefix=self._prefix)
+
+    def _read_at(self, op: Range, revision: int, deadline: Deadline) -> tuple[StoreEntry, ...]:
+        body = messages.range_request(op, prefix=self._prefix, revision=revision)
+        reply = self._ask("kv/range", body, messages.RangeReply, deadline)
+        self._check_cluster(reply.header)
+        return messages.range_entries(reply, prefix=self._prefix)
 
     def _ask(self, path: str, body: bytes, kind: type[_T], deadline: Deadline) -> _T:
         """Send a request to one member and return its reply."""
@@ -290,16 +312,21 @@ class EtcdStore:
 
     # -- watches ------------------------------------------------------------------------------------------------------
 
-    def _open_watch(self, prefixes: tuple[str, ...], after: int, deadline: Deadline) -> _Watch:
-        """Open ``self._watch`` and return it."""
+    def _start_watch(self, prefixes: tuple[str, ...], after: int, deadline: Deadline) -> MemberConnection:
+        """Return a new connection that watches these prefixes for changes after the revision."""
         token = self._login.token(lambda: self._connected(deadline), deadline)
-        watch = self._watch = _Watch(self._connect(deadline), prefixes, after)
-        if self._closed.is_set():  # close() may have run just before the line above
-            raise StoreUnavailable(f"{self._name}: this connection is closed")
-        full = tuple(self._prefix + prefix for prefix in prefixes)
-        body = messages.watch_request(full, first_revision=after + 1)
-        watch.connection.watch("/v3/watch", body, deadline, token=token)
-        return watch
+        body = messages.watch_request(tuple(self._prefix + prefix for prefix in prefixes), first_revision=after + 1)
+        connection = self._opening = self._connect(deadline)
+        try:
+            if self._closed.is_set():  # close() may have run just before the line above
+                raise StoreUnavailable(f"{self._name}: this connection is closed")
+            connection.watch("/v3/watch", body, deadline, token=token)
+        except BaseException:
+            connection.close()
+            raise
+        finally:
+            self._opening = None
+        return connection
 
     def _drop_watch(self) -> None:
         if self._watch is not None:

@@ -108,11 +108,11 @@ class MemberConnection(Connection):
     def next_line(self, deadline: Deadline) -> bytes | None:
         """Return the next line of a watch that is not empty, None if there is none in time."""
         while True:
-            line, newline, rest = self._received.partition(b"\n")
-            if newline:
-                self._received = rest
+            if (end := self._received.find(b"\n")) >= 0:
+                line = bytes(self._received[:end])
+                del self._received[: end + 1]
                 if line.strip():
-                    return bytes(line)
+                    return line
                 continue
             if len(self._received) > _MAX_LINE_BYTES:
                 raise self._foreign(f"a line of more than {_MAX_LINE_BYTES} bytes")
@@ -125,6 +125,18 @@ class MemberConnection(Connection):
                     raise
                 return None
 
+    def has_news(self) -> bool:
+        """Return whether a watch has received something that ``next_line`` has not returned, or has ended."""
+        if b"\n" in self._received or (isinstance(self._sock, ssl.SSLSocket) and self._sock.pending()):
+            return True
+        return not self._is_silent()
+
+    def _is_silent(self) -> bool:
+        assert self._sock is not None
+        poll = select.poll()
+        poll.register(self._sock, select.POLLIN)
+        return not poll.poll(0)
+
     def is_usable(self) -> bool:
         """Return whether a further request may be sent. An idle connection with something to read was closed by the
         member, for example because it was restarted."""
@@ -132,9 +144,7 @@ class MemberConnection(Connection):
             return False
         if not self._is_proven:  # what there is to read then belongs to TLS
             return True
-        poll = select.poll()
-        poll.register(self._sock, select.POLLIN)
-        return not poll.poll(0)
+        return self._is_silent()
 
     def receive_into(self, buffer: Any) -> int:
         """Receive a part of the answer to the current request."""

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
-from lmres.store.api import DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
 from lmres.store.etcd.members import KnownMember
 from lmres.store.limits import TxnRejected, unreachable
 
@@ -58,12 +58,13 @@ class _KeyValue(msgspec.Struct):
     mod_revision: int = 0
 
 
-class _RangeReply(msgspec.Struct):
+class RangeReply(msgspec.Struct):
+    header: Header = msgspec.field(default_factory=Header)
     kvs: list[_KeyValue] = []
 
 
 class _OpReply(msgspec.Struct):
-    response_range: _RangeReply | None = None
+    response_range: RangeReply | None = None
 
 
 class TxnReply(msgspec.Struct):
@@ -91,6 +92,7 @@ class _Event(msgspec.Struct):
 
 
 class _WatchNews(msgspec.Struct):
+    header: Header = msgspec.field(default_factory=Header)
     canceled: bool = False
     compact_revision: int = 0
     cancel_reason: str = ""
@@ -135,6 +137,11 @@ def watch_request(prefixes: tuple[str, ...], *, first_revision: int) -> bytes:
     )
 
 
+def range_request(op: Range, *, prefix: str, revision: int) -> bytes:
+    """Return the body that reads a range as it was at this revision."""
+    return msgspec.json.encode({**_op(op, prefix, 0)["request_range"], "revision": revision})
+
+
 def newest_request(prefix: str) -> bytes:
     """Return the body of a range that finds the key with this prefix that was changed last."""
     only = {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND", "keys_only": True}
@@ -146,6 +153,8 @@ def _op(op: Op, prefix: str, lease: int) -> dict[str, Any]:
     match op:
         case Put():
             kind, message = "request_put", {"key": _bytes(prefix + op.key), "value": _bytes(op.value), "lease": lease}
+        case Delete():
+            kind, message = "request_delete_range", {"key": _bytes(prefix + op.key)}
         case DeletePrefix():
             kind, message = "request_delete_range", _keys_with(prefix + op.prefix)
         case Range():
@@ -181,42 +190,62 @@ def decode(body: bytes, kind: type[T]) -> T:
 
 
 def txn_result(reply: TxnReply, *, prefix: str) -> TxnResult:
+    ranges = (response.response_range for response in reply.responses)
+    reads = tuple(_entries(found.kvs, prefix) for found in ranges if found is not None)
+    return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
+
+
+def range_entries(reply: RangeReply, *, prefix: str) -> tuple[StoreEntry, ...]:
+    return _entries(reply.kvs, prefix)
+
+
+def _entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
     """What is not text was written by others. It becomes text that is no record, and readers ignore it as such."""
     skipped = len(prefix.encode())
-    reads = tuple(
-        tuple(
-            StoreEntry(
-                key=kv.key[skipped:].decode(errors="replace"),
-                value=kv.value.decode(errors="replace"),
-                create_revision=kv.create_revision,
-                mod_revision=kv.mod_revision,
-            )
-            for kv in response.response_range.kvs
+    return tuple(
+        StoreEntry(
+            key=kv.key[skipped:].decode(errors="replace"),
+            value=kv.value.decode(errors="replace"),
+            create_revision=kv.create_revision,
+            mod_revision=kv.mod_revision,
         )
-        for response in reply.responses
-        if response.response_range is not None
+        for kv in kvs
     )
-    return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
 
 
 def watch_news(line: bytes) -> int | None:
     """Return the newest revision in a message of a watch, 0 if it has no change, None if changes that were asked for
     are no longer known. Raises StoreUnavailable if the watch has ended."""
+    news = _news(line)
+    return None if news is None else max((event.kv.mod_revision for event in news.events), default=0)
+
+
+def watch_events(line: bytes, *, prefix: str, cluster: str) -> tuple[StoreEntry, ...]:
+    """Return the changes in a message of a watch. A deleted key has the creation revision 0. Raises StoreUnavailable if
+    the watch has ended, or belongs to another cluster."""
+    news = _news(line)
+    if news is None or news.header.cluster_id != cluster:
+        raise StoreUnavailable("the watch does not have the changes that were asked for")
+    return _entries([event.kv for event in news.events], prefix)
+
+
+def _news(line: bytes) -> _WatchNews | None:
+    """Return a message of a watch, None if the history is compacted."""
     news = decode(line, _WatchReply).result
     if news is None:
         raise StoreUnavailable(f"the watch has ended: {line[:200].decode(errors='replace')}")
-    if news.canceled and news.compact_revision:
+    if news.compact_revision:
         return None
     if "permission" in news.cancel_reason or "token" in news.cancel_reason:
         raise TokenExpired(news.cancel_reason)
     if news.canceled:
         raise StoreUnavailable(f"the watch has ended: {news.cancel_reason or 'no reason given'}")
-    return max((event.kv.mod_revision for event in news.events), default=0)
+    return news
 
 
 def newest_revision(body: bytes) -> int:
     """Return the revision that a ``newest_request`` has found, 0 if there is no such key."""
-    return max((kv.mod_revision for kv in decode(body, _RangeReply).kvs), default=0)
+    return max((kv.mod_revision for kv in decode(body, RangeReply).kvs), default=0)
 
 
 def check_status(status: int, body: bytes) -> None:

@@ -7,7 +7,8 @@ Rules:
    increase the revision. A Put always writes, even if the value is the same; a DeletePrefix writes only if it finds a
    key.
 3. Entries are kept in the order of their last change. Most reads ask only for the changes since a revision. They walk
-   back from the newest entry, so their cost does not depend on the size of the store.
+   back from the newest entry of their area (``lmres.store.areas``), so their cost depends neither on the size of the
+   store nor on the heartbeats of other agents.
 4. Deletions are remembered only for waits, and only the newest 1024. A wait for an older revision returns "changed": a
    needless wake-up costs one read, but a missed one would cost a timeout.
 
@@ -19,9 +20,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import deque
+from collections.abc import Iterator
 from itertools import takewhile
 
-from lmres.store.api import DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.areas import area_of
 from lmres.store.limits import MAX_STORE_BYTES, TxnRejected, check_txn, entry_bytes, unreachable
 
 REMEMBERED_DELETIONS = 1024
@@ -31,6 +34,7 @@ class StoreEngine:
     """The contents of one store. ``revision`` is that of the last transaction that wrote, 0 at first."""
 
     __slots__ = (
+        "_areas",
         "_bytes",
         "_deletions",
         "_entries",
@@ -45,6 +49,7 @@ class StoreEngine:
         self._bytes = 0
         self._revision = 0
         self._entries: dict[str, StoreEntry] = {}  # in order of last change, oldest first
+        self._areas: dict[str, dict[str, StoreEntry]] = {}  # the same for each area
         self._keys: list[str] = []  # sorted
         self._deletions: deque[tuple[int, str]] = deque()  # (revision, key), oldest first
         self._forgotten_revision = 0
@@ -67,8 +72,10 @@ class StoreEngine:
                 case Put():
                     self._put(op, revision)
                     wrote = True
+                case Delete():
+                    wrote = self._delete([op.key] if op.key in self._entries else [], revision) or wrote
                 case DeletePrefix():
-                    wrote = self._delete(op.prefix, revision) or wrote
+                    wrote = self._delete(self._keys_with(op.prefix), revision) or wrote
                 case Range():
                     reads.append(_first_changed(self._range(op), op.limit))
                 case Get():
@@ -86,11 +93,8 @@ class StoreEngine:
             return False
         if after_revision < self._forgotten_revision:
             return True
-        for key in reversed(self._entries):
-            if self._entries[key].mod_revision <= after_revision:
-                break
-            if key.startswith(prefixes):
-                return True
+        if any(next(self._changes(prefix, after_revision + 1), None) is not None for prefix in prefixes):
+            return True
         newer = takewhile(lambda deletion: deletion[0] > after_revision, reversed(self._deletions))
         return any(key.startswith(prefixes) for _, key in newer)
 
@@ -105,21 +109,26 @@ class StoreEngine:
         else:
             self._bytes -= entry_bytes(old.key, old.value)
         self._bytes += entry_bytes(put.key, put.value)
-        self._entries[put.key] = StoreEntry(
+        area = self._areas.setdefault(area_of(put.key), {})
+        area.pop(put.key, None)
+        self._entries[put.key] = area[put.key] = StoreEntry(
             key=put.key,
             value=put.value,
             create_revision=revision if old is None else old.create_revision,
             mod_revision=revision,
         )
 
-    def _delete(self, prefix: str, revision: int) -> bool:
-        keys = self._keys_with(prefix)
+    def _delete(self, keys: list[str], revision: int) -> bool:
+        """Delete keys that exist and are neighbours in key order."""
         if not keys:
             return False
-        first = bisect_left(self._keys, prefix)
+        first = bisect_left(self._keys, keys[0])
         del self._keys[first : first + len(keys)]
         for key in keys:
-            entry = self._entries.pop(key)
+            entry, area = self._entries.pop(key), area_of(key)
+            del self._areas[area][key]
+            if not self._areas[area]:
+                del self._areas[area]
             self._bytes -= entry_bytes(entry.key, entry.value)
             self._deletions.append((revision, key))
         while len(self._deletions) > REMEMBERED_DELETIONS:
@@ -129,14 +138,16 @@ class StoreEngine:
     def _range(self, op: Range) -> tuple[StoreEntry, ...]:
         if op.min_mod_revision <= 1:
             return tuple(self._entries[key] for key in self._keys_with(op.prefix))
-        entries = []
-        for key in reversed(self._entries):
-            entry = self._entries[key]
-            if entry.mod_revision < op.min_mod_revision:
-                break
-            if key.startswith(op.prefix):
-                entries.append(entry)
-        return tuple(sorted(entries, key=lambda entry: entry.key))
+        return tuple(sorted(self._changes(op.prefix, op.min_mod_revision), key=lambda entry: entry.key))
+
+    def _changes(self, prefix: str, first_revision: int) -> Iterator[StoreEntry]:
+        """Yield the entries with this prefix that changed at or after the revision, newest first."""
+        area = area_of(prefix)
+        for entry in reversed((self._areas.get(area, {}) if area else self._entries).values()):
+            if entry.mod_revision < first_revision:
+                return
+            if entry.key.startswith(prefix):
+                yield entry
 
     def _keys_with(self, prefix: str) -> list[str]:
         first = bisect_left(self._keys, prefix)

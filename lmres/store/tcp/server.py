@@ -28,7 +28,8 @@ import sys
 from dataclasses import dataclass
 
 from lmres.errors import NotTrusted, RecordError
-from lmres.store.api import TxnResult
+from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnResult
+from lmres.store.areas import area_of
 from lmres.store.limits import TxnRejected, check_wait, unreachable
 from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
@@ -68,7 +69,8 @@ class StoreServer:
         self.lifetime = Lifetime(linger_ms=options.linger_ms, first_agent_ms=options.first_agent_ms)
         self.store_id = os.urandom(8).hex()
         self.connections: set[ClientConnection] = set()
-        self.parked: set[ClientConnection] = set()
+        self.parked: dict[str, set[ClientConnection]] = {}
+        """The waiting connections by the areas of their prefixes. Under "" are those whose prefix is in no area."""
         self._agent_left = asyncio.Event()
         self._counted_s = 0.0
 
@@ -109,9 +111,12 @@ class StoreServer:
         self.lifetime.left(client_id)
         self._agent_left.set()
 
-    def wake(self, before: int) -> None:
-        """Answer the waits that are affected by a change after revision ``before``."""
-        for connection in list(self.parked):
+    def wake(self, before: int, ops: tuple[Op, ...]) -> None:
+        """Answer the waits that these operations affect. They ran after revision ``before``."""
+        areas = {"", *(area_of(op.key) for op in ops if isinstance(op, (Put, Delete)))}
+        if any(isinstance(op, DeletePrefix) for op in ops):
+            areas = set(self.parked)
+        for connection in [each for area in areas for each in self.parked.get(area, ())]:
             connection.wake(before)
 
 
@@ -227,7 +232,7 @@ class ClientConnection(asyncio.Protocol):
                     result = self._server.engine.apply(request.txn)
                     self._reply(request.id, result)
                     if result.revision != before:
-                        self._server.wake(before)
+                        self._server.wake(before, request.txn.success if result.succeeded else request.txn.failure)
                 case wire.WaitRequest():
                     check_wait(request.prefixes)
                     self._park(request)
@@ -250,7 +255,8 @@ class ClientConnection(asyncio.Protocol):
             self._reply(request.id, True)
             return
         self._wait = request
-        self._server.parked.add(self)
+        for prefix in request.prefixes:
+            self._server.parked.setdefault(area_of(prefix), set()).add(self)
         delay_s = min(request.timeout_ms, 86_400_000) / 1000
         self._wait_timer = asyncio.get_running_loop().call_later(delay_s, self._end_wait, False)
 
@@ -268,8 +274,12 @@ class ClientConnection(asyncio.Protocol):
             self._reply(request_id, changed)
 
     def _unpark(self) -> None:
+        parked = self._server.parked
+        for area in set(map(area_of, self._wait.prefixes if self._wait is not None else ())):
+            parked[area].discard(self)
+            if not parked[area]:
+                del parked[area]
         self._wait = None
-        self._server.parked.discard(self)
         if self._wait_timer is not None:
             self._wait_timer.cancel()
             self._wait_timer = None

@@ -1,0 +1,181 @@
+"""Read the changes of an area (``lmres.store.areas``) from a watch, with the result that a filtered range would have.
+
+etcd reads every key of a range before it applies ``min_mod_revision``. A watch costs nothing while nothing changes. But
+it is late by an unknown time, and older versions of etcd may report its progress ahead of its events. So:
+
+1. A transaction that puts a key into an area also puts the area's *marker*.
+2. A transaction that asks for the changes reads the marker in place of the range. Events arrive in order, without gaps
+   and in whole revisions. So the changes are complete once the watch has brought the marker's revision.
+3. If the watch is late, lost or compacted, a range at the revision of the transaction takes its place.
+4. A watch begins when a range has found no change. During a burst, one range is cheaper than an event for each key.
+
+Other programs put no marker. What they write is returned as soon as the watch has brought it, also if that is later
+than a range would have.
+
+Source: etcd documentation, "etcd API guarantees" (watch APIs); etcd's issue 15220 for the progress.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from lmres.errors import StoreError, StoreUnavailable
+from lmres.store.api import Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.areas import MARKERS, area_of, followed_areas, is_followed
+from lmres.store.etcd import messages
+from lmres.store.etcd.http import MemberConnection
+from lmres.system.sockets import Deadline
+
+LATE_MS = 250
+"""How long a read waits for its watch. etcd serves a new watch within 100 ms."""
+_LINE_MS = 5
+
+
+@dataclass(slots=True)
+class _Area:
+    """``read``: the revision of the last read. ``seen``: all changes up to this revision are returned or in ``events``.
+
+    An event is an entry; that of a deleted key has the creation revision 0.
+    """
+
+    read: int = 0
+    seen: int = 0
+    watch: MemberConnection | None = None
+    events: deque[StoreEntry] = field(default_factory=deque)
+
+    def end_watch(self) -> None:
+        if self.watch is not None:
+            self.watch.close()
+        self.watch = None
+
+    def first_unread(self, wanted: int) -> int:
+        """Return where a range must begin so that it misses nothing that the watch still owes."""
+        if not self.read:
+            return wanted
+        return min(wanted, self.events[0].mod_revision if self.events else self.seen + 1)
+
+    def note_read(self, revision: int, *, by_range: bool) -> None:
+        self.read = revision
+        if by_range:
+            self.seen = max(self.seen, revision)
+        while self.events and self.events[0].mod_revision <= revision:
+            self.events.popleft()
+
+
+class ChangeReader:
+    """Runs the transactions of one client. ``prefix`` comes before each key in etcd.
+
+    ``open_watch`` starts the watch of an area after a revision. ``read_at`` reads a range as it was at a revision.
+    """
+
+    def __init__(
+        self,
+        *,
+        prefix: str,
+        transact: Callable[[Txn, Deadline], TxnResult],
+        read_at: Callable[[Range, int, Deadline], tuple[StoreEntry, ...]],
+        open_watch: Callable[[str, int, Deadline], MemberConnection],
+        cluster: Callable[[], str],
+    ) -> None:
+        self._prefix, self._cluster = prefix, cluster
+        self._transact, self._read_at, self._open_watch = transact, read_at, open_watch
+        self._areas: dict[str, _Area] = {}
+
+    def transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
+        """See ``Store``. After an error, call ``end_watches``."""
+        success, failure = self._rewritten(txn.success), self._rewritten(txn.failure)
+        result = self._transact(replace(txn, success=success, failure=failure), deadline)
+        asked, sent = (txn.success, success) if result.succeeded else (txn.failure, failure)
+        followed, revision = _followed(asked), result.revision
+        unmarked = enumerate(sent[len(sent) - len(asked) :])
+        ran = [(followed.get(index), op) for index, op in unmarked if isinstance(op, (Range, Get))]
+        reads, done = [], []
+        for (wanted, op), entries in zip(ran, result.reads, strict=True):
+            if wanted is None:
+                reads.append(tuple(e for e in entries if isinstance(op, Get) or not _is_marker(e.key)))
+                continue
+            area = self._areas.setdefault(wanted.prefix, _Area())
+            found: tuple[StoreEntry, ...] | None = entries
+            if isinstance(op, Get):
+                found = self._from_watch(area, wanted, entries[0].mod_revision if entries else 0, revision, deadline)
+            reads.append(self._read_at(self._ranged(wanted), revision, deadline) if found is None else found)
+            done.append((wanted, area, isinstance(op, Range) or found is None, not reads[-1]))
+        for wanted, area, by_range, is_quiet in done:  # only now, because the caller gets nothing after an error
+            area.note_read(revision, by_range=by_range)
+            if is_quiet and area.watch is None and wanted.min_mod_revision > 1:
+                with contextlib.suppress(StoreError):  # the next read is a range again
+                    area.watch = self._open_watch(wanted.prefix, area.seen, deadline)
+        return replace(result, reads=tuple(reads))
+
+    def watches(self) -> list[MemberConnection]:
+        """Return the open connections. Any thread may call this."""
+        return [watch for area in list(self._areas.values()) if (watch := area.watch) is not None]
+
+    def end_watches(self) -> None:
+        for area in self._areas.values():
+            area.end_watch()
+
+    def _rewritten(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
+        """Return the markers that these operations must put, and then one operation for each of them."""
+        sent = list(ops)
+        for index, op in _followed(ops).items():
+            area = self._areas.get(op.prefix)
+            has_watch = area is not None and area.watch is not None and op.min_mod_revision > area.read
+            sent[index] = Get(key=_marker_of(op.prefix)) if has_watch else self._ranged(op)
+        return (*(Put(key=_marker_of(area), value="") for area in followed_areas(ops)), *sent)
+
+    def _ranged(self, op: Range) -> Range:
+        area = self._areas.get(op.prefix)
+        return op if area is None else replace(op, min_mod_revision=area.first_unread(op.min_mod_revision))
+
+    def _from_watch(
+        self, area: _Area, wanted: Range, written: int, revision: int, deadline: Deadline
+    ) -> tuple[StoreEntry, ...] | None:
+        """Return the changes up to ``revision``, or None if the watch has failed. ``written``: that of the marker."""
+        try:
+            self._receive(area, written, revision, Deadline(min(LATE_MS, int(deadline.left_s() * 500))))
+        except StoreError:
+            area.end_watch()
+            return None
+        newest = {event.key: event for event in area.events if event.mod_revision <= revision}
+        skipped = range(area.read + 1, wanted.min_mod_revision)
+        return tuple(e for _, e in sorted(newest.items()) if e.create_revision and e.mod_revision not in skipped)
+
+    def _receive(self, area: _Area, written: int, revision: int, deadline: Deadline) -> None:
+        """Take in the events up to ``written``, and those up to ``revision`` that have arrived. Raises StoreError."""
+        assert area.watch is not None
+        while area.seen < written or (area.seen < revision and area.watch.has_news()):
+            line = area.watch.next_line(deadline if area.seen < written else Deadline(_LINE_MS))
+            if line is None and area.seen < written:
+                raise StoreUnavailable("the watch is late")
+            if line is None:
+                return
+            events = messages.watch_events(line, prefix=self._prefix, cluster=self._cluster())
+            # A range may have brought them already, and a member that is behind may send older ones.
+            area.events.extend([event for event in events if event.mod_revision > area.seen])
+            area.seen = max([area.seen, *(event.mod_revision for event in events)])
+
+
+def _followed(ops: tuple[Op, ...]) -> dict[int, Range]:
+    """Return, by position, the reads of whole areas that see the transaction's revision, because no write follows."""
+    found: dict[str, tuple[int, Range]] = {}
+    for index, op in reversed(list(enumerate(ops))):
+        if not isinstance(op, (Range, Get)):
+            break
+        if isinstance(op, Range) and is_followed(op.prefix):
+            found[op.prefix] = index, op
+    return dict(found.values())
+
+
+def _marker_of(area: str) -> str:
+    run, _, name = area[:-1].rpartition("/")
+    return f"{run}/{MARKERS}/{name}"
+
+
+def _is_marker(key: str) -> bool:
+    return f"/{MARKERS}/" in key and area_of(key).endswith(f"/{MARKERS}/")
