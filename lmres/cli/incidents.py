@@ -19,7 +19,15 @@ from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
-from lmres.observer.incidents import PENDING, Incident, NodePhases, Observation, WorkerActivity, incidents_of_run
+from lmres.observer.incidents import (
+    PENDING,
+    Incident,
+    NodePhases,
+    Observation,
+    WorkerActivity,
+    incidents_of_run,
+    removed_incidents,
+)
 from lmres.observer.replicas import find_replicas
 from lmres.observer.run import Unreadable, unreadable
 from lmres.policy.messages import listed, shown
@@ -30,7 +38,7 @@ MAX_LINES = 20
 SHOWN_FRAMES = 6
 
 
-def choose(incidents: Sequence[Incident], wanted: str | None) -> list[Incident]:
+def choose(incidents: Sequence[Incident], wanted: str | None, removed: int = 0) -> list[Incident]:
     """Return all incidents, the last one, or the one with the wanted id. Raises ConfigError with the valid ids."""
     if wanted is None:
         return list(incidents)
@@ -40,8 +48,12 @@ def choose(incidents: Sequence[Incident], wanted: str | None) -> list[Incident]:
     if not chosen:
         valid = ", ".join(i.name for i in incidents)
         hint = f"valid here: {valid}, {LAST}" if valid else "this run has no incidents"
-        raise ConfigError(f"no incident {shown(wanted)}; {hint}")
+        raise ConfigError(f"no incident {shown(wanted)}; {hint}" + (f"; {_removed_text(removed)}" if removed else ""))
     return chosen
+
+
+def _removed_text(removed: int) -> str:
+    return f"the store keeps only the newest incidents; --events shows the older ones too ({removed} more)"
 
 
 # -- for people -------------------------------------------------------------------------------------------------------
@@ -221,7 +233,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.events:
-        source = "events"
+        source, removed = "events", 0
         relevant, problems = read_events(arguments.events)
         run_id, events = choose_run(relevant, given_run_id(arguments, os.environ))
         incidents = incidents_of_events(events)
@@ -232,15 +244,19 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             if group is None:
                 snapshot = observer.read()
                 incidents, problems = incidents_of_run(snapshot.view), unreadable(snapshot)
+                removed = removed_incidents(snapshot.view)
             else:
                 incidents, problems = group.incidents()
-    chosen = choose(incidents, arguments.id)
-    value = {"run_id": run_id, "source": source, "incidents": chosen, "unreadable": problems}
+                removed = sum(group.each(lambda replica: removed_incidents(replica.read().view)).values())
+    chosen = choose(incidents, arguments.id, removed)
+    value = {"run_id": run_id, "source": source, "incidents": chosen, "removed": removed, "unreadable": problems}
     if arguments.html is not None:
         write_file("--html", arguments.html, build_page(f"run {run_id}: incidents", value))
     if arguments.trace is not None:
         write_file("--trace", arguments.trace, json.dumps(trace_of(run_id, chosen)))
     text = render(run_id, chosen, problems, listed=arguments.id is None, width=columns())
+    if removed and arguments.id is None:
+        text = "\n".join([text, "", *wrap(_removed_text(removed), width=columns())])
     output.emit(msgspec.to_builtins(value), text)
     return 0
 

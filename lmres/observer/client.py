@@ -32,7 +32,7 @@ from lmres.policy.messages import listed, shown
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.joining import run_is_over
-from lmres.rendezvous.protocol.records import ALL_OBSERVE_UP_TO, Keys, Lease, RunConfig
+from lmres.rendezvous.protocol.records import ALL_OBSERVE_UP_TO, Keys, Lease, Removed, RunConfig
 from lmres.rendezvous.protocol.store_cache import PAGE
 from lmres.rendezvous.protocol.view import View
 from lmres.store.address import StoreAddress
@@ -131,15 +131,13 @@ class Observer:
         return RunSnapshot(view=view, leases=self._by_node(leases), store_host=self.run.store_host)
 
     def read_changes(self, before: RunSnapshot) -> RunSnapshot:
-        """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun.
-
-        Records that were deleted meanwhile stay in the snapshot.
-        """
-        view, config = before.view, self.keys.of(RunConfig)
-        # A later run with the same id has another configuration.
-        same_run = Compare(key=config, mod_revision=view.mod_revision(config))
+        """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun."""
+        view = before.view
+        # A later run with the same id has another configuration. Deletions show only if all records are read.
+        same = (self.keys.of(RunConfig), self.keys.of(Removed))
+        unchanged = tuple(Compare(key=key, mod_revision=view.mod_revision(key)) for key in same)
         changes = tuple(Range(prefix=p, min_mod_revision=view.revision + 1) for p in self._prefixes)
-        result = self._transact(Txn(compares=(same_run,), success=changes))
+        result = self._transact(Txn(compares=unchanged, success=changes))
         if not result.succeeded or result.revision < view.revision:
             return self.read()
         control, register, leases = result.reads

@@ -23,7 +23,7 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
     """
     events: list[AgentEvent] = []
     problems: list[Unreadable] = []
-    for path in (file for given in paths for file in _files(given)):
+    for path in dict.fromkeys(file for given in paths for file in _files(given)):
         try:
             for number, line in enumerate(_lines(path), 1):
                 try:
@@ -40,10 +40,10 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
 
 
 def _files(given: str | Path) -> list[Path]:
-    """Return the file, or those in the folder, the older one first."""
+    """Return the file, or that in the folder. Before it comes its older part, if the agent has rotated it."""
     path = Path(given)
-    files = [path / f"{FILE_NAME}.1", path / FILE_NAME] if path.is_dir() else [path]
-    there = [file for file in files if file.is_file()]
+    newest = path / FILE_NAME if path.is_dir() else path
+    there = [file for file in (Path(f"{newest}.1"), newest) if file.is_file()]
     if not there:
         found = f"no {FILE_NAME} in the folder" if path.is_dir() else "no such file"
         raise ConfigError(f"--events {shown(str(path))}: {found}; give an agent's state_dir or its {FILE_NAME}")

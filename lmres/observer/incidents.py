@@ -274,11 +274,11 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
 
 
 def incidents_of_run(view: View) -> list[Incident]:
-    """Return the incidents, oldest first. The last one has no plan while the agents are deciding."""
+    """Return the incidents that the store keeps, oldest first. The last has no plan while the agents are deciding."""
     plans = {p.generation: p for p in view.plans_after(0)}
     found = []
     for plan in plans.values():
-        if plan.from_generation == 0:
+        if plan.from_generation < max(1, view.removed_generation):
             continue
         before = plans.get(plan.from_generation)
         until = view.revision_of(Plan, plan.generation)
@@ -296,6 +296,11 @@ def incidents_of_run(view: View) -> list[Incident]:
         )
     pending = _pending(view)
     return found if pending is None else [*found, pending]
+
+
+def removed_incidents(view: View) -> int:
+    """Return how many older incidents the store does not keep any more."""
+    return max(0, view.removed_generation - 1)
 
 
 def _pending(view: View) -> Incident | None:

@@ -96,6 +96,9 @@ class Invariant:
     def wiped(self, by: Process | None) -> None:
         """The run's records are gone; ``oracle.records`` still holds them."""
 
+    def removed(self, record: Any) -> None:
+        """An old record is deleted; ``oracle.records`` still holds it."""
+
     def starts(self, process: Process, generation: int, slot: int) -> None:
         """An agent starts workers."""
 
@@ -304,6 +307,13 @@ class Oracle:
         self.records.clear()
         self.torn.clear()
         self.readmitted.clear()
+
+    def removed(self, key: str, by: Process | None) -> None:
+        self.world.log(f"{by.name if by is not None else 'OUTSIDE'} removed {key.removeprefix(self.world.keys.base)}")
+        for invariant in self.invariants:
+            invariant.removed(self.records.get(key))
+        self.records.pop(key, None)
+        self.torn.discard(key)
 
     def pruned(self, prefix: str) -> None:
         for key in [k for k in self.records if k.startswith(prefix)]:

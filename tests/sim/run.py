@@ -27,7 +27,7 @@ def run_seed(
     if everything:
         for part in (world.states, world.links, world.looks, world.doubts, world.cluster):
             part.on = True
-    with mock.patch("lmres.rendezvous.protocol.agent.KEPT_GENERATIONS", KEPT_GENERATIONS):
+    with mock.patch("lmres.rendezvous.protocol.removal.KEPT_GENERATIONS", KEPT_GENERATIONS):
         _run(world)
     return world
 

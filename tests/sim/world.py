@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.records import Keys
-from lmres.store.api import DeletePrefix, Put, Txn, TxnResult
+from lmres.store.api import Delete, DeletePrefix, Put, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
 from tests.sim.cluster import Cluster
 from tests.sim.doubts import Doubts
@@ -184,6 +184,8 @@ class World:
             if isinstance(op, Put):
                 self.oracle.wrote(op.key, before.get(op.key), op.value, who, expected)
                 wake = wake or not op.key.startswith(self.keys.leases)
+            elif isinstance(op, Delete):
+                self.oracle.removed(op.key, who)
             elif isinstance(op, DeletePrefix):
                 if op.prefix == self.keys.base:
                     self.oracle.wiped(who)

@@ -21,3 +21,5 @@ def test_a_full_file_is_kept_beside_the_new_one(tmp_path: Path, monkeypatch: pyt
     assert numbers == list(range(numbers[0], 12)) and 4 < len(numbers) < 12
     assert not problems
     assert sorted(file.name for file in tmp_path.iterdir()) == ["events.jsonl", "events.jsonl.1"]
+    assert read_events([tmp_path / "events.jsonl"])[0] == found, "also if the file is named"
+    assert read_events(sorted(tmp_path.iterdir()))[0] == found, "each part is read once"

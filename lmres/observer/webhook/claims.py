@@ -1,7 +1,8 @@
 """Choose the one agent that posts a message.
 
 With the store, it is the first agent that writes the message's key. It writes the key again while it tries to post, and
-a last time when it is done. If these writes stop too early, that agent has died, and another one takes over.
+a last time when it is done. If these writes stop too early, that agent has died, and another one takes over. The
+agent that has posted a message deletes the keys of all but the newest ``KEPT_KEYS`` messages.
 
 Without the store, it is the first living agent in an order that all agents know.
 """
@@ -17,10 +18,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 from lmres.observer.webhook.messages import Message
-from lmres.store.api import Compare, Get, Put, Store, Txn
+from lmres.store.api import MAX_TXN_OPS, Compare, Delete, Get, Put, Range, Store, Txn
 
 REQUEST_MS = 2_000
 PROBE_S = 1.0
+KEPT_KEYS = 2048
+"""An agent that joins reports the plans that the store keeps. Their keys must still be there, in all replicas."""
 _POSTING = "posting"
 
 
@@ -43,6 +46,8 @@ class Claim:
             if found:
                 _write(store, key, found[0].mod_revision, str(self.message.event["time"]) if is_posted else _POSTING)
             self.state = "done" if is_posted else "mine"
+            if is_posted:
+                _remove_old(store, folder)
             return
         (found,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
         revision = found[0].mod_revision if found else 0
@@ -68,6 +73,14 @@ class Claim:
 def _write(store: Store, key: str, revision: int, value: str) -> bool:
     txn = Txn(compares=(Compare(key=key, mod_revision=revision),), success=(Put(key=key, value=value),))
     return store.transact(txn, timeout_ms=REQUEST_MS).succeeded
+
+
+def _remove_old(store: Store, folder: str) -> None:
+    (found,) = store.transact(Txn(success=(Range(prefix=folder),)), timeout_ms=REQUEST_MS).reads
+    if old := sorted(found, key=lambda entry: entry.mod_revision)[:-KEPT_KEYS][:MAX_TXN_OPS]:
+        unchanged = tuple(Compare(key=entry.key, mod_revision=entry.mod_revision) for entry in old)
+        deletions = tuple(Delete(key=entry.key) for entry in old)
+        store.transact(Txn(compares=unchanged, success=deletions), timeout_ms=REQUEST_MS)
 
 
 def is_first_alive(node_id: str, agents: Mapping[str, tuple[str, int]]) -> bool:

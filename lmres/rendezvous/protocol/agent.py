@@ -38,8 +38,10 @@ from lmres.rendezvous.protocol.records import (
     Paused,
     PeerLoss,
     Ready,
+    Removed,
     VaultAddress,
 )
+from lmres.rendezvous.protocol.removal import Removal
 from lmres.rendezvous.protocol.rounds import (
     AgentSettings,
     End,
@@ -62,12 +64,6 @@ from lmres.rendezvous.protocol.timing import Timing, wants_freeze
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Txn, TxnResult
 
-KEPT_GENERATIONS = 32
-"""The store keeps evidence and reports of this many generations, for ``lmres incidents``."""
-KEPT_LENGTH = 16 << 20
-"""It keeps fewer if they are longer than this together. An agent that joins reads all records in one answer, whose size
-is limited, and in a large run thousands of ranks may have reported each failure."""
-
 
 @dataclass(slots=True)
 class Agent:
@@ -85,6 +81,7 @@ class Agent:
     peer_losses: PeerLossTracker = field(init=False)
     preemption: PreemptionState = field(init=False)
     timing: Timing = field(init=False)
+    removal: Removal = field(init=False)
     event_deriver: EventDeriver = field(init=False)
     end: End | None = None
     reason: str = "joining"
@@ -97,10 +94,8 @@ class Agent:
     _left: bool = False
     _steady: dict[object, Decision] = field(default_factory=dict)
     """The last decision by the version of the view, if only a change of the records can change it."""
-    _forgotten: int = 0
-    """The newest generation whose details this agent has forgotten."""
-    _tidied: int = 0
-    """The generation in which it did so last."""
+    _charged_in: int = 0
+    """The newest generation whose plan has charged this node. That plan may be removed before the node trains again."""
 
     def __post_init__(self) -> None:
         config = self.settings.config
@@ -111,6 +106,7 @@ class Agent:
         self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
         self.preemption = PreemptionState(cache=self.cache, ends_store=self.settings.ends_store)
         self.timing = Timing(settings=self.settings, cache=self.cache)
+        self.removal = Removal(cache=self.cache)
         self.event_deriver = EventDeriver(watched=self.settings.watched)
         self.joining = Joining(
             cache=self.cache,
@@ -154,6 +150,7 @@ class Agent:
     def _work(self, inputs: Inputs) -> Requests:
         cache = self.cache
         yield from cache.refresh(inputs)
+        yield from self.removal.follow()
         self.timing.mark_evidence(inputs.now_ms)
         if cache.registered and self.view.gone(self.me.node_id) is not None:
             cache.registered = False
@@ -169,11 +166,12 @@ class Agent:
             yield from self._declare_lost(inputs)
             yield from self._advance(inputs)
             yield from self._report_holdings(inputs)
+            yield from self.removal.follow()
             yield from self._decide(inputs)
             self._follow(inputs)
             if self.joining.is_admitted:
                 self.event_deriver.read(self.view, has_reports=cache.has_all_reports)
-            yield from self._forget_old()
+            yield from self.removal.remove()
 
     def _join(self, inputs: Inputs) -> Requests:
         yield from self.joining.attempt(inputs)
@@ -188,7 +186,9 @@ class Agent:
         self.cache.registered = False
         member = self.view.member(self.me.node_id)
         if member is None or member.incarnation == self.me.incarnation:
-            self._finish(ExitCode.INFRASTRUCTURE_LOST, "the store has lost this agent's registration")
+            # An agent that was declared lost long ago has no registration any more. It joins again.
+            if self.view.revision_of(Removed) <= self.view.revision_of(Member, self.me.node_id):
+                self._finish(ExitCode.INFRASTRUCTURE_LOST, "the store has lost this agent's registration")
             return
         where = f"the agent with pid {member.pid} on host {member.host}"
         self._finish(ExitCode.BAD_CONFIGURATION, f"node_id {member.node_id!r} was taken over by {where}")
@@ -202,7 +202,7 @@ class Agent:
             generation = getattr(fact, "generation", newest)
             is_void = generation != newest
             if PLACES[type(fact)].is_lasting:
-                is_void = generation <= max(newest - KEPT_GENERATIONS, self._forgotten)
+                is_void = generation <= self.view.removed_generation
             if isinstance(fact, PeerLoss):
                 has_report = self.view.get(PeerLoss, fact.node_id, self.me.node_id) is not None
                 is_void = not self.view.is_live(fact.node_id, fact.incarnation) or (fact.back and not has_report)
@@ -316,19 +316,6 @@ class Agent:
         first = ready[head.active[0].node_id]
         formed = Formed(generation=head.generation, master_address=first.address, master_port=first.master_port)
         yield from self.cache.create(self.keys.of_record(formed), encode(formed))
-
-    def _forget_old(self) -> Requests:
-        """Forget the details of old generations when a group has formed. Observers delete them from the store, too."""
-        newest, length = self.view.generation, 0
-        if self._tidied == newest or self.view.formed(newest) is None:
-            return
-        for generation, of_this in sorted(self.view.details().items(), reverse=True):
-            length += of_this
-            is_too_long = length > KEPT_LENGTH and generation < newest
-            if is_too_long or generation <= newest - KEPT_GENERATIONS:
-                self._forgotten = max(self._forgotten, generation)
-                yield from self.cache.forget(generation, for_all=self.cache.observer_index() is not None)
-        self._tidied = newest
 
     # -- deciding -----------------------------------------------------------------------------------------------------
 
@@ -474,6 +461,8 @@ class Agent:
 
     def _outcome(self, inputs: Inputs) -> Outcome:
         head, slot = self.view.head(), self._slot()
+        charges = [p.generation for p in self._unseen_plans(inputs) if self.me.node_id in p.charged]
+        self._charged_in = max([self._charged_in, *charges])
         return Outcome(
             standing=self._standing(),
             waiting_for=self.end.reason if self.end is not None else self.reason,
@@ -481,7 +470,7 @@ class Agent:
             plan=head if self.cache.registered else None,
             formed=self.view.formed(head.generation) if head is not None and slot is not None else None,
             slot=slot,
-            charged=slot is not None and any(self.me.node_id in p.charged for p in self._unseen_plans(inputs)),
+            charged=slot is not None and self._charged_in > inputs.workers_generation,
             alert=self._alert,
             end=self.end,
             orders=(*self._orders_now(), *self._orders_for_workers(inputs)),

@@ -114,7 +114,8 @@ def _awaits_reports(view: View, head: Plan) -> bool:
 class EventDeriver:
     """Reports each new fact in the records once, and each plan after the faults that led to it.
 
-    An agent that joins late reports the earlier plans, but not their faults: its events have the present time.
+    An agent that joins late reports the earlier plans that are kept, but not their faults: its events have the present
+    time.
 
     ``watched``: agents can report what their workers are doing.
     """
@@ -144,7 +145,7 @@ class EventDeriver:
         if head is None:
             return
         self._joined_generation = self._joined_generation or head.generation
-        for plan in view.plans_after(self._told_generation):
+        for plan in view.plans_after(self._told_generation or view.removed_generation):
             if has_reports:
                 self._read_faults(view, plan.from_generation)
                 self._read_gone(view, plan)

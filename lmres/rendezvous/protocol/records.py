@@ -219,6 +219,17 @@ class Finished:
     generation: int
 
 
+@stored("ctl/removed")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Removed:
+    """The last removal of old records (``removal.py``). ``number`` counts from 1. ``generation``: the newest whose
+    details are not kept. ``paths``: the deleted keys below the run's folder; one that ends with "/" is a folder."""
+
+    number: int
+    generation: int
+    paths: tuple[str, ...]
+
+
 @stored("reg/stop")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequest:

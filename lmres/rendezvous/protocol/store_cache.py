@@ -25,7 +25,6 @@ from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import (
     ALL_OBSERVE_UP_TO,
-    DETAILS,
     PLACES,
     Banned,
     Finished,
@@ -35,6 +34,7 @@ from lmres.rendezvous.protocol.records import (
     Member,
     PeerLoss,
     RegistrationFence,
+    Removed,
     RunConfig,
 )
 from lmres.rendezvous.protocol.rounds import Asked, Inputs, Requests
@@ -90,7 +90,7 @@ class StoreCache:
         return not self.keys.is_large or self._reports_read >= self.view.revision
 
     def _ask(
-        self, puts: Iterable[Put], compares: tuple[Compare, ...], *, gets: Iterable[str] = (), more: Iterable[Op] = ()
+        self, puts: Iterable[Op], compares: tuple[Compare, ...], *, gets: Iterable[str] = (), more: Iterable[Op] = ()
     ) -> Generator[Txn, TxnResult, tuple[TxnResult, tuple[tuple[StoreEntry, ...], ...]]]:
         """Make one request that also reads ``gets`` and the changes into the view. Also return what ``more`` read."""
         reads: list[Op] = [Get(key=key) for key in gets]
@@ -127,11 +127,11 @@ class StoreCache:
             else:
                 return
 
-    def write(self, *puts: Put, compares: tuple[Compare, ...] = ()) -> Asked:
+    def write(self, *puts: Op, compares: tuple[Compare, ...] = ()) -> Asked:
         """Write if the compares hold, and read the changes in any case. Return whether the write was done."""
         if self.registered:
             compares = (self._registration(), *compares)
-        own = [put.key for put in puts if put.key.startswith(self.keys.reports)]
+        own = [put.key for put in puts if isinstance(put, Put) and put.key.startswith(self.keys.reports)]
         before, self._unsure = self._unsure, self._unsure | dict.fromkeys(own, self.view.generation)
         result, _ = yield from self._ask(puts, compares, gets=() if self.reads_reports else own)
         self._unsure = before
@@ -167,7 +167,8 @@ class StoreCache:
 
     def create(self, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Asked:
         """Write a key, if neither it nor any of ``unless_changed`` was written since this agent last read them."""
-        compares = tuple(self.unchanged(k) for k in (key, *unless_changed))
+        removed = (self.keys.of(Removed),) if unless_changed else ()  # or they were written and removed
+        compares = tuple(self.unchanged(k) for k in (key, *unless_changed, *removed))
         return (yield from self.write(Put(key=key, value=value), compares=compares))
 
     def unchanged(self, key: str) -> Compare:
@@ -274,13 +275,6 @@ class StoreCache:
         )
         yield from self.create(self.keys.of(Gone, me.node_id), encode(gone))
         self.registered = False
-
-    def forget(self, generation: int, *, for_all: bool) -> Requests:
-        """Forget the details of an old generation, and delete them from the store if ``for_all``. Its plan stays."""
-        prefixes = tuple(self.keys.of(kind, generation) for kind in DETAILS)
-        if for_all:
-            yield Txn(compares=(self._registration(),), success=tuple(DeletePrefix(prefix=p) for p in prefixes))
-        self.view.drop(prefixes)
 
     def clear(self) -> Requests:
         """Delete the run's records, unless an agent has registered since they were read."""

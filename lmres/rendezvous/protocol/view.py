@@ -31,6 +31,7 @@ from lmres.rendezvous.protocol.records import (
     PeerLoss,
     PreemptionNotice,
     Refused,
+    Removed,
     RunConfig,
     StopRequest,
 )
@@ -129,9 +130,9 @@ class View:
             return None
         return KINDS.get("/".join(key[len(self.keys.base) :].split("/", 2)[:2]))
 
-    def drop(self, prefixes: tuple[str, ...]) -> None:
+    def drop(self, keys: Iterable[str]) -> None:
         """Forget records that were deleted from the store."""
-        for key in [k for k in self.stored if k.startswith(prefixes)]:
+        for key in [k for k in keys if k in self.stored]:
             del self.stored[key]
             for section in self._sections.values():
                 section.pop(key, None)
@@ -200,8 +201,14 @@ class View:
         """Return the newest generation, 0 before the first plan."""
         return self._head.generation if self._head is not None else 0
 
+    @property
+    def removed_generation(self) -> int:
+        """Return the newest generation whose details were removed, 0 for none. Few plans before it are left."""
+        removed = self.get(Removed)
+        return max(0, min(removed.generation, self.generation - 1)) if removed is not None else 0
+
     def plans_after(self, generation: int) -> tuple[Plan, ...]:
-        """Return the plans of all newer generations, oldest first."""
+        """Return the plans of newer generations that were not removed, oldest first."""
         return self.derived(
             ("plans", generation), lambda: tuple(p for _, p in self.under(Plan) if p.generation > generation)
         )

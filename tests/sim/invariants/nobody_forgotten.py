@@ -14,6 +14,12 @@ class NobodyForgotten(Invariant):
                 who = by.name if by is not None else "somebody"
                 self.fail(f"{who} wiped the records while {member.incarnation} was registered")
 
+    def removed(self, record: object) -> None:
+        if not isinstance(record, Member):
+            return
+        if all(gone.incarnation != record.incarnation for gone in self.oracle.gone):
+            self.fail(f"the registration of {record.incarnation} was removed, but it has not gone")
+
     def at_end(self) -> None:
         oracle = self.oracle
         if not all(p.left for p in self.world.processes) or oracle.torn:

@@ -33,6 +33,7 @@ KEYS = {
     "Recovered": "reg/recovered/{generation}/{node_id}",
     "Refused": "reg/refused/{node_id}",
     "Rehearsal": "reg/rehearsal",
+    "Removed": "ctl/removed",
     "RunConfig": "reg/config",
     "Saved": "reg/saved/{generation}/{node_id}",
     "Sighting": "reg/sighting/{generation}/{node_id}",

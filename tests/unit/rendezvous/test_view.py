@@ -105,7 +105,7 @@ def test_plans_after() -> None:
 def test_dropped_records_are_forgotten() -> None:
     story = started()
     assert story.view.by_node(Ready, 1)
-    story.view.drop((story.keys.of(Ready, 1),))
+    story.view.drop([key for key in story.view.stored if key.startswith(story.keys.of(Ready, 1))])
     assert story.view.by_node(Ready, 1) == {}
     assert story.view.revision_of(Ready, 1, "a") == 0
 

@@ -301,11 +301,11 @@ class HangMonitor:
 
 
 def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
-    """Return the active nodes that have taken the slot of a slow node. ``plans``: all plans of the run, oldest
+    """Return the active nodes that have taken the slot of a slow node. ``plans``: the plans that are kept, oldest
     first."""
     slots = set()
     for before, plan in pairwise(plans):
-        if plan.failure_class == "straggler" and plan.action == "replace":
+        if plan.failure_class == "straggler" and plan.action == "replace" and before.generation == plan.from_generation:
             was = {n.slot: n.node_id for n in before.active}
             slots |= {n.slot for n in plan.active if was.get(n.slot) != n.node_id}
     return frozenset(n.node_id for n in plans[-1].active if n.slot in slots) if plans else frozenset()

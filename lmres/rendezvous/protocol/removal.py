@@ -1,0 +1,162 @@
+"""Remove old records, so that the store and the agents' views do not grow with the age of a run.
+
+When a group has formed, the first observer deletes
+
+- the plans and details of all but the newest ``KEPT_GENERATIONS`` generations, except plans that rules still ask for;
+- the records of nodes that have been gone since before these generations. The operator's holds stay, and so does the
+  registration of a node that is quarantined or drained. Strikes and quarantines are part of the newest plan.
+
+The store does not report deletions. So the same transaction writes ``Removed``, which names the deleted keys, and each
+agent drops them from its view. An agent that has missed one such record reads which keys are left. A plan is committed
+only if ``Removed`` is unchanged, because the key of a removed plan is free again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import DETAILS, PLACES, Formed, Gone, Hold, Member, RegistrationFence, Removed
+from lmres.rendezvous.protocol.rounds import Requests
+from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache
+from lmres.rendezvous.protocol.view import View
+from lmres.store.api import MAX_TXN_OPS, Delete, DeletePrefix, Range, Txn
+
+KEPT_GENERATIONS = 32
+"""The store keeps plans, evidence and reports of this many generations, for ``lmres incidents``."""
+KEPT_LENGTH = 16 << 20
+"""It keeps fewer if their details are longer than this together, because the size of an answer is limited, and in a
+large run thousands of ranks may have reported each failure."""
+MAX_PATHS = MAX_TXN_OPS - 32
+"""What does not fit into one transaction is removed in the next generations."""
+
+
+@dataclass(slots=True)
+class Removal:
+    """One agent's part: ``follow`` keeps its view in step with the store, ``remove`` deletes."""
+
+    cache: StoreCache
+    _view: View | None = None
+    _revision: int = 0
+    _number: int = 0
+    _tidied: int = 0
+    """The last generation in which nothing is left to do."""
+
+    def follow(self) -> Requests:
+        """Drop what was removed since the last call. Raises Displaced if the own registration is among it."""
+        view, keys = self.cache.view, self.cache.keys
+        stored, is_new_view = view.stored.get(keys.of(Removed)), view is not self._view
+        if stored is None:
+            self._view, self._revision, self._number = view, 0, 0
+            return
+        if stored.revision == self._revision and not is_new_view:
+            return
+        removed: Removed = stored.record or Removed(number=0, generation=0, paths=())
+        if not stored.problem and (is_new_view or removed.number == self._number + 1):
+            paths = {keys.base + path for path in removed.paths}
+            folders = tuple(path for path in paths if path.endswith("/"))
+            older = (key for key, each in view.stored.items() if each.revision < stored.revision)
+            deleted = {key for key in older if key in paths or key.startswith(folders)}
+            for node_id in (path.removeprefix(keys.leases) for path in paths if path.startswith(keys.leases)):
+                if self.cache.leases.seen(node_id).revision < stored.revision:
+                    self.cache.leases.forget(node_id)
+        else:
+            result = yield Txn(success=(Range(prefix=keys.ctl), Range(prefix=keys.reg)))
+            created = {entry.key: entry.create_revision for entries in result.reads for entry in entries}
+            known = (key for key in view.stored if key.startswith((keys.ctl, keys.reg)))
+            deleted = {key for key in known if created.get(key) != view.stored[key].created}
+            deleted |= {key for key, each in view.stored.items() if _is_old_detail(each.record, removed.generation)}
+        if self.cache.registered and keys.of(Member, self.cache.me.node_id) in deleted:
+            raise Displaced
+        # The answer may be newer than the view, whose newest generation must stay complete until it has the next plan.
+        view.drop(key for key in deleted if _generation_of(view.stored[key].record) != view.generation)
+        self._view, self._revision, self._number = view, stored.revision, removed.number
+
+    def remove(self) -> Requests:
+        """Delete old records, once in each generation, if this agent is the first observer."""
+        cache, view = self.cache, self.cache.view
+        newest = view.generation
+        if self._tidied == newest or view.formed(newest) is None or cache.observer_index() != 0:
+            return
+        yield from self.follow()
+        generation, paths = _newest_old(view), list[str]()
+        for group in (*_old_generations(view, generation), *_old_nodes(cache, generation)):
+            if len(paths) + len(group) <= MAX_PATHS:
+                paths += group
+        paths = sorted(set(paths))
+        if paths and generation:
+            named = tuple(path.removeprefix(cache.keys.base) for path in paths)
+            record = Removed(number=self._number + 1, generation=generation, paths=named)
+            deletions = (DeletePrefix(prefix=p) if p.endswith("/") else Delete(key=p) for p in paths)
+            # A node that was gone may just have registered again.
+            compares = tuple(cache.unchanged(cache.keys.of(kind)) for kind in (Removed, RegistrationFence))
+            if not (yield from cache.write(cache.put(record), *deletions, compares=compares)):
+                return
+            yield from self.follow()
+        self._tidied = newest
+
+
+def _newest_old(view: View) -> int:
+    """Return the newest generation whose details are not kept."""
+    newest, length = view.generation, 0
+    old = max(view.removed_generation, newest - KEPT_GENERATIONS)
+    for generation, of_this in sorted(view.details().items(), reverse=True):
+        length += of_this
+        if length > KEPT_LENGTH and generation < newest:
+            return max(old, generation)
+    return old
+
+
+def _generation_of(record: object) -> int | None:
+    """Return the generation in the key of a record, None if there is none."""
+    return getattr(record, "generation", None) if record and PLACES[type(record)].is_of_generation else None
+
+
+def _is_old_detail(record: object, generation: int) -> bool:
+    return isinstance(record, DETAILS) and (_generation_of(record) or 0) <= generation
+
+
+def _old_generations(view: View, generation: int) -> Iterator[list[str]]:
+    """Yield the keys and folders of old generations. The plan of ``generation`` stays: the next one starts from it."""
+    keys, needed = view.keys, _needed_plans(view)
+    old = (stored.record for stored in view.stored.values() if _is_old_detail(stored.record, generation))
+    yield from ([folder] for folder in sorted({keys.of(type(record), record.generation) for record in old}))
+    for kind in (Plan, Formed):
+        for _, record in view.under(kind):
+            number = _generation_of(record) or 0
+            if number < generation and not (kind is Plan and number in needed):
+                yield [keys.of_record(record)]
+
+
+def _needed_plans(view: View) -> set[int]:
+    """Return the generations whose plans the rules read at any age.
+
+    The first shows whether the job began from files. The one with the most steps shows whether the policy's rehearsal
+    is past. Those that gave a strike that still counts have its cause.
+    """
+    plans = view.plans_after(0)
+    furthest = max(reversed(plans), key=lambda plan: max(plan.steps_made, plan.recovery_step))
+    strikes = {strike.at_run_ms for strike in plans[-1].strikes}
+    return {1, furthest.generation, *(plan.generation for plan in plans if plan.cause and plan.run_ms in strikes)}
+
+
+def _old_nodes(cache: StoreCache, generation: int) -> Iterator[list[str]]:
+    """Yield the keys of each node that was gone before this generation began, or that was refused before it."""
+    view, keys, head = cache.view, cache.keys, cache.view.head()
+    before = view.revision_of(Plan, generation)
+    active = {node.node_id for node in head.active} if head is not None else set()
+    by_node: dict[str, list[str]] = {}
+    for key, stored in view.stored.items():
+        place = PLACES.get(type(stored.record))
+        if place is not None and not place.is_of_generation and not isinstance(stored.record, Hold):
+            for part in sorted({"node_id", "by"}.intersection(place.parts)):
+                by_node.setdefault(getattr(stored.record, part), []).append(key)
+    for node_id, found in sorted(by_node.items()):
+        own = [keys.of(kind, node_id) for kind in (Member, Gone)]
+        if own[0] not in view.stored:
+            yield [key for key in found if view.mod_revision(key) < before]
+        elif view.gone(node_id) is not None and view.revision_of(Gone, node_id) < before and node_id not in active:
+            others = [key for key in found if key not in own][: MAX_PATHS // 2]
+            lease = [keys.lease(node_id)] if cache.leases.seen(node_id).revision else []
+            yield [*others, *lease, *(own if view.quarantine_reason(node_id) is None else ())]

@@ -1,0 +1,162 @@
+"""Old records are removed, and nothing that the run still needs is lost with them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from lmres.observer.incidents import incidents_of_run, removed_incidents
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol import removal
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.rehearsal import appointment
+from lmres.rendezvous.protocol.planner.vacancies import sickness
+from lmres.rendezvous.protocol.records import Gone, Hold, Member
+from lmres.rendezvous.protocol.rounds import Inputs, Leave
+from lmres.store.api import Put, Txn
+from lmres.store.tcp.engine import StoreEngine
+from tests.unit.rendezvous.kit import KEYS, TIMEOUT, Node, let, put, running
+from tests.unit.rendezvous.test_agent_rounds import evidence, head, stored
+
+KEPT = 3
+CONFIG = {"min_nodes": 2, "max_nodes": 5, "recovery": Recovery(node_strikes=2, no_progress_limit=100)}
+
+
+@pytest.fixture(autouse=True)
+def few_generations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(removal, "KEPT_GENERATIONS", KEPT)
+
+
+def settle(*nodes: Node) -> None:
+    """Let the next plan be committed, and start its workers."""
+    generation = head(nodes[0]).generation
+    for node in nodes:
+        node.returns()
+    for _ in range(40):
+        let(*nodes, ms=250)
+        active = [node for node in nodes if node.outcome.slot is not None]
+        if head(nodes[0]).generation > generation and all(node.outcome.formed for node in active):
+            break
+    assert head(nodes[0]).generation == generation + 1
+    for node in active:
+        node.starts()
+    let(*nodes, ms=250)
+
+
+def restart(*nodes: Node, times: int = 1, by: Node | None = None, step: int = 0) -> None:
+    """Let a worker fail. Only with ``by`` is a node to blame."""
+    for _ in range(times):
+        node, generation = by or nodes[0], head(nodes[0]).generation
+        fault = evidence(node, generation=generation, weight="primary" if by else "secondary")
+        node.see(faults=(replace(fault, cause=replace(fault.cause, step=step or 10 * generation)),))
+        settle(*nodes)
+
+
+def is_in_step(node: Node) -> bool:
+    records = {key for key in stored(node.engine) if not key.startswith(KEYS.leases)}
+    return set(node.agent.view.stored) == records
+
+
+def replacements(engine: StoreEngine, a: Node, b: Node) -> Iterator[Node]:
+    """Replace the second node again and again, each time by one with a new name."""
+    for number in range(1000):
+        b.see(leave=Leave(reason="evicted", planned=False)).round()
+        b = Node(engine, f"pod-{number}", **CONFIG)
+        settle(a, b)
+        yield b
+
+
+def test_the_records_do_not_grow_with_recoveries_and_replaced_nodes() -> None:
+    engine = StoreEngine()
+    a, b = running(engine, "a", "b", **CONFIG)
+    sizes = []
+    for _, newest in zip(range(24), replacements(engine, a, b), strict=False):
+        sizes.append(len(stored(engine)))
+        assert is_in_step(a) and is_in_step(newest)
+    assert len(set(sizes[2 * KEPT :])) == 1, sizes
+    view = a.agent.view
+    assert [i.id for i in incidents_of_run(view)] == [23, 24, 25] and removed_incidents(view) == 21
+    assert all(len(i.evidence) == 1 and i.moves[1].before for i in incidents_of_run(view))
+
+
+def test_an_agent_that_joins_reports_only_the_plans_that_are_kept() -> None:
+    a, b = running(StoreEngine(), "a", "b", **CONFIG)
+    restart(a, b, times=7)
+    notes = Node(a.engine, "late", **CONFIG).round().notes
+    assert [n.fields["generation"] for n in notes if n.event == "plan_committed"] == [6, 7, 8]
+
+
+def test_an_agent_that_wakes_after_its_records_were_removed_joins_again() -> None:
+    a, b, c = running(StoreEngine(), "a", "b", standbys=("c",), **CONFIG)
+    let(a, b, ms=2 * TIMEOUT)
+    restart(a, b, times=KEPT + 2)
+    assert not any(key.endswith("/c") for key in stored(a.engine))
+    let(a, b, c, ms=1000)
+    assert c.outcome.end is None and c.outcome.standing == "standby" and c.agent.me.incarnation == "c.2"
+    let(a, b, ms=2 * TIMEOUT)
+    assert a.agent.view.gone("c").incarnation == "c.2", "no compare fails for a record that was removed"
+
+
+def test_an_agent_that_missed_removals_catches_up() -> None:
+    engine = StoreEngine()
+    a, b, c = running(engine, "a", "b", standbys=("c",), **CONFIG)
+    put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="repair"))
+    c.round()
+    for _ in zip(range(KEPT + 4), replacements(engine, a, b), strict=False):
+        put(
+            engine, KEYS.lease("c"), c.agent.cache.beat(Inputs(now_ms=0, waiting=True)).value
+        )  # it lives, but reads nothing
+    assert c.round().standing == "quarantined" and c.agent.me.incarnation == "c.1"
+    assert is_in_step(c) and c.agent.view.member("b") is None
+
+
+def test_a_late_commit_does_not_take_the_key_of_a_removed_plan() -> None:
+    a, b = running(StoreEngine(), "a", "b", **CONFIG)
+    b.see(faults=(evidence(b, generation=1, weight="secondary"),))
+    late: Txn | None = None
+    while late is None:  # only b decides, and its commit stays on the way
+        a.cut(1)
+        b.now_ms += 250
+        steps = b.begin()
+        try:
+            txn = next(steps)
+            while not any(isinstance(op, Put) and op.key == KEYS.of(Plan, 2) for op in txn.success):
+                txn = steps.send(b.engine.apply(txn))
+            late = txn
+        except StopIteration:
+            assert b.now_ms < 60_000, "b proposes a plan"
+    restart(a, b, times=KEPT + 3)
+    assert KEYS.of(Plan, 2) not in stored(a.engine)
+    assert not a.engine.apply(late).succeeded
+
+
+def test_strikes_quarantines_and_charges_outlast_their_plans() -> None:
+    a, b, c = running(StoreEngine(), "a", "b", standbys=("c",), **CONFIG)
+    restart(a, b, c, by=b)
+    restart(a, b, c, times=KEPT + 2)
+    assert sickness(a.agent.view, b.agent.me, Recovery(node_strikes=1))
+    restart(a, b, c, by=b)
+    assert b.outcome.standing == "quarantined"
+    b.see(leave=Leave(reason="repair", planned=True)).round()
+    restart(a, c, times=KEPT + 2)
+    assert {KEYS.of(Member, "b"), KEYS.of(Gone, "b")} <= stored(a.engine).keys(), "the operator can readmit it"
+    assert KEYS.lease("b") not in stored(a.engine)
+    back = Node(a.engine, "b", process="again", **CONFIG)
+    let(a, c, back, ms=1000)
+    assert back.outcome.standing == "quarantined"
+
+
+def test_the_rehearsal_of_the_policy_does_not_come_again() -> None:
+    a, b = running(StoreEngine(), "a", "b", **CONFIG)
+    restart(a, b, step=5_000)
+    restart(a, b, times=KEPT + 2)
+    assert appointment(a.agent.view, head(a), 1_000) is None
+
+
+def test_long_details_are_removed_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(removal, "KEPT_LENGTH", 1)
+    a, b = running(StoreEngine(), "a", "b", **CONFIG)
+    restart(a, b, times=2)
+    assert set(a.agent.view.details()) == {3} and [i.id for i in incidents_of_run(a.agent.view)] == [3]
