@@ -151,3 +151,18 @@ def test_a_failing_server_is_logged_once(store: RunningServer, caplog: pytest.Lo
         tell(made, "run_finished", outcome="failed")
         wait_until("both requests", lambda: len(server.bodies) == 2)
     assert len(caplog.records) == 1 and "403" in caplog.text and SECRET not in caplog.text
+
+
+def test_only_the_keys_of_the_newest_messages_are_kept(store: RunningServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    def claimed(number: int) -> Claim:
+        claim = Claim(message=Message(key=(number,), title="", detail="", event={"time": number}))
+        claim.advance(client, FOLDER, 0, take_over_s=10)
+        return claim
+
+    monkeypatch.setattr("lmres.observer.webhook.claims.KEPT_KEYS", 3)
+    client = store.client()
+    for claim in map(claimed, range(8)):
+        claim.state = "posted"
+        claim.advance(client, FOLDER, 0, take_over_s=10)
+    assert [claimed(number).state for number in (7, 6, 5, 4)] == ["done", "done", "done", "mine"]
+    client.close()

@@ -47,11 +47,12 @@ from lmres.rendezvous.protocol.records import (
     Ready,
     Recovered,
     Refused,
+    Removed,
     RunConfig,
     StopRequest,
     VaultSummary,
 )
-from lmres.store.api import Put, Txn, TxnResult
+from lmres.store.api import Delete, Put, Txn, TxnResult
 from tests.memory_store import MemoryStore
 from tests.messages import mentions
 
@@ -865,3 +866,22 @@ def test_quarantine_and_strikes_are_shown() -> None:
         ("c", "quarantined", 0),
     ]
     assert mentions(run.text(), "c:", "2 process faults")
+
+
+def test_incidents_says_that_older_ones_were_removed(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Run("a", "b")
+    before = run.observer.read()
+    for _ in range(4):
+        run.fail(weight="secondary", cause=replace(CRASH, step=run.observer.read().view.generation * 10))
+        run.settle()
+    followed = run.observer.read_changes(before)
+    run.store.transact(Txn(success=(Delete(key=KEYS.of(Plan, 2)),)), timeout_ms=1)
+    run.put(KEYS.of(Removed), Removed(number=1, generation=3, paths=("ctl/plan/00000002",)))
+    assert run.observer.read_changes(followed).view.get(Plan, 2) is None
+    monkeypatch.setattr("lmres.observer.client.open_store", lambda *_, **__: run.store.clone())
+    command = ["incidents", "--rdzv-endpoint", "127.0.0.1:1", "--rdzv-id", "demo"]
+    assert main([*command, "--json"]) == 0
+    value = json.loads(capsys.readouterr().out)
+    assert [incident["id"] for incident in value["incidents"]] == [4, 5] and value["removed"] == 2
+    assert main(command) == 0 and "--events" in capsys.readouterr().out
+    assert main([*command, "2"]) == 64 and "--events" in capsys.readouterr().err
