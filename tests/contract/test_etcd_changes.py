@@ -98,6 +98,15 @@ def test_each_read_has_all_earlier_writes_and_etcd_reads_no_range(pair, ranges) 
     assert ranges == []
 
 
+def test_a_reader_of_pages_may_go_on_after_the_last_change_that_it_got(pair, ranges) -> None:
+    reader, writer = pair
+    revision = write(writer, a="1")
+    assert reader.read(Put(key="/lmres/r/lease/a", value="")) == {"a": "1"}
+    reader.revision = revision
+    write(writer, b="1")
+    assert reader.read() == {"b": "1"} and ranges == []
+
+
 def test_a_read_is_the_area_at_its_revision_while_others_write(pair) -> None:
     reader, writer = pair
     over, rng = threading.Event(), random.Random(0)

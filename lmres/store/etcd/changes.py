@@ -40,10 +40,12 @@ _LINE_MS = 5
 class _Area:
     """``read``: the revision of the last read. ``seen``: all changes up to this revision are returned or in ``events``.
 
-    An event is an entry; that of a deleted key has the creation revision 0.
+    ``quiet``: that read has found no change from this revision on. An event is an entry; that of a deleted key has
+    the creation revision 0.
     """
 
     read: int = 0
+    quiet: int = 0
     seen: int = 0
     watch: MemberConnection | None = None
     events: deque[StoreEntry] = field(default_factory=deque)
@@ -104,10 +106,11 @@ class ChangeReader:
             if isinstance(op, Get):
                 found = self._from_watch(area, wanted, entries[0].mod_revision if entries else 0, revision, deadline)
             reads.append(self._read_at(self._ranged(wanted), revision, deadline) if found is None else found)
-            done.append((wanted, area, isinstance(op, Range) or found is None, not reads[-1]))
-        for wanted, area, by_range, is_quiet in done:  # only now, because the caller gets nothing after an error
+            done.append((wanted, area, isinstance(op, Range) or found is None, reads[-1]))
+        for wanted, area, by_range, changed in done:  # only now, because the caller gets nothing after an error
             area.note_read(revision, by_range=by_range)
-            if is_quiet and area.watch is None and wanted.min_mod_revision > 1:
+            area.quiet = max([wanted.min_mod_revision, *(entry.mod_revision + 1 for entry in changed)])
+            if not changed and area.watch is None and wanted.min_mod_revision > 1:
                 with contextlib.suppress(StoreError):  # the next read is a range again
                     area.watch = self._open_watch(wanted.prefix, area.seen, deadline)
         return replace(result, reads=tuple(reads))
@@ -125,7 +128,7 @@ class ChangeReader:
         sent = list(ops)
         for index, op in _followed(ops).items():
             area = self._areas.get(op.prefix)
-            has_watch = area is not None and area.watch is not None and op.min_mod_revision > area.read
+            has_watch = area is not None and area.watch is not None and op.min_mod_revision >= area.quiet
             sent[index] = Get(key=_marker_of(op.prefix)) if has_watch else self._ranged(op)
         return (*(Put(key=_marker_of(area), value="") for area in followed_areas(ops)), *sent)
 
