@@ -1,53 +1,78 @@
-"""Let hundreds of agents join one run at the same moment, against a real store, and count their requests.
+"""Run up to a thousand agents against a real store, and measure what a heartbeat costs.
 
-    python -m benchmarks.crowd [--agents 50 100 200 500] [--stores tcp etcd] [--json FILE]
+    python -m benchmarks.crowd [--runs 64:1,100 1024:1] [--stores tcp etcd] [--json FILE]
+    python -m benchmarks.crowd --join 50 125 250
 
-Each agent runs the shipped client, rounds and decisions in two threads, as in torchrun, but it has no workers. All
-agents share one process here, so they send heartbeats only every ``BEAT_S``, and the times are upper limits.
-``requests`` and ``most``: mean and maximum of an agent, from its start until all are in the formed group. ``store_s``:
-processor time of the store.
+Each agent runs the shipped client, rounds and decisions in two threads, as in torchrun. It has no workers and no vault,
+but writes records of real size (``real_size``). ``64:1,100`` lets 64 hosts form a group, and measures ``HEARTBEATS``
+heartbeats after the first recovery and after the hundredth. In a recovery one worker crashes, and all others follow.
+
+All agents share one process here. So the heartbeats are slowed (``slowed``) to the rate of 64 hosts in all, and
+the agents share the records that they decode while a group forms.
+
+- ``bytes``, ``agent_ms``, ``store_ms``: traffic and processor time for each agent and heartbeat, and each ``x`` times
+  that of the store's first row.
+- ``observer_bytes``: the same for one of the eight agents that watch all others.
+- ``recovery_bytes``: an agent's traffic in the last recovery. ``keys``: those in the store.
+
+``--join`` counts the requests of an agent from its start until all are in the formed group: their mean, and the most.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import json
 import resource
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 
+from benchmarks.real_size import RANKS, holdings_of, lease_of, member_of
 from lmres.cli.text import table
 from lmres.drill.cluster import free_port, wait_until
 from lmres.errors import StoreError, StoreLost
 from lmres.policy.schema import Recovery
+from lmres.rendezvous.agent import store_watch
 from lmres.rendezvous.agent.driver import Driver
-from lmres.rendezvous.agent.store_watch import StoreWatch
+from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
-from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Outcome
+from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.plan import Cause
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Evidence, Keys, Recovered, RunConfig
+from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Outcome
 from lmres.store.address import StoreAddress
-from lmres.store.api import Store, Txn, TxnResult
+from lmres.store.api import Range, Store, Txn, TxnResult
 from lmres.store.client import StoreClient
+from lmres.store.etcd import changes
 from lmres.store.open import open_store
 from lmres.store.tcp.spawn import bind_endpoint, start_server
 
 BEAT_S, LEASE_S = 30.0, 900.0
+REAL_BEAT_S, REAL_HOSTS = 0.5, 64
+HEARTBEATS = 1_024
+STEPS = 2_500
+"""Of one generation."""
 FORM_S = 900.0
 REQUEST_MS = 900_000
 """The agents here share one processor and wait for it, not for the store."""
 SWITCH_S = 0.2
 """With Python's default of 5 ms, hundreds of waiting threads keep the processor busy with waking up."""
+_THREAD = threading.local()
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,49 +104,47 @@ class Crowded:
     number: int
     agents: int
     beat_s: float
+    kept: Checkpointing
     stores: tuple[StoreClient, StoreClient]
     begin: threading.Event
     over: threading.Event
     requests: int = 0
+    rounds: int = 0
+    traffic: int = 0
     outcome: Outcome | None = None
     errors: list[BaseException] = field(default_factory=list)
+    host: Inputs = field(default_factory=lambda: Inputs(now_ms=0, waiting=True, master_port=20_000))
+    _crashes_in: int = -1
     _agent: Agent = field(init=False)
-    _watch: StoreWatch = field(init=False)
+    _watch: store_watch.StoreWatch = field(init=False)
     _woken: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
-        name = f"node-{self.number:04d}"
-        me = Member(
-            node_id=name,
-            incarnation=f"{name}.1",
-            address=f"10.0.{self.number >> 8}.{self.number & 255}",
-            host=name,
-            boot_id=name,
-            pid=1000,
-            pid_start=0,
-            failure_domain=name,
-        )
+        me = member_of(self.number)
         config = RunConfig(
             min_nodes=self.agents,
             max_nodes=self.agents,
-            local_world_size=1,
+            local_world_size=RANKS,
             role="default",
             heartbeat_interval_ms=round(self.beat_s * 1000),
             heartbeat_timeout_ms=round(LEASE_S * 1000),
             policy=None,
-            written_by=name,
+            written_by=me.node_id,
             version="benchmark",
         )
         settings = AgentSettings(
             keys=Keys(run="crowd"),
             me=me,
             config=config,
-            recovery=Recovery(),
+            recovery=Recovery(node_strikes=100),
             join_timeout_ms=round(FORM_S * 1000),
             form_timeout_ms=round(FORM_S * 1000),
+            files_timeout_ms=round(FORM_S * 1000),
+            checkpointing=self.kept,
         )
-        self._agent = Agent(settings=settings, new_incarnation=lambda: f"{name}.2", process_is_dead=lambda _: False)
-        self._watch = StoreWatch(Counted(self, self.stores[1]), self._agent, wake=self._woken.set, retry_s=self.beat_s)
+        self._agent = Agent(settings=settings, new_incarnation=lambda: "again", process_is_dead=lambda _: False)
+        watched = Counted(self, self.stores[1])
+        self._watch = store_watch.StoreWatch(watched, self._agent, wake=self._woken.set, retry_s=self.beat_s)
 
     def start(self) -> tuple[threading.Thread, ...]:
         threads = tuple(
@@ -131,7 +154,13 @@ class Crowded:
             thread.start()
         return threads
 
+    def crash(self) -> None:
+        """Let a worker of this host fail."""
+        self._crashes_in = self.host.workers_generation
+        self._woken.set()
+
     def _guarded(self, body: Callable[[], None]) -> None:
+        _THREAD.agent = self
         self.begin.wait()
         try:
             body()
@@ -142,7 +171,7 @@ class Crowded:
         driver = Driver(
             agent=self._agent,
             store=Counted(self, self.stores[0]),
-            inputs=lambda: Inputs(now_ms=time.monotonic_ns() // 1_000_000, waiting=True, master_port=20_000),
+            inputs=lambda: replace(self.host, now_ms=time.monotonic_ns() // 1_000_000),
             sleep=self._pause,
             endpoint="the store",
             read_timeout_s=FORM_S,
@@ -151,9 +180,51 @@ class Crowded:
         )
         while not self.over.is_set():
             self.outcome, _ = driver.round()
+            self.rounds += 1
             self._watch.follow(self._agent)
-            self._woken.wait(self.outcome.next_ms / 1000)
-            self._woken.clear()
+            before, self.host = self.host, self._host_after(self.outcome)
+            if self.host is before or not self.kept.enabled:
+                self._woken.wait(self.outcome.next_ms / 1000)
+                self._woken.clear()
+
+    def _host_after(self, outcome: Outcome) -> Inputs:
+        """Return the state of the host when it has carried out the orders of a round."""
+        host, me, plan, freeze = self.host, self._agent.me, outcome.plan, outcome.order(Freeze)
+        generation = plan.generation if plan is not None else 0
+        step = generation * STEPS
+        if outcome.formed is not None and host.workers_generation < generation:
+            phases: dict[str, float | None] = dict.fromkeys(PHASES, 1.234)
+            report = Recovered(generation=generation, node_id=me.node_id, cause="a crash", phases=phases, level="exact")
+            facts, lease = (report,) if generation > 1 else (), lease_of(outcome.slot, step)
+            return replace(host, waiting=False, workers_generation=generation, holdings=None, facts=facts, lease=lease)
+        if host.workers_generation < generation and not host.waiting:
+            return replace(host, waiting=True)
+        is_first = self._crashes_in == generation
+        is_asked = is_first or (freeze is not None and freeze.generation == generation)
+        if not is_asked or (host.holdings is not None and host.holdings.generation == generation):
+            return host
+        held = holdings_of(me, plan, generation, step)
+        if outcome.slot is None:
+            return replace(host, holdings=held)
+        cause = Cause(
+            failure_class="process_crash",
+            node_id=me.node_id,
+            incarnation=me.incarnation,
+            host=me.host,
+            detail="killed by SIGKILL" if is_first else "RuntimeError: Connection closed by peer",
+            rank=outcome.slot * RANKS,
+            step=step,
+        )
+        evidence = Evidence(
+            generation=generation,
+            reporter=me.node_id,
+            incarnation=me.incarnation,
+            weight="primary" if is_first else "secondary",
+            cause=cause,
+            boot_id=me.boot_id,
+            at_ms=0,
+        )
+        return replace(host, holdings=held, facts=(evidence,))
 
     def _pause(self, seconds: float) -> None:
         """Wait between two tries. At the end the connection is closed under a round, which must not try on."""
@@ -167,29 +238,23 @@ class Crowded:
             store.close()
 
 
-def join(address: StoreAddress, agents: int, beat_s: float = BEAT_S) -> dict[str, Any]:
-    """Let so many agents join at once. Return the requests per agent and the seconds until the group has formed."""
+@contextlib.contextmanager
+def formed(address: StoreAddress, agents: int, beat_s: float, kept: Checkpointing) -> Iterator[list[Crowded]]:
+    """Let so many agents join at once, and yield them when the group has formed."""
     before_s = sys.getswitchinterval()
     begin, over = threading.Event(), threading.Event()
     clients = [open_store(address, client_id=f"client-{n}") for n in range(agents)]
     crowd = [
-        Crowded(number=n, agents=agents, beat_s=beat_s, stores=(store, store.clone()), begin=begin, over=over)
+        Crowded(n, agents, beat_s, kept, stores=(store, store.clone()), begin=begin, over=over)
         for n, store in enumerate(clients)
     ]
     threads = [thread for one in crowd for thread in one.start()]
-
-    def all_formed() -> bool:
-        errors = [error for one in crowd for error in one.errors]
-        if errors:
-            raise errors[0]
-        return all(one.outcome is not None and one.outcome.formed is not None for one in crowd)
-
     sys.setswitchinterval(SWITCH_S)
-    began = time.monotonic()
     begin.set()
     try:
-        wait_until(f"{agents} agents in one group", all_formed, FORM_S)
-        took_s, requests = time.monotonic() - began, [one.requests for one in crowd]
+        _await_generation(crowd, 1)
+        assert {one.outcome.slot for one in crowd if one.outcome} == set(range(agents)), "each agent has its own slot"
+        yield crowd
     finally:
         sys.setswitchinterval(before_s)
         over.set()
@@ -197,9 +262,102 @@ def join(address: StoreAddress, agents: int, beat_s: float = BEAT_S) -> dict[str
             one.close()
         for thread in threads:
             thread.join(20)
-    slots = {one.outcome.slot for one in crowd if one.outcome is not None}
-    assert slots == set(range(agents)), "each agent has its own slot"
-    return {"agents": agents, "requests": sum(requests) / agents, "most": max(requests), "seconds": took_s}
+
+
+def _await_generation(crowd: Sequence[Crowded], generation: int) -> None:
+    def all_train() -> bool:
+        errors = [error for one in crowd for error in one.errors]
+        ends = [one.outcome.end for one in crowd if one.outcome is not None and one.outcome.end is not None]
+        if errors or ends:
+            raise errors[0] if errors else SystemExit(f"an agent has ended: {ends[0]}")
+        return all(one.host.workers_generation == generation for one in crowd)
+
+    wait_until(f"{len(crowd)} agents in generation {generation}", all_train, FORM_S)
+
+
+def join(address: StoreAddress, agents: int, beat_s: float = BEAT_S) -> dict[str, Any]:
+    """Let so many agents join at once. Return the requests per agent until the group has formed."""
+    with formed(address, agents, beat_s, Checkpointing()) as crowd:
+        requests = [one.requests for one in crowd]
+    return {"agents": agents, "requests": sum(requests) / agents, "most": max(requests)}
+
+
+def heartbeats(
+    address: StoreAddress, store: psutil.Process, hosts: int, recoveries: Sequence[int]
+) -> Iterator[dict[str, Any]]:
+    """Yield the cost of a heartbeat after each of these numbers of recoveries."""
+    slowed = max(1.0, hosts / REAL_HOSTS)
+    with (
+        _counted_traffic(),
+        # Records never change, so the agents can share them. None is read during the heartbeats that are measured.
+        mock.patch("lmres.rendezvous.protocol.view.decode", lru_cache(maxsize=4 * hosts)(decode)),
+        mock.patch.object(store_watch, "WATCH_MS", round(store_watch.WATCH_MS * slowed)),
+        mock.patch.object(changes, "LATE_MS", REQUEST_MS),
+        mock.patch("lmres.rendezvous.protocol.timing.TELL_MS", REQUEST_MS),
+        formed(address, hosts, REAL_BEAT_S * slowed, Checkpointing(enabled=True, directory="/durable")) as crowd,
+    ):
+        print(f"{hosts} hosts have formed a group", file=sys.stderr, flush=True)
+        for number in range(1, max(recoveries) + 1):
+            before = sum(one.traffic for one in crowd)
+            crowd[-number % hosts].crash()
+            _await_generation(crowd, number + 1)
+            traffic = (sum(one.traffic for one in crowd) - before) // hosts
+            plan = crowd[0].outcome and crowd[0].outcome.plan
+            assert plan and plan.recovery_step == number * STEPS, f"the state is restored: {plan and plan.reason}"
+            if number in recoveries:
+                found = {"hosts": hosts, "recoveries": number, "slowed": slowed, **_idle_cost(crowd, store)}
+                yield {**found, "recovery_bytes": traffic, "keys": _keys(address)}
+
+
+def _idle_cost(crowd: Sequence[Crowded], store: psutil.Process) -> dict[str, Any]:
+    observer = next(one for one in crowd if one.outcome is not None and one.outcome.slot == 0)
+
+    def after(rounds: int) -> tuple[float, ...]:
+        wanted = [one.rounds + rounds for one in crowd]
+        while any(one.rounds < least for one, least in zip(crowd, wanted, strict=True)):
+            time.sleep(crowd[0].beat_s / 2)
+            _await_generation(crowd, observer.host.workers_generation)
+        sums = sum(one.rounds for one in crowd), sum(one.traffic for one in crowd)
+        return (*sums, time.process_time(), sum(store.cpu_times()[:2]), observer.rounds, observer.traffic)
+
+    begin = after(2)  # the last reports are read, and the watches are open
+    end = after(max(2, HEARTBEATS // len(crowd)))
+    beats, traffic, agents_s, store_s, own_beats, own_traffic = (b - a for a, b in zip(begin, end, strict=True))
+    return {
+        "bytes": round(traffic / beats),
+        "agent_ms": 1000 * agents_s / beats,
+        "store_ms": 1000 * store_s / beats,
+        "observer_bytes": round(own_traffic / own_beats),
+    }
+
+
+def _keys(address: StoreAddress) -> int:
+    with contextlib.closing(open_store(address, client_id="keys", role="observer")) as client:
+        return len(client.transact(Txn(success=(Range(prefix=""),)), timeout_ms=REQUEST_MS).reads[0])
+
+
+@contextlib.contextmanager
+def _counted_traffic() -> Iterator[None]:
+    """Count the bytes that each agent sends and receives."""
+
+    def counting(name: str, size: Callable[[Any, Any], int]) -> Any:
+        plain = getattr(socket.socket, name)
+
+        def call(sock: socket.socket, given: Any, *more: Any) -> Any:
+            result = plain(sock, given, *more)
+            if (agent := getattr(_THREAD, "agent", None)) is not None:
+                agent.traffic += size(given, result)
+            return result
+
+        return mock.patch.object(socket.socket, name, call)
+
+    with (
+        counting("sendall", lambda data, _: len(data)),
+        counting("send", lambda _, count: count),
+        counting("recv", lambda _, data: len(data)),
+        counting("recv_into", lambda _, count: count),
+    ):
+        yield
 
 
 @contextlib.contextmanager
@@ -237,24 +395,42 @@ def _answers(client: StoreClient) -> bool:
     return True
 
 
+def _run_of(text: str) -> tuple[int, list[int]]:
+    hosts, _, recoveries = text.partition(":")
+    return int(hosts), [int(number) for number in recoveries.split(",")]
+
+
+def _rows(kind: str, options: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    first: dict[str, Any] = {}
+    for hosts, recoveries in [(agents, []) for agents in options.join] or options.runs:
+        gc.collect()
+        with tempfile.TemporaryDirectory() as folder, running(kind, Path(folder)) as (address, process):
+            if not recoveries:
+                yield join(address, hosts)
+                continue
+            for row in heartbeats(address, process, hosts, recoveries):
+                first = first or row
+                yield row | {f"{name}_x": row[name] / first[name] for name in ("bytes", "agent_ms", "store_ms")}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--agents", type=int, nargs="+", default=[50, 100, 200, 500])
+    runs = [(64, [1, 100]), (1024, [1])]
+    parser.add_argument("--runs", type=_run_of, nargs="+", default=runs, metavar="HOSTS:RECOVERIES")
+    parser.add_argument("--join", "--agents", type=int, nargs="+", default=[], metavar="AGENTS")
     parser.add_argument("--stores", nargs="+", choices=["tcp", "etcd"], default=["tcp", "etcd"])
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    gc.disable()  # it would go through the records of all agents, where a real one has only its own
     results = []
     for kind in options.stores:
-        for agents in options.agents:
-            with tempfile.TemporaryDirectory() as folder, running(kind, Path(folder)) as (address, process):
-                found = {"store": kind, **join(address, agents)}
-                found["store_s"] = sum(process.cpu_times()[:2])
-                results.append(found)
-            print(found, file=sys.stderr, flush=True)
+        for row in _rows(kind, options):
+            results.append({"store": kind, **row})
+            print(results[-1], file=sys.stderr, flush=True)
     keys = list(results[0])
-    rows = [[f"{r[k]:.1f}" if isinstance(r[k], float) else str(r[k]) for k in keys] for r in results]
+    rows = [[f"{r[k]:.2f}" if isinstance(r[k], float) else str(r[k]) for k in keys] for r in results]
     print("\n".join(table([keys, *rows], width=10_000)))
     if options.json:
         options.json.write_text(json.dumps(results, indent=1) + "\n")

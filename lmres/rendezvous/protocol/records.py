@@ -81,7 +81,7 @@ def _area_path(place: KeyPattern, *, is_large: bool) -> str:
     return place.path.replace("reg/", "rep/", 1) if is_large and place.is_report else place.path
 
 
-@lru_cache(maxsize=4096)  # a round asks for the same few keys hundreds of times
+@lru_cache(maxsize=32_768)  # a decision asks for several keys of each node, again and again
 def _path(kind: type, parts: tuple[str | int, ...], is_large: bool) -> str:
     """Return the key below the run's folder."""
     place = PLACES[kind]

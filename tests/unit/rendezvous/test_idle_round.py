@@ -1,0 +1,36 @@
+"""While no record changes, a round does no work for each member, in the agent or in the store. Lines are counted."""
+
+from __future__ import annotations
+
+import sys
+
+from lmres.rendezvous.agent.usable_agents import UsableAgents
+from lmres.store.tcp.engine import StoreEngine
+from tests.unit.rendezvous.kit import INTERVAL, Node, let
+
+
+def lines_of_a_round(hosts: int) -> int:
+    engine, usable, lines = StoreEngine(), UsableAgents(), list[str]()
+    nodes = [Node(engine, f"n{number:03}", min_nodes=hosts, max_nodes=hosts) for number in range(hosts)]
+    let(*nodes, ms=4 * INTERVAL, step_ms=INTERVAL)
+    last = nodes[-1]
+    assert last.outcome.formed is not None and last.agent.cache.observer_index() is None
+    assert usable.changed(last.agent.view) is not None
+    let(*nodes[:-1], ms=INTERVAL, step_ms=INTERVAL)
+    before = sys.gettrace()
+
+    def trace(frame, event, _argument):
+        lines.append(event)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        last.round(after_ms=INTERVAL)
+        usable.changed(last.agent.view)
+    finally:
+        sys.settrace(before)
+    return len(lines)
+
+
+def test_a_heartbeat_does_not_grow_with_the_run() -> None:
+    assert lines_of_a_round(100) < lines_of_a_round(34) + 66, "one line for each further host would show"
