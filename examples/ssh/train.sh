@@ -14,7 +14,7 @@ ENDPOINT=${HOSTS[0]}:29400
 NNODES=$((${#HOSTS[@]} - STANDBYS)):${#HOSTS[@]}
 
 agent() { # runs on each host
-    torchrun --nnodes="$NNODES" --nproc-per-node=gpu --max-restarts=10 \
+    torchrun --nnodes="$NNODES" --node-rank="$NODE_RANK" --nproc-per-node=gpu --max-restarts=10 \
         --rdzv-backend=lm_resiliency --rdzv-endpoint="$ENDPOINT" --rdzv-id="$RUN" \
         --rdzv-conf="lm_resiliency_worker_config=policy.yaml" \
         train.py
@@ -38,8 +38,8 @@ follow() { # runs on each host: start the agent unless it runs, show what it pri
 on() { # HOST COMMAND...: run it there, in this folder, with the settings and functions above
     local host=$1 script
     shift
-    export RUN ENDPOINT NNODES
-    script="$(declare -p PATH RUN ENDPOINT NNODES); $(declare -f agent follow); export -f agent"
+    export RUN ENDPOINT NNODES NODE_RANK
+    script="$(declare -p PATH RUN ENDPOINT NNODES NODE_RANK); $(declare -f agent follow); export -f agent"
     script+="; cd $(printf %q "$PWD") && $*"
     ssh -n -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=5 -o ServerAliveCountMax=3 "$host" \
         "exec bash -c $(printf %q "$script")"
@@ -60,6 +60,6 @@ if [[ ${1:-} == stop ]]; then
     exit
 fi
 set -m # each job below gets a process group of its own, so that all of it can be ended
-for host in "${HOSTS[@]}"; do keep "$host" & done
+for NODE_RANK in "${!HOSTS[@]}"; do keep "${HOSTS[NODE_RANK]}" & done
 trap 'jobs -p | xargs -I{} kill -- -{} 2>/dev/null' EXIT
 wait

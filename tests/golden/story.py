@@ -100,21 +100,24 @@ class Story:
         assert head is not None
         return head
 
-    def joins(self, *nodes: str, domain: str | None = None) -> Story:
+    def joins(self, *nodes: str, domain: str | None = None, host: str = "", **numbers: int) -> Story:
         for node in nodes:
             self._incarnations[node] = self._incarnations.get(node, 0) + 1
             member = Member(
                 node_id=node,
                 incarnation=self.incarnation(node),
                 address=f"10.0.0.{ord(node[0])}",
-                host=f"host-{node}",
+                host=host or f"host-{node}",
                 boot_id=f"boot-{node}",
                 pid=100,
                 pid_start=1,
                 failure_domain=domain or node,
+                **numbers,
             )
             self.put(self.keys.of(Member, node), member)
-        self.lines.append(f"joins: {' '.join(self.incarnation(n) for n in nodes)}")
+        told = {"domain": domain, "host": host or None, **numbers}
+        where = "".join(f", {name} {value}" for name, value in told.items() if value is not None)
+        self.lines.append(f"joins: {' '.join(self.incarnation(n) for n in nodes)}{where}")
         return self
 
     def goes(self, node: str, *, how: Any = "lost", planned: bool = False, reason: str | None = None) -> Story:

@@ -59,6 +59,12 @@ def kill_observers(world: World) -> None:
             process.kill()
 
 
+def lose_rack(world: World, domain: str) -> None:
+    for process in world.living():
+        if world.racks.domain(process.node_id) == domain:
+            process.kill()
+
+
 def restart_agent(world: World) -> None:
     """Killed with its workers, and started anew on the same host a moment later, with the same node id."""
     process = _someone(world)
@@ -720,7 +726,9 @@ def _schedule_state_faults(world: World) -> None:
 def schedule(world: World) -> None:
     """Draws the faults of the safety phase."""
     s = world.scenario
-    if s.theme != "large":
+    if s.theme == "rack":
+        world.after(s.safety_ms * 3 // 4, lambda: lose_rack(world, "rack0"))
+    elif s.theme != "large":
         _schedule_state_faults(world)
         _schedule_link_faults(world)
         if world.cluster.on:

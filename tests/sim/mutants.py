@@ -18,7 +18,7 @@ from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import Joining
 from lmres.rendezvous.protocol.leases import LeaseTable, SeenLease
-from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, planning, preemption, vacancies
+from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, ordering, planning, preemption, vacancies
 from lmres.rendezvous.protocol.planner import decide as deciding
 from lmres.rendezvous.protocol.planner import resume as resuming
 from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready
@@ -362,6 +362,7 @@ MUTANTS: dict[str, Patch] = {
     "success_of_one": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _finish_early),
     "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _standby_counts),
     "slots_by_name": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _slots_by_name),
+    "slots_by_arrival": _replaced(ordering, "first_slots", lambda members, config: list(members)),
     "broken_connection_blames": _replaced(blame, "charged_node", _blame_anybody),
 }
 """Name to patch. ``README.md`` says what each breaks."""
@@ -407,6 +408,7 @@ FIRST_SEEDS = {
     "safe_image_overwritten": 146,
     "same_incarnation_again": 36,
     "silence_means_no_state": 157,
+    "slots_by_arrival": 1000,
     "slots_by_name": 1,
     "slow_ones_have_failed": 79,
     "state_given_up_at_once": 9,

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from lmres.gemini.protocol.inventory import Holdings, Key
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
+from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
 from lmres.rendezvous.protocol.planner.preemption import Notice, heard
 from lmres.rendezvous.protocol.records import Banned, Evidence, Lease, Member, Paused, PeerLoss, RunConfig, Saved
 from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Leave, Outcome, Save
@@ -113,7 +114,7 @@ class Process:
     # -- set-up -------------------------------------------------------------------------------------------------------
 
     def _settings(self) -> AgentSettings:
-        s = self.world.scenario
+        s, racks = self.world.scenario, self.world.racks
         config = RunConfig(
             min_nodes=s.min_nodes,
             max_nodes=s.max_nodes,
@@ -129,11 +130,13 @@ class Process:
             node_id=self.node_id,
             incarnation=self._new_incarnation(),
             address=f"10.0.0.{len(self.world.processes)}",
-            host=self.host.name,
+            host=racks.host(self.node_id),
             boot_id=self.host.boot_id,
             pid=self.pid,
             pid_start=0,
-            failure_domain=self.node_id,
+            failure_domain=racks.domain(self.node_id),
+            node_rank=racks.node_rank(self.node_id),
+            host_index=racks.index(self.node_id),
             pulse_port=1 if self.world.links.on else 0,
         )
         return AgentSettings(
@@ -146,6 +149,7 @@ class Process:
             checkpointing=self.world.states.checkpointing,
             watched=self.world.looks.on,
             ends_store=self.node_id == self.world.store_host,
+            order_wait_ms=ORDER_MS,
         )
 
     def _new_incarnation(self) -> str:

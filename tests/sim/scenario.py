@@ -39,6 +39,7 @@ class Scenario:
     theme: str = "mixed"
     poison_step: int | None = None
     patience_ms: int = 180_000
+    rack_size: int | None = None
 
     @property
     def client_timeout_ms(self) -> int:

@@ -98,8 +98,9 @@ class Vault:
 
     def assign(self, plan: Plan, rank: int, by_node: dict[str, Vault]) -> None:
         self.rank, self.ever = rank, self.ever or plan.recovery_step > 0
-        active = [PlacedHost(node_id=n.node_id, domain=n.node_id) for n in plan.active]
-        spare = [PlacedHost(node_id=n, domain=n) for n in plan.standby]
+        domain = self.states.world.racks.domain
+        active = [PlacedHost(node_id=n.node_id, domain=domain(n.node_id)) for n in plan.active]
+        spare = [PlacedHost(node_id=n, domain=domain(n)) for n in plan.standby]
         partners = placement(active, REPLICAS, spare)[plan.active[rank].node_id]
         self.peers = tuple(by_node[n] for n in partners if n in by_node)
         self.hub_at = by_node.get(plan.active[0].node_id)

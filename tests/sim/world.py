@@ -26,6 +26,7 @@ from tests.sim.looks import Looks
 from tests.sim.oracle import Oracle
 from tests.sim.process import Process
 from tests.sim.program import Program
+from tests.sim.racks import Racks
 from tests.sim.scenario import Scenario, scenario_of
 from tests.sim.standing import MemberProgress
 from tests.sim.states import States
@@ -57,6 +58,7 @@ class World:
         self.engine = StoreEngine()
         self.cluster = Cluster.of(self)
         self.store_host = ""  # the node whose agents believe that the store ends with them
+        self.racks = Racks.of(self)
         self.states = States.of(self)
         self.links = Links.of(self)
         self.looks = Looks.of(self)

@@ -35,6 +35,8 @@ class AgentList(Membership):
 
     on_removed: Callable[[int, str], None] | None = None
     """Gets the place of an agent that this one has found dead, and the reason."""
+    wanted = -1
+    """The place that this agent takes if it is free when it joins; -1 for the lowest free one."""
     _silent_at_s = 0.0
     """From when on an agent that does not answer is no reason to refuse this one."""
     _lost: StoreLost | None = None
@@ -150,6 +152,8 @@ class AgentList(Membership):
             alive = [member.node_id for member in counted if self._any_answers([member])]
             if len(alive) >= config.max_nodes:
                 raise ConfigError(too_many(config.max_nodes, alive))
+        if self.wanted >= 0 and not epoch.is_last and all(member.slot != self.wanted for member in others):
+            me = replace(me, slot=self.wanted)
         return joined(replace(epoch, members=tuple(others), config=epoch.config if others else config), me)
 
     def _any_answers(self, members: Sequence[EpochMember]) -> bool:

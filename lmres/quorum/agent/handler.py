@@ -29,6 +29,7 @@ from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.agent.agents import AgentList
 from lmres.quorum.agent.earlier_job import EarlierJob, replica_run_id
+from lmres.quorum.agent.places import await_owners, own_place
 from lmres.quorum.agent.store_host import StoreHost
 from lmres.quorum.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.epoch import Epoch, EpochMember, loss_key, may_leave, standbys
@@ -238,6 +239,7 @@ class QuorumHandler(LmresHandler):
         )
         if policy.quorum.replica_nodes == 1:  # else the other agents of the replica report it
             self._agents.on_removed = self._report_lost
+        self._agents.wanted = own_place(options) if policy.quorum.world == "fixed" else -1
         end_s = time.monotonic() + options.join_timeout_s
         self._others = self._agents.admit(
             config, may_change=lambda: time.monotonic() < end_s and self._is_any_leaving()
@@ -249,6 +251,8 @@ class QuorumHandler(LmresHandler):
             self._store_host = StoreHost(found.store.clone(), self._agents, runs, node.node_id)
         for work, name in ((self._follow, "lmres-places"), (self._report, "lmres-members")):
             threading.Thread(target=work, name=name, daemon=True).start()
+        if self._agents.wanted >= self._places:
+            await_owners(found.store, options)
 
     def _take_place(self) -> None:
         """Wait until this agent has one of the places, then prepare the run of its replica. A standby waits here."""

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from lmres import __version__
 from lmres.policy.schema import Policy, shared_policy
+from lmres.rendezvous.agent.node_rank import given_node_rank, host_index
 from lmres.rendezvous.options import AgentOptions
+from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
 from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
 from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings
@@ -61,6 +63,7 @@ def make_settings(
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,
         ends_store=ends_store,
+        order_wait_ms=0 if used.mode == "quorum" else ORDER_MS,  # a replica has no standbys of its own
         join_timeout_ms=round(options.join_timeout_s * 1000),
         files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
         form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + stop_grace_s) * 1000),
@@ -84,6 +87,8 @@ def make_member(
         state_dir=str(state_dir),
         pulse_port=pulse_port,
         join_timeout_s=round(options.join_timeout_s),
+        node_rank=given_node_rank(),
+        host_index=host_index(),
         **versions(),
     )
 

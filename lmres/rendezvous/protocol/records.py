@@ -279,7 +279,7 @@ class Member:
     ``boot_id``, ``pid`` and ``pid_start`` (clock ticks since boot) identify the process exactly. ``pulse_port``: the
     port at ``address`` to which neighbours connect, 0 if there is none. ``kernel``, ``lmres``, ``torch``, ``python``:
     versions, which should be the same on all hosts. ``join_timeout_s``: how long the agent waits for missing nodes,
-    0 if not known.
+    0 if not known. ``node_rank``, ``host_index``: its number from the user and from the scheduler, if it has one.
     """
 
     node_id: str
@@ -297,6 +297,8 @@ class Member:
     torch: str = ""
     python: str = ""
     join_timeout_s: int = 0
+    node_rank: int | None = None
+    host_index: int | None = None
 
 
 @stored("reg/door")

@@ -30,7 +30,8 @@ class AgentSettings:
     """Settings that do not change while an agent runs, except that ``me.incarnation`` is only the first one.
 
     ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a new job waits to learn
-    what is in the durable directory. ``ends_store``: the store ends with this agent.
+    what is in the durable directory. ``ends_store``: the store ends with this agent. ``order_wait_ms``: how long the
+    first start waits for nodes that may come first in the scheduler's order.
     """
 
     keys: Keys
@@ -43,6 +44,7 @@ class AgentSettings:
     checkpointing: Checkpointing = field(default_factory=Checkpointing)
     watched: bool = False
     ends_store: bool = False
+    order_wait_ms: int = 0
 
 
 # -- in ---------------------------------------------------------------------------------------------------------------

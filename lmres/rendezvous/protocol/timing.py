@@ -107,6 +107,7 @@ class Timing:
             ),
             state_overdue=self._is_state_overdue(attended_ms),
             healthy_overdue=self._is_healthy_overdue(attended_ms),
+            awaits_order=self._awaits_order(attended_ms),
         )
 
     def _is_state_overdue(self, attended_ms: int) -> bool:
@@ -134,6 +135,12 @@ class Timing:
         if self.cache.view.head() is not None or self._enough_ms is None:
             return False
         return attended_ms - self._enough_ms >= min(HEALTHY_MS, self.settings.join_timeout_ms // 2)
+
+    def _awaits_order(self, attended_ms: int) -> bool:
+        """Return whether the first start may still wait for more nodes than it needs. That never ends an agent."""
+        if self._enough_ms is None or self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms // 2:
+            return False
+        return attended_ms - self._enough_ms < self.settings.order_wait_ms
 
     def _lasted_ms(self, attended_ms: int) -> int:
         """Return how long this agent has taken part."""

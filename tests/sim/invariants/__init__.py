@@ -25,6 +25,7 @@ from tests.sim.invariants.other_histories_stay import OtherHistoriesStay
 from tests.sim.invariants.quarantine_holds import QuarantineHolds
 from tests.sim.invariants.quiet_standbys import QuietStandbys
 from tests.sim.invariants.same_state import SameState
+from tests.sim.invariants.slots_in_order import SlotsInOrder
 from tests.sim.invariants.stable_slots import StableSlots
 from tests.sim.invariants.state_in_reach import StateInReach
 from tests.sim.invariants.state_is_newest import StateIsNewest
@@ -37,6 +38,7 @@ ALL: tuple[type[Invariant], ...] = (
     OnePlan,
     CommittedFirst,
     StableSlots,
+    SlotsInOrder,
     OneOwner,
     OldWorkersGone,
     NamesAreOwned,

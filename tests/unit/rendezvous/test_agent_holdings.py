@@ -230,7 +230,7 @@ def test_a_round_that_is_interrupted_anywhere_still_succeeds(requests: int) -> N
 
 def test_in_a_large_run_agents_that_do_not_decide_freeze_too() -> None:
     engine = StoreEngine()
-    nodes = nodes_of(engine, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJ", min_nodes=34)
+    nodes = nodes_of(engine, "ABCDEFGHIJabcdefghijklmnopqrstuvwxyz", min_nodes=34)
     let_tell(nodes, ms=3000)
     assert generation(nodes[0]) == 1
     far = next(n for n in nodes if n.agent.cache.observer_index() is None)

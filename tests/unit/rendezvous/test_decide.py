@@ -26,8 +26,8 @@ def test_there_is_no_decision_without_a_configuration() -> None:
     assert isinstance(story.decides(), Wait)
 
 
-def test_the_first_to_register_are_active() -> None:
-    story = Story(min_nodes=2).joins("c", "a", "b")
+def test_on_one_host_the_first_to_register_are_active() -> None:
+    story = Story(min_nodes=2).joins("c", "a", "b", host="one")
     plan = story.commits()
     assert plan.active_map() == {"0": "c", "1": "a"}
     assert plan.standby == ("b",)
@@ -162,10 +162,10 @@ def test_a_node_never_holds_two_slots() -> None:
     assert story.commits().active_map() == {"0": "a", "1": "b"}
 
 
-def test_spares_of_another_failure_domain_come_first() -> None:
+def test_spares_of_the_same_failure_domain_come_first() -> None:
     story = Story(min_nodes=2)
     story.joins("a", domain="rack1").joins("b", domain="rack2")
-    story.joins("c", domain="rack1").joins("d", domain="rack3")
+    story.joins("c", domain="rack3").joins("d", domain="rack1")
     story.commits()
     story.forms().goes("a")
     assert story.commits().active_map() == {"0": "d", "1": "b"}

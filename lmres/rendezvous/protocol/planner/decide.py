@@ -30,7 +30,7 @@ from lmres.rendezvous.protocol.plan import (
     Streak,
     some_names,
 )
-from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, preemption, rehearsal
+from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, ordering, preemption, rehearsal
 from lmres.rendezvous.protocol.planner.planning import (
     Case,
     Settle,
@@ -60,6 +60,7 @@ from lmres.rendezvous.protocol.planner.vacancies import (
     candidates,
     merged,
     missing,
+    silent_neighbours,
     struck,
     without_cleared,
 )
@@ -91,6 +92,7 @@ class Observed:
     - ``abandoned``: an optional replacement that was given up a moment ago.
     - ``leaving``: the part of leaving that there is still time for, where nodes were told to end.
     - ``healthy_overdue``: healthy nodes did not join in time for the first generation.
+    - ``awaits_order``: the first generation may still wait for nodes that come first in the scheduler's order.
     """
 
     unconfirmed: frozenset[str] = frozenset()
@@ -107,6 +109,7 @@ class Observed:
     abandoned: str = ""
     leaving: preemption.Phase = "gather"
     healthy_overdue: bool = False
+    awaits_order: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,7 +196,7 @@ def decide(
     unclear = ", ".join(n.node_id for n in head.active if n.node_id in observed.unreadable)
     if unclear:  # a live agent repairs its registration with its next heartbeat
         return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
-    spare, others_wait = len(candidates(view, ())), policy.on_no_standby != "fail"
+    spare, others_wait = len(candidates(view)), policy.on_no_standby != "fail"
     shutdown = preemption.shutdown(view, head, spare=spare, phase=observed.leaving, others_wait=others_wait)
     if shutdown is not None:
         return _shut_down(rules, head, shutdown)
@@ -309,10 +312,13 @@ def _start(rules: _Rules) -> Decision:
             return Wait(reason=reason, freeze=True)
         # Training on unhealthy nodes is better than not training.
         reason += "; no healthy node has joined, so the run starts with these"
-        ready += unhealthy
     waits = rules.wait_for_holdings(None)
     if waits is not None:
         return waits
+    if rules.observed.awaits_order and ordering.may_change(view.live_members(), rules.config):
+        return Wait(reason=f"{reason}; waiting a moment for nodes that may come before them", freeze=True)
+    needed = max(0, min_nodes - len(ready))
+    ready = ordering.first_slots(ready + unhealthy[:needed], rules.config) + (unhealthy[needed:] if needed else [])
     active = active_nodes(ready[:min_nodes])
     state, fallback = rules.resume(None, active), Fallback()
     has_files = rules.checkpointing.directory is not None
@@ -486,6 +492,9 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     if vague and unheard:
         names = some_names(sorted(unheard))
         return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat of {names}", freeze=True)
+    if fading := silent_neighbours(view, head, needed, observed.silent):
+        reason = f"a node is lost; waiting for a heartbeat of {', '.join(fading)}, in the same failure domain"
+        return Wait(reason=reason, freeze=True)
     final = any(
         w.fit or w.slot is not None for w in found
     )  # otherwise all are late nodes, which may still become ready

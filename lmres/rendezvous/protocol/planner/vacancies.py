@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
-from lmres.rendezvous.protocol.planner import blame
+from lmres.rendezvous.protocol.planner import blame, ordering
 from lmres.rendezvous.protocol.records import Member, Ready
 from lmres.rendezvous.protocol.view import View
 
@@ -216,14 +217,8 @@ def _too_many_faults(node_id: str, count: int, policy: Recovery) -> str:
 
 def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str]) -> SlotChanges:
     """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late."""
-    pool = candidates(view, silent)
-    chosen: dict[int, Member] = {}
     ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
-    for vacancy in ordered:
-        member = pick(view, pool, vacancy, head)
-        if member is not None:
-            pool.remove(member)
-            chosen[vacancy.node.slot] = member
+    chosen = _choose(view, head, ordered, silent)
     unfilled = [v for v in ordered if v.node.slot not in chosen]
     return SlotChanges(
         chosen=chosen,
@@ -233,27 +228,54 @@ def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collect
     )
 
 
-def candidates(view: View, silent: Collection[str]) -> list[Member]:
-    """Return the healthy standbys in order of registration, but those with late heartbeats last."""
+def candidates(view: View) -> list[Member]:
+    """Return the healthy standbys in order of registration."""
     head = view.head()
     accused = to_be_replaced(view, head) if head is not None else {}
     fit = (m for m in view.standbys() if view.unfit_reason(m.node_id) is None and m.node_id not in accused)
-    fit = (m for m in fit if view.leaving(m.node_id) is None)
-    return sorted(fit, key=lambda m: m.node_id in silent)
+    return [m for m in fit if view.leaving(m.node_id) is None]
 
 
-def pick(view: View, pool: list[Member], vacancy: Vacancy, head: Plan) -> Member | None:
-    """Return the member that takes the slot, or None.
+def _choose(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> dict[int, Member]:
+    """Return the member that takes each slot, as far as there are any. Hard vacancies are served first.
 
-    The node that held the slot comes first if it has returned. Then come standbys in other failure domains, because the
-    fault may affect the whole domain of the old node.
+    The node that held the slot comes first if it has returned. Then comes a standby of its failure domain, which keeps
+    the ranks close to their neighbours, unless that domain has failed. The other slots get the other standbys in the
+    scheduler's order; those in failed domains and those with late heartbeats come last.
     """
-    taken = {n.node_id for n in head.active if n.slot != vacancy.node.slot}
-    usable = [m for m in pool if m.node_id not in taken]
-    for member in usable:
-        if member.node_id == vacancy.node.node_id and not vacancy.quarantine:
-            return member
-    usable = [m for m in usable if not (m.node_id == vacancy.node.node_id and vacancy.quarantine)]
-    previous = view.member(vacancy.node.node_id)
-    domain = previous.failure_domain if previous is not None else None
-    return min(usable, key=lambda m: m.failure_domain == domain, default=None)
+    fit = {m.node_id: m for m in candidates(view)}
+    chosen = {v.node.slot: fit[v.node.node_id] for v in vacancies if v.node.node_id in fit and not v.quarantine}
+    failed, taken = _failed_domains(view, head, vacancies, silent), {n.node_id for n in head.active}
+    pool = ordering.in_order([m for m in fit.values() if m.node_id not in taken])
+    pool.sort(key=lambda m: (m.node_id in silent, m.failure_domain in failed))
+    for is_hard, is_near in ((True, True), (True, False), (False, True), (False, False)):
+        for vacancy in (v for v in vacancies if v.hard == is_hard and v.node.slot not in chosen):
+            domain = _domain(view, vacancy.node.node_id)
+            near = (m for m in pool if m.failure_domain == domain and domain not in failed and m.node_id not in silent)
+            if (member := next(near if is_near else iter(pool), None)) is not None:
+                pool.remove(member)
+                chosen[vacancy.node.slot] = member
+    return chosen
+
+
+def _failed_domains(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> set[str]:
+    """Return the domains in which several nodes are vacated, silent, or were quarantined by the newest plan."""
+    nodes = {*silent, *(v.node.node_id for v in vacancies)}
+    nodes |= {q.node_id for q in head.quarantined if q.generation == head.generation}
+    return {domain for domain, count in Counter(_domain(view, n) for n in nodes).items() if count > 1}
+
+
+def silent_neighbours(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> list[str]:
+    """Return the active nodes whose heartbeats are late, in the failure domains of nodes that are lost.
+
+    The leases of a lost rack expire one after another. One plan covers them all if it waits for these nodes.
+    """
+    lost = {v.node.node_id for v in vacancies if v.hard}
+    domains = {_domain(view, node_id) for node_id in lost}
+    late = (n.node_id for n in head.active if n.node_id in silent and n.node_id not in lost)
+    return [node_id for node_id in late if _domain(view, node_id) in domains]
+
+
+def _domain(view: View, node_id: str) -> str:
+    member = view.member(node_id)
+    return member.failure_domain if member is not None else node_id

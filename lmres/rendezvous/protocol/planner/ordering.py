@@ -1,0 +1,61 @@
+"""Put nodes in the scheduler's order, so that neighbouring ranks are on neighbouring hosts.
+
+The order comes from the first of these in which no two nodes have the same number: torchrun's ``--node-rank``, then
+the scheduler's index of the host. Nodes without such a number follow, by host name, with ``gpu2`` before ``gpu10``.
+Agents of one host keep the order in which they have registered.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from lmres.rendezvous.protocol.records import Member, RunConfig
+
+ORDER_MS = 3_000
+"""How long a first start that has enough nodes waits for those that may come before them in the order."""
+_DIGITS = re.compile(r"([0-9]{1,18})")
+
+
+def in_order(members: Sequence[Member]) -> list[Member]:
+    """Return these members in the scheduler's order. They are given in order of registration."""
+    return _sorted(members, _numbers(members))
+
+
+def first_slots(members: Sequence[Member], config: RunConfig) -> list[Member]:
+    """Return these members in the order of the first plan: one for each slot, then the standbys.
+
+    If the nodes are numbered from 0, each gets the slot of its number, and later ones stand in for those that are
+    missing. Otherwise one missing node would move all after it, and no rack would begin at the intended rank.
+    """
+    numbers = _numbers(members)
+    ordered = _sorted(members, numbers)
+    if min(numbers.values(), default=None) != 0 or max(numbers.values()) >= config.max_nodes:
+        return ordered
+    owners = {numbers[m.node_id]: m for m in ordered if numbers.get(m.node_id, config.min_nodes) < config.min_nodes}
+    others = iter(ordered[len(owners) :])
+    return [*(owners.get(slot) or next(others) for slot in range(config.min_nodes)), *others]
+
+
+def may_change(members: Sequence[Member], config: RunConfig) -> bool:
+    """Return whether a node that has not joined yet may belong to the first ``min_nodes``."""
+    if len(members) >= config.max_nodes:
+        return False
+    if numbers := _numbers(members):
+        return not set(range(config.min_nodes)) <= set(numbers.values())
+    return len({m.host for m in members}) > 1
+
+
+def _numbers(members: Sequence[Member]) -> dict[str, int]:
+    """Return the numbers that give the order, by node id."""
+    given = {m.node_id: m.node_rank for m in members if m.node_rank is not None}
+    scheduled = {m.node_id: m.host_index for m in members if m.host_index is not None}
+    return next((each for each in (given, scheduled) if 0 < len(each) == len(set(each.values()))), {})
+
+
+def _sorted(members: Sequence[Member], numbers: Mapping[str, int]) -> list[Member]:
+    return sorted(members, key=lambda m: (m.node_id not in numbers, numbers.get(m.node_id, 0), _natural(m.host)))
+
+
+def _natural(name: str) -> list[str | int]:
+    return [int(part) if i % 2 else part for i, part in enumerate(_DIGITS.split(name))]

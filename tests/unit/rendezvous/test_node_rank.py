@@ -1,0 +1,51 @@
+"""The numbers of a node: from torchrun's own parser, and from the scheduler. And how long a start waits for them."""
+
+from dataclasses import replace
+
+import pytest
+from torch.distributed.run import parse_args
+
+from lmres.rendezvous.agent.node_rank import host_index, node_rank_in
+from lmres.store.tcp.engine import StoreEngine
+from tests.unit.rendezvous.kit import Node, let
+
+
+@pytest.mark.parametrize(
+    ("command", "rank"),
+    [
+        ("train.py", None),
+        ("train.py --node-rank=0", None),
+        ("--node-rank=0 train.py", 0),
+        ("--node_rank 0 -m train --steps 3", 0),
+        ("--node-rank=12 train.py", 12),
+        ("--node-rank=-1 train.py", None),
+    ],
+)
+def test_torchruns_default_is_no_node_rank(command: str, rank: int | None) -> None:
+    assert node_rank_in(parse_args(command.split()), command.split(), {}) == rank
+
+
+def test_a_zero_counts_if_it_is_from_the_variable_or_from_a_launcher() -> None:
+    args = parse_args(["train.py"])
+    assert node_rank_in(args, ["train.py"], {"PET_NODE_RANK": "0"}) == node_rank_in(args, ["launch"], {}) == 0
+
+
+def test_the_index_of_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
+    assert host_index({"SLURM_NODEID": "0", "JOB_COMPLETION_INDEX": "4"}) == 0
+    assert host_index({"SLURM_NODEID": "", "JOB_COMPLETION_INDEX": "4"}) == 4
+    assert host_index({}) is host_index({"SLURM_NODEID": "gpu3"}) is None
+    assert "SLURM_NODEID" in caplog.text
+
+
+@pytest.mark.parametrize(("alone_ms", "generation"), [(0, 0), (19_000, 1)])
+def test_the_wait_for_earlier_nodes_is_short_and_ends_no_agent(alone_ms: int, generation: int) -> None:
+    engine = StoreEngine()
+    b, c = Node(engine, "b"), Node(engine, "c")
+    for node in (b, c):
+        node.agent.timing.settings = replace(node.agent.settings, order_wait_ms=3000)
+    let(b, ms=alone_ms)
+    let(b, c, ms=2500)
+    assert b.agent.view.generation == generation
+    let(b, c, ms=1500)
+    assert b.agent.view.generation == 1
+    assert b.agent.end is c.agent.end is None
