@@ -65,7 +65,10 @@ def steps_made(plans: Sequence[Plan]) -> int:
     for plan in reversed(plans):
         if newer is not None and newer.steps_made > plan.recovery_step:
             break
-        made, newer = max(made, plan.steps_made, plan.fallback.steps_made, plan.recovery_step), plan
+        counted = max(plan.steps_made, plan.fallback.steps_made)
+        if plan.cause is not None and plan.cause.least_step is not None:
+            counted = min(counted, plan.cause.least_step)
+        made, newer = max(made, counted, plan.recovery_step), plan
     return made
 
 

@@ -44,6 +44,8 @@ class Cause:
 
     - ``exit_status``: as in ``Popen.returncode``, negative for a signal.
     - ``step``: optimizer steps completed by that rank, None if not known.
+    - ``least_step``: after a hang of workers with GPUs, the lowest step of their hosts. A host that is further has only
+      queued its steps.
     - ``rank``: None if the cause is a whole node. ``node_id``: empty if no node is named.
     - ``detect_ms``: the time from the failure to its detection, as far as the witness knows.
     - ``suspects``: the ranks that ``detail`` names, where all ranks were compared.
@@ -63,6 +65,7 @@ class Cause:
     exit_status: int | None = None
     exception: ExceptionInfo | None = None
     step: int | None = None
+    least_step: int | None = None
     detect_ms: int | None = None
     suspects: tuple[Suspect, ...] = ()
     on_way_back: bool = False

@@ -117,6 +117,7 @@ def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
         local_rank=place[1].local_rank if place is not None else None,
         pid=place[1].pid if place is not None else None,
         step=step,
+        least_step=min((w.step for _, w in observations.values() if w.device and not w.blind), default=None),
         detect_ms=max((w.quiet_ms for _, w in observations.values()), default=None),
         suspects=found.suspects,
         on_way_back=not is_stopped and lowest is not None and lowest <= head.recovery_step,
