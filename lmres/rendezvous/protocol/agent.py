@@ -106,7 +106,7 @@ class Agent:
         self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
         self.preemption = PreemptionState(cache=self.cache, ends_store=self.settings.ends_store)
         self.timing = Timing(settings=self.settings, cache=self.cache)
-        self.removal = Removal(cache=self.cache)
+        self.removal = Removal(cache=self.cache, is_replica=self.settings.checkpointing.is_replica)
         self.event_deriver = EventDeriver(watched=self.settings.watched)
         self.joining = Joining(
             cache=self.cache,

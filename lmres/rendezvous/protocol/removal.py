@@ -34,9 +34,13 @@ MAX_PATHS = MAX_TXN_OPS - 32
 
 @dataclass(slots=True)
 class Removal:
-    """One agent's part: ``follow`` keeps its view in step with the store, ``remove`` deletes."""
+    """One agent's part: ``follow`` keeps its view in step with the store, ``remove`` deletes.
+
+    ``is_replica``: the run is one replica of ``mode: quorum``.
+    """
 
     cache: StoreCache
+    is_replica: bool = False
     _view: View | None = None
     _revision: int = 0
     _number: int = 0
@@ -81,7 +85,8 @@ class Removal:
             return
         yield from self.follow()
         generation, paths = _newest_old(view), list[str]()
-        for group in (*_old_generations(view, generation), *_old_nodes(cache, generation)):
+        needed = _needed_plans(view, is_replica=self.is_replica)
+        for group in (*_old_generations(view, generation, needed), *_old_nodes(cache, generation)):
             if len(paths) + len(group) <= MAX_PATHS:
                 paths += group
         paths = sorted(set(paths))
@@ -117,9 +122,9 @@ def _is_old_detail(record: object, generation: int) -> bool:
     return isinstance(record, DETAILS) and (_generation_of(record) or 0) <= generation
 
 
-def _old_generations(view: View, generation: int) -> Iterator[list[str]]:
+def _old_generations(view: View, generation: int, needed: set[int]) -> Iterator[list[str]]:
     """Yield the keys and folders of old generations. The plan of ``generation`` stays: the next one starts from it."""
-    keys, needed = view.keys, _needed_plans(view)
+    keys = view.keys
     old = (stored.record for stored in view.stored.values() if _is_old_detail(stored.record, generation))
     yield from ([folder] for folder in sorted({keys.of(type(record), record.generation) for record in old}))
     for kind in (Plan, Formed):
@@ -129,15 +134,15 @@ def _old_generations(view: View, generation: int) -> Iterator[list[str]]:
                 yield [keys.of_record(record)]
 
 
-def _needed_plans(view: View) -> set[int]:
+def _needed_plans(view: View, *, is_replica: bool) -> set[int]:
     """Return the generations whose plans the rules read at any age.
 
     The first shows whether the job began from files. The one with the most steps shows whether the policy's rehearsal
-    is past. Those that gave a strike that still counts have its cause.
+    is past. A replica looks up the causes of its strikes in their plans.
     """
     plans = view.plans_after(0)
     furthest = max(reversed(plans), key=lambda plan: max(plan.steps_made, plan.recovery_step))
-    strikes = {strike.at_run_ms for strike in plans[-1].strikes}
+    strikes = {strike.at_run_ms for strike in plans[-1].strikes if is_replica}
     return {1, furthest.generation, *(plan.generation for plan in plans if plan.cause and plan.run_ms in strikes)}
 
 

@@ -12,6 +12,7 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import removal
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.rehearsal import appointment
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import sickness
 from lmres.rendezvous.protocol.records import Gone, Hold, Member
 from lmres.rendezvous.protocol.rounds import Inputs, Leave
@@ -132,11 +133,14 @@ def test_a_late_commit_does_not_take_the_key_of_a_removed_plan() -> None:
     assert not a.engine.apply(late).succeeded
 
 
-def test_strikes_quarantines_and_charges_outlast_their_plans() -> None:
-    a, b, c = running(StoreEngine(), "a", "b", standbys=("c",), **CONFIG)
+@pytest.mark.parametrize("is_replica", [False, True])
+def test_strikes_and_quarantines_outlast_their_plans(is_replica: bool) -> None:
+    kept = Checkpointing(is_replica=is_replica)
+    a, b, c = running(StoreEngine(), "a", "b", standbys=("c",), checkpointing=kept, **CONFIG)
     restart(a, b, c, by=b)
     restart(a, b, c, times=KEPT + 2)
-    assert sickness(a.agent.view, b.agent.me, Recovery(node_strikes=1))
+    assert (KEYS.of(Plan, 2) in stored(a.engine)) == is_replica
+    assert not is_replica or sickness(a.agent.view, b.agent.me, Recovery(node_strikes=1))
     restart(a, b, c, by=b)
     assert b.outcome.standing == "quarantined"
     b.see(leave=Leave(reason="repair", planned=True)).round()
@@ -146,6 +150,22 @@ def test_strikes_quarantines_and_charges_outlast_their_plans() -> None:
     back = Node(a.engine, "b", process="again", **CONFIG)
     let(a, c, back, ms=1000)
     assert back.outcome.standing == "quarantined"
+
+
+def test_a_node_that_was_charged_and_drained_spends_its_restart_when_it_trains_again() -> None:
+    a, b, c = running(StoreEngine(), "a", "b", standbys=("c",), **CONFIG)
+    b.see(faults=(evidence(b, generation=1),))
+    let(a, b, c, ms=1_000)
+    assert head(b).charged == ("b",)
+    put(a.engine, KEYS.of(Hold, "b"), Hold(node_id="b", kind="drain", generation=2, reason="repair"))
+    settle(a, b, c)
+    restart(a, b, c, times=KEPT + 2)
+    assert b.outcome.standing == "quarantined" and KEYS.of(Plan, 2) not in stored(a.engine)
+    put(a.engine, KEYS.of(Hold, "b"), Hold(node_id="b", kind="readmit", generation=head(a).generation, reason=""))
+    c.see(leave=Leave(reason="evicted", planned=False)).round()
+    a.returns()
+    let(a, b, ms=2_000)
+    assert b.outcome.slot == 1 and b.outcome.charged
 
 
 def test_the_rehearsal_of_the_policy_does_not_come_again() -> None:
