@@ -155,6 +155,38 @@ def test_the_newest_complete_step_is_found_among_thousands(stack: ExitStack, tmp
     assert chosen(listed(agent_of(stack, tmp_path, tmp_path / "files"))) == (1002, 1)
 
 
+def test_a_vault_of_a_large_run_opens_only_the_files_that_it_needs(stack: ExitStack, tmp_path: Path) -> None:
+    files, topology = tmp_path / "files", "24 ranks as 24 nodes of 1"
+    made = [make(step=10, rank=rank, length=64) for rank in range(24)]
+    for each in made:  # replicas: only rank 0 has written the shared part
+        has = ("own", "log") if each.image.rank else each.image.has
+        image = replace(each.image, shared=made[0].image.shared, has=has, topology=topology)
+        replace(each, image=image, shared=made[0].shared).write(files, run_id=RUN)
+    folder = layout.step_folder(layout.run_folder(files, RUN), Key(10, 1))
+    node = node_of(stack, tmp_path, files)
+    with unanswered(*(folder / layout.manifest_name(rank) for rank in range(8, 23))):
+        assert node.vault.freeze(0, lists_all=False) == ()
+        restore(node, 2, (), (10, 1), (23,))
+        until(lambda: node.told("restored"), "rank 23 is restored")
+        assert node.told("restored")[0]["source"] == "durable"
+        node.vault.freeze(2, lists_all=False)
+        own = until(lambda: [c for c in node.vault.snapshots() if c.place == "durable"], "its own file is listed")
+        assert [(copy.rank, copy.for_all) for copy in own] == [(23, False)]
+        assert layout.prune(files, RUN, [(20, 1)], ranks=(23,)) == layout.Pruned(removed=(), problems=())
+    node.vault.freeze(2)
+    until(lambda: any(copy.for_all for copy in node.vault.snapshots()), "the whole directory is listed")
+
+
+def test_a_report_is_completed_when_the_files_of_all_ranks_are_wanted(stack: ExitStack, tmp_path: Path) -> None:
+    write(tmp_path / "files", 10)
+    agent = agent_of(stack, tmp_path, tmp_path / "files")
+    agent.safe.freeze(0, lists_all=False)
+    agent.settle()
+    assert agent.safe.holdings is not None and agent.safe.holdings.is_partial and not agent.safe.holdings.copies
+    held = listed(agent)
+    assert not held.is_partial and chosen(held) == (10, 1)
+
+
 def test_a_step_of_more_ranks_than_a_report_can_name_is_found() -> None:
     count, image = 2 * MAX_COPIES, make(length=64).image
     topology = f"{count} ranks as {count} nodes of 1"

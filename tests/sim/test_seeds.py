@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.sim.run import run_large, run_seed
+from tests.sim.run import run_as_large, run_large, run_seed
 
 SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300"))
 
@@ -20,3 +20,8 @@ def test_large_run_survives_the_loss_of_all_observers(seed: int) -> None:
     assert any(f.outcome == "succeeded" for f in world.oracle.finished)
     refused = [p for p in world.processes if p.exit_code == 64]
     assert len(refused) >= 3, "54 agents came, 50 is the limit"
+
+
+@pytest.mark.parametrize("seed", range(SEEDS // 10), ids=lambda seed: f"few{seed}")
+def test_seed_in_which_only_two_agents_decide(seed: int) -> None:
+    run_as_large(seed)

@@ -116,12 +116,15 @@ def _move_some_apart(
     copies: int,
 ) -> bool:
     moved = False
+    hopeless: set[frozenset[str]] = set()  # outside these domains no node has room, until the next move
     for node_id, holders in partners.items():
         for i, holder in enumerate(holders):
             near = [domain[n] for n in (node_id, *holders[:i])]
             if domain[holder] not in near:
                 continue
             near += [domain[n] for n in holders[i + 1 :]]
+            if frozenset(near) in hopeless:
+                continue
             free = [
                 (loads.get(n, 0), rank, n)
                 for rank, n in enumerate(nodes)
@@ -133,4 +136,7 @@ def _move_some_apart(
                 loads[chosen] = loads.get(chosen, 0) + 1
                 holders[i] = chosen
                 moved = True
+                hopeless.clear()
+            else:
+                hopeless.add(frozenset(near))
     return moved

@@ -161,12 +161,17 @@ class Hub:
         if self.safe is not None:
             self._restored, self._newest = self.safe, self.safe.step
 
-    def report(self, report: VaultReport) -> GroupVerdict:
-        """Add the report of a vault and return the verdict. Reports of vaults outside the group are ignored."""
-        if report.node_id in self.members:
-            self._take(report)
-            if self.has_heard_all:
-                self._judge()
+    def report(self, *reports: VaultReport) -> GroupVerdict:
+        """Add reports of vaults and return the verdict. Reports of vaults outside the group are ignored.
+
+        Each call looks at every member once, so a large group hands in many reports together.
+        """
+        valid = [report for report in reports if report.node_id in self.members]
+        oldest = min(self._kept_in_files(), default=Key(-1, -1))
+        for report in valid:
+            self._take(report, oldest)
+        if valid and self.has_heard_all:
+            self._judge()
         return self.verdict()
 
     @property
@@ -196,7 +201,8 @@ class Hub:
             self._last = replace(now, number=now.number + 1)
         return self._last
 
-    def _take(self, report: VaultReport) -> None:
+    def _take(self, report: VaultReport, oldest: Key) -> None:
+        """``oldest``: the oldest key that is kept in files."""
         node_id = report.node_id
         if report.safe is not None and (self.safe is None or report.safe > self.safe):
             self._succeed(report.safe)
@@ -207,7 +213,6 @@ class Hub:
         self._digested[node_id] = frozenset(filter(self._is_open, report.digested | self._digested.get(node_id, set())))
         self._floor[node_id] = max(self._floor.get(node_id, -1), report.floor)
         # What is older than the kept files is forgotten once the vault has deleted it. Else it would pile up.
-        oldest = min(self._kept_in_files(), default=Key(-1, -1))
         self._durable[node_id] = report.durable | {k for k in self._durable.get(node_id, ()) if k >= oldest}
         self._intervals[node_id] = report.interval, report.replay_interval
         if report.not_finite is not None:

@@ -22,6 +22,9 @@ from lmres.gemini.wire.channel import VaultChannel
 
 _MAX_EARLY = 4096
 _MAX_ANCHORS = 8
+_ONE_BY_ONE = 32
+"""The hub of a larger group collects reports for ``_COLLECT_S``. Else its work would grow with the group's square."""
+_COLLECT_S = 0.02
 
 
 class CoordinatorLink:
@@ -39,6 +42,7 @@ class CoordinatorLink:
         self._link: VaultLink | None = None
         self._listeners: dict[VaultChannel, str] = {}
         self._early: dict[str, tuple[messages.Report, VaultChannel]] = {}
+        self._collected: list[tuple[Hub, VaultReport, VaultChannel | None]] = []
         self._reported: VaultReport | None = None
         self._sent_number = -1
         self._anchors: set[Key] = set()
@@ -114,7 +118,7 @@ class CoordinatorLink:
         if message.generation == self._generation and self._hub is not None:
             fresh = channel not in self._listeners
             self._listeners[channel] = node_id
-            self._send_verdict(self._hub.report(message.report), to=channel if fresh else None)
+            self._collect(self._hub, message.report, channel if fresh else None)
         elif message.generation >= self._generation and len(self._early) < _MAX_EARLY:
             self._early[node_id] = (message, channel)
 
@@ -151,9 +155,23 @@ class CoordinatorLink:
         if report is None:
             return
         if self._hub is not None:
-            self._send_verdict(self._hub.report(report))
+            self._collect(self._hub, report, None)
         elif self._link is not None:
             self._link.send(messages.Report(self._generation, report))
+
+    def _collect(self, hub: Hub, report: VaultReport, fresh: VaultChannel | None) -> None:
+        """Hand a report to the hub, now or soon. ``fresh``: its connection, if that has had no verdict yet."""
+        self._collected.append((hub, report, fresh))
+        if len(hub.members) <= _ONE_BY_ONE:
+            self._judge()
+        elif len(self._collected) == 1:
+            self._services.loop.after(_COLLECT_S, self._judge)
+
+    def _judge(self) -> None:
+        collected, self._collected = [item for item in self._collected if item[0] is self._hub], []
+        if self._hub is not None and collected:
+            verdict = self._hub.report(*(report for _, report, _ in collected))
+            self._send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
 
     def _report_findings(self, certifier: Certifier) -> None:
         findings, certifier.findings = certifier.findings, []
@@ -167,7 +185,7 @@ class CoordinatorLink:
         for covered in coverage:
             self._services.emit("covered", msgspec.to_builtins(covered))
 
-    def _send_verdict(self, verdict: GroupVerdict, to: VaultChannel | None = None) -> None:
+    def _send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
         """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""
         if self._hub is None or not self._hub.has_heard_all:
             return
@@ -175,8 +193,8 @@ class CoordinatorLink:
             self._report_findings(self._hub.certifier)
         message = messages.Verdict(self._generation, verdict)
         if verdict.number == self._sent_number:
-            if to is not None:
-                to.send(message)
+            for channel in to:
+                channel.send(message)
             return
         self._sent_number = verdict.number
         for channel in list(self._listeners):

@@ -1,0 +1,127 @@
+"""What an agent of a large run reads and writes does not grow with the run. Only the observers read all reports."""
+
+import base64
+import json
+import zlib
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.real_size import RACK, RANKS, holdings_of, member_of
+from benchmarks.scale import STEP, Run, measure
+from lmres.errors import RecordError
+from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol.codec import decode, packed
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Paused
+from lmres.rendezvous.protocol.rounds import Freeze
+from lmres.rendezvous.protocol.vault_orders import assignment, preparation, setting_aside, vault_plan_of
+from lmres.store.api import MAX_VALUE_BYTES, Put, Txn
+from lmres.store.tcp.engine import StoreEngine
+from tests.unit.rendezvous.kit import Node, let, running
+
+
+def test_the_bytes_of_an_agent_are_the_same_at_64_and_1024_hosts() -> None:
+    small, large = measure(Run(64, observers=1)), measure(Run(1024, observers=1))
+    assert small["plans"] == large["plans"] == 1
+    assert large["rest B"] <= 1.05 * small["rest B"]
+    assert large["recovery B"] <= 1.1 * small["recovery B"]
+    assert large["plan B"] <= 64 * 1024
+
+
+@pytest.fixture(scope="module")
+def recovered() -> Run:
+    run = Run(64)
+    run.train()
+    run.lose_rack()
+    return run
+
+
+def test_a_standby_learns_where_its_state_is_from_one_report(recovered: Run) -> None:
+    plan, agent = recovered.plan, recovered.standby.agent
+    slot = plan.slot_of(agent.me.node_id, agent.me.incarnation)
+    holder = plan.active[slot + 32].node_id
+    assert RACK <= slot < 2 * RACK and plan.recovery_source[str(slot)] == "peer"
+    assert set(agent.view.holdings()) == {agent.me.node_id, holder}
+    vault_plan = vault_plan_of(plan, slot, agent.view)
+    order = preparation(vault_plan, local_world_size=RANKS)
+    assert [source.node_id for source in order.sources] == [holder]
+    assert sorted((c.rank, c.step) for c in order.manifests) == [(rank, STEP) for rank in order.ranks]
+    task = assignment(vault_plan, agent.me.node_id, local_world_size=RANKS, replicas=2)
+    assert len(task.peers) == 1 and task.hub.node_id == plan.active[0].node_id
+
+
+def test_a_node_sets_aside_only_what_it_has_and_no_other_node_writes(recovered: Run) -> None:
+    plan = replace(recovered.plan, set_aside=(STEP, 1))
+
+    def ranks_of(agent) -> tuple[int, ...]:
+        vault_plan = vault_plan_of(plan, plan.slot_of(agent.me.node_id, agent.me.incarnation), agent.view)
+        own = holdings_of(agent.me, agent.view.get(Plan, 1), 1, STEP)  # as before the new workers started
+        vault_plan = replace(vault_plan, holdings={**vault_plan.holdings, agent.me.node_id: own})
+        order = setting_aside(vault_plan, agent.me.node_id, local_world_size=RANKS, directories=("/aside",))
+        return order.ranks if order is not None else ()
+
+    assert ranks_of(recovered.standby.agent) == ()
+    assert ranks_of(recovered.active.agent) == tuple(range(47 * RANKS, 48 * RANKS))
+
+
+def test_an_agent_that_does_not_decide_reports_the_cause_and_the_plan() -> None:
+    engine = StoreEngine()
+    *nodes, _lost, standby = running(engine, *(f"n{i:02d}" for i in range(34)), standbys=("spare",))
+    notes = []
+    for _ in range(12):
+        let(*nodes, standby, ms=500, step_ms=500)
+        notes += standby.outcome.notes
+    assert [note.event for note in notes] == ["fault_detected", "plan_committed"]
+    assert notes[0].fields["suspects"] == [{"node_id": "n33", "rank": None}]
+
+
+def test_a_report_that_arrives_after_its_request_was_given_up_is_withdrawn() -> None:
+    engine = StoreEngine()
+    *_, far = running(engine, *(f"n{i:02d}" for i in range(34)))
+    paused = Paused(generation=1, node_id=far.name, incarnation=far.agent.me.incarnation, reach=7)
+    steps = far.see(paused=paused).begin()
+    late: Txn = steps.send(engine.apply(next(steps)))
+    steps.close()
+    assert [op.key for op in late.success if isinstance(op, Put)] == [far.agent.keys.of_record(paused)]
+    far.see(paused=None).round(after_ms=100)
+    engine.apply(late)
+    far.round(after_ms=100)
+    assert far.agent.view.get(Paused, 1, far.name) == replace(paused, reach=0)
+
+
+def test_one_vault_reads_the_whole_directory_and_the_start_waits_for_it() -> None:
+    engine, kept = StoreEngine(), Checkpointing(enabled=True, directory="/files")
+    nodes = [Node(engine, f"n{i:02d}", min_nodes=34, max_nodes=34, checkpointing=kept) for i in range(34)]
+    for node in nodes:
+        node.see(holdings=Holdings(node_id=node.name, incarnation="?", generation=0, is_partial=True))
+    let(*nodes, ms=2000, step_ms=500)
+    orders = {node.name: order for node in nodes for order in node.outcome.orders if isinstance(order, Freeze)}
+    assert len(orders) == 34 and [name for name, order in orders.items() if order.lists_all] == ["n00"]
+    assert nodes[0].outcome.plan is None
+    nodes[0].see(holdings=Holdings(node_id="n00", incarnation="?", generation=0))
+    let(*nodes, ms=1000, step_ms=500)
+    assert nodes[-1].outcome.plan.generation == 1
+
+
+def test_the_largest_plan_for_4096_hosts_is_well_under_the_limit_of_a_value(recovered: Run) -> None:
+    members = [member_of(number) for number in range(4096)]
+    plan = replace(
+        recovered.plan,
+        active=tuple(ActiveNode(slot=i, node_id=m.node_id, incarnation=m.incarnation) for i, m in enumerate(members)),
+        recovery_source={str(slot): "local" for slot in range(4096)},
+        holders={str(slot): (members[slot - 2048].node_id,) for slot in range(4096)},
+        writers={str(rank): members[rank // RANKS].node_id for rank in range(4096 * RANKS)},
+        sharing=tuple(range(1, 4096 * RANKS)),
+    )
+    text = packed(plan)
+    assert len(text) < 0.6 * MAX_VALUE_BYTES and decode(Plan, text) == plan
+
+
+@pytest.mark.parametrize(
+    "data", [b"not packed", zlib.compress(b"{}")[:-3], zlib.compress(b"\xff"), zlib.compress(b"[]")]
+)
+def test_a_packed_text_that_is_damaged_is_no_record(data: bytes) -> None:
+    with pytest.raises(RecordError):
+        decode(Plan, json.dumps({"record": "Plan", "zlib": base64.b64encode(data).decode()}))
