@@ -4,6 +4,7 @@ import base64
 import json
 import zlib
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,10 +12,11 @@ from benchmarks.real_size import RACK, RANKS, holdings_of, member_of
 from benchmarks.scale import STEP, Run, measure
 from lmres.errors import RecordError
 from lmres.gemini.protocol.inventory import Holdings
+from lmres.observer import client
 from lmres.rendezvous.protocol.codec import decode, packed
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Paused
+from lmres.rendezvous.protocol.records import Done, Keys, Paused, Ready
 from lmres.rendezvous.protocol.rounds import Freeze
 from lmres.rendezvous.protocol.vault_orders import assignment, preparation, setting_aside, vault_plan_of
 from lmres.store.api import MAX_VALUE_BYTES, Put, Txn
@@ -64,6 +66,17 @@ def test_a_node_sets_aside_only_what_it_has_and_no_other_node_writes(recovered: 
 
     assert ranks_of(recovered.standby.agent) == ()
     assert ranks_of(recovered.active.agent) == tuple(range(47 * RANKS, 48 * RANKS))
+
+
+def test_the_operator_reads_the_reports_in_pages(recovered: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "PAGE", 10)
+    store = SimpleNamespace(transact=lambda txn, timeout_ms: recovered.engine.apply(txn))
+    observer = client.Observer(client.RunAddress("127.0.0.1:1", "scale"), store)
+    observer.keys = Keys(run="scale")
+    snapshot = observer.read()
+    assert len(snapshot.view.by_node(Ready, 2)) == 64
+    recovered.put(Done(generation=1, node_id=f"n{i}", incarnation="i") for i in range(25))
+    assert len(observer.read_changes(snapshot).view.by_node(Done, 1)) == 25
 
 
 def test_an_agent_that_does_not_decide_reports_the_cause_and_the_plan() -> None:
