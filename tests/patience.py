@@ -1,6 +1,16 @@
-"""Settings of hypothesis for machines that are busy with other tests: no example fails for taking long."""
+"""Settings of hypothesis: no example fails for taking long, and a commit always gets the same examples.
+
+With LMRES_SIM_SEEDS, which ``tests/run.sh --all`` sets, each run searches among new ones.
+"""
+
+import os
 
 from hypothesis import HealthCheck, settings
 
-settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "patient",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize="LMRES_SIM_SEEDS" not in os.environ,
+)
 settings.load_profile("patient")

@@ -14,6 +14,7 @@ from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, encode
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan, Streak
 from lmres.rendezvous.protocol.records import PLACES, Lease
+from lmres.scout.hangs.report import WORK_PHASES, DevicePace
 from tests.unit.rendezvous.test_codec import RECORDS
 
 KINDS: tuple[type, ...] = tuple(type(r) for r in RECORDS)
@@ -44,6 +45,7 @@ SIMPLE: tuple[type, ...] = (
 )
 TEXT = st.text(max_size=30)
 NUMBER = st.integers(-(2**70), 2**70)
+PHASES = st.tuples(*[NUMBER] * len(WORK_PHASES))
 
 
 def values(hint: Any) -> st.SearchStrategy[Any]:
@@ -64,6 +66,7 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
         ExitCode: st.sampled_from(ExitCode),
         float: st.floats(allow_nan=False, allow_infinity=False),
         type(None): st.none(),
+        DevicePace: st.builds(DevicePace, kernels_us=NUMBER, stream_us=PHASES, host_us=PHASES, held_us=PHASES),
     }
     return plain[hint] if hint in plain else records(hint)
 
