@@ -13,7 +13,7 @@ the same key, so states of different steps or generations never mix. A key is sk
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Literal, TypeAlias
@@ -90,22 +90,21 @@ def choose(
     stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
     refused: list[str] = []
     other: Copy | None = None
-    for key in stock.newest_first():
-        copies = [c for c in stock.copies[key] if c.topology == topology]
-        if not copies:
+    for key in newest_first(stock.samples):
+        step = stock.step(key, topology, local_world_size)
+        if not step.by_rank:
             if other is None and _is_in_files(stock.copies[key]):
-                other = None if _excluded(key, stock.copies[key], banned, trusted, doubts) else stock.copies[key][0]
+                other = None if _excluded(key, step, banned, trusted, doubts) else stock.copies[key][0]
             continue
-        why = _excluded(key, stock.copies[key], banned, trusted, doubts) or _differing(stock, key, topology)
-        found = {} if why else _find(stock, key, copies, slots, local_world_size)
+        why = _excluded(key, step, banned, trusted, doubts) or _differing(stock, key, topology)
+        found = {} if why else _find(stock, step, slots)
         missing = {rank: f.missing for rank, f in found.items() if f.missing}
         if not why and not missing and other is not None:
             held = f"the newest state that is held, {_key_text(other.key)}, is of {other.topology}"
             reason = f"{held}; this group is of {topology}, which only the earlier {_key_text(key)} fits"
             return NothingToRestore(reason=reason, lost=True, refused=True)
         if not why and not missing:
-            choice = _choice(key, found, slots, local_world_size, refused)
-            return replace(choice, holders=_holders(stock, key, found, slots, local_world_size))
+            return _choice(step, found, slots, refused)
         refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
     return _nothing(stock, topology, refused)
 
@@ -142,17 +141,19 @@ def copies_of(holdings: Iterable[Holdings], key: tuple[int, int], ranks: Iterabl
 class Stock:
     """All reported copies, by key. Thousands of nodes report some hundred thousand, so little is done for each.
 
-    ``nodes``: for each of ``copies``, the node that has reported it. ``unlisted``, ``unreadable``: those of
-    ``Holdings``, by node. While one of them is not empty, files may hold a state that is not in ``copies``.
+    ``nodes``: for each of ``copies``, the node that has reported it. ``samples``: enough copies to order the keys.
+    ``unlisted``, ``unreadable``: those of ``Holdings``, by node. While one of them is not empty, files may hold a state
+    that is not in ``copies``.
     """
 
     copies: dict[Key, list[Copy]] = field(default_factory=dict)
     nodes: dict[Key, list[str]] = field(default_factory=dict)
+    samples: list[Copy] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     ever: list[str] = field(default_factory=list)
     unlisted: dict[str, str] = field(default_factory=dict)
     unreadable: dict[str, str] = field(default_factory=dict)
-    _at_home: dict[Key, dict[str, dict[str, int]]] = field(default_factory=dict)
+    _steps: dict[tuple[Key, str, int], _Step] = field(default_factory=dict)
 
     @staticmethod
     def of(holdings: Iterable[Holdings]) -> Stock:
@@ -171,6 +172,8 @@ class Stock:
                 found = lists.get((copy.step, copy.origin))
                 if found is None:
                     found = lists[copy.key] = stock.copies[copy.key], stock.nodes[copy.key] = [], []
+                if not found[0] or copy.is_banned or copy.history != found[0][0].history:
+                    stock.samples.append(copy)
                 found[0].append(copy)
                 found[1].append(h.node_id)
         return stock
@@ -179,31 +182,68 @@ class Stock:
     def has_files(self) -> bool:
         return any(copy.place == "durable" and copy.has for copies in self.copies.values() for copy in copies)
 
-    def newest_first(self) -> list[Key]:
-        kinds = ({(c.history, c.is_banned): c for c in copies} for copies in self.copies.values())
-        return newest_first(copy for kind in kinds for copy in kind.values())
+    def step(self, key: Key, topology: str, local_world_size: int) -> _Step:
+        """Return the copies of one key by rank. A decision asks again for each group that it considers."""
+        if (key, topology, local_world_size) not in self._steps:
+            step = self._steps[key, topology, local_world_size] = _Step(key, local_world_size)
+            step.add(zip(self.copies[key], self.nodes[key], strict=True), topology)
+        return self._steps[key, topology, local_world_size]
 
-    def in_memory(self, key: Key) -> dict[str, dict[str, int]]:
-        """Return for each node the parts that its copies of this key have in memory, as digest and length."""
-        if key not in self._at_home:
-            found: dict[str, dict[str, int]] = {node: {} for node in self.nodes[key]}
-            for copy, node in zip(self.copies[key], self.nodes[key], strict=True):
-                if copy.place == "memory":
-                    parts = found[node]
-                    for name in copy.has:
-                        part = getattr(copy, name)
-                        parts[part.digest] = part.length
-            self._at_home[key] = found
-        return self._at_home[key]
-
-    def places(self, digests: Set[str]) -> _Places:
-        """Return where the parts with these digests are, whatever their key."""
+    def places(self, digests: Set[str], key: Key, homes: Set[str] | None) -> _Places:
+        """Return where the parts with these digests are. Of other keys, look only at ``homes``, unless that is None."""
         places = _Places()
-        for key, copies in self.copies.items() if digests else ():
-            for c, node in zip(copies, self.nodes[key], strict=True):
+        for of, copies in self.copies.items() if digests else ():
+            pairs: Iterable[tuple[Copy, str]] = zip(copies, self.nodes[of], strict=True)
+            if homes is not None and of != key:
+                pairs = ((copies[i], node) for i, node in enumerate(self.nodes[of]) if node in homes)
+            for c, node in pairs:
                 if c.shared.digest in digests or c.own.digest in digests or c.log.digest in digests:
                     places.add(c, node, digests)
         return places
+
+
+@dataclass(slots=True)
+class _Step:
+    """The copies of one key.
+
+    - ``by_rank``: those that fit the group. ``for_all``: one of them that stands for complete files, with its node.
+    - ``describers``: by slot, the nodes that have reported one of them.
+    - ``in_memory``: by node, the digest and length of the parts in its memory.
+    """
+
+    key: Key
+    local_world_size: int
+    finite: bool = True
+    for_all: tuple[Copy, str] | None = None
+    by_rank: defaultdict[int, list[Copy]] = field(default_factory=lambda: defaultdict(list))
+    describers: defaultdict[int, dict[str, None]] = field(default_factory=lambda: defaultdict(dict))
+    in_memory: defaultdict[str, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
+    _trusts: dict[tuple[int, str], tuple[Trust | None, ...]] = field(default_factory=dict)
+
+    def add(self, copies: Iterable[tuple[Copy, str]], topology: str) -> None:
+        for copy, node in copies:
+            if not copy.finite:
+                self.finite = False
+            if copy.place == "memory":
+                parts = self.in_memory[node]
+                for name in copy.has:
+                    part = getattr(copy, name)
+                    parts[part.digest] = part.length
+            if copy.topology == topology:
+                self.by_rank[copy.rank].append(copy)
+                self.describers[copy.rank // self.local_world_size][node] = None
+                if copy.for_all and self.for_all is None:
+                    self.for_all = copy, node
+
+    def ranks(self, slot: int) -> range:
+        return range(slot * self.local_world_size, (slot + 1) * self.local_world_size)
+
+    def trusts(self, slot: int, home: str) -> tuple[Trust | None, ...]:
+        """Return for each rank of the slot how far its snapshot on this node is trusted, None if it is not there."""
+        if (slot, home) not in self._trusts:
+            parts = self.in_memory.get(home, {})
+            self._trusts[slot, home] = tuple(_trust_at_home(self.by_rank.get(r, ()), parts) for r in self.ranks(slot))
+        return self._trusts[slot, home]
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,33 +279,27 @@ class _Availability:
     holders: tuple[Collection[str], ...] = ()
 
 
-_LOCAL: dict[Trust, _Availability] = {"verified": _Availability(trust="verified"), "unverified": _Availability()}
+def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Availability]:
+    """Return where the ranks get their snapshots that their own node can not serve. Only they need a search."""
+    away = {
+        rank: home
+        for slot, home in slots.items()
+        if None in step.trusts(slot, home)
+        for rank, trust in zip(step.ranks(slot), step.trusts(slot, home), strict=True)
+        if trust is None
+    }
+    copies = {rank: step.by_rank.get(rank, []) for rank in away}
+    digests = {part.digest for of_rank in copies.values() for c in of_rank for part in (c.shared, c.own, c.log)}
+    files = [] if step.for_all is None else [_Availability(source="durable", trust=step.for_all[0].trust)]
+    for homes in (set(away.values()), None):  # another node seldom has a part in a copy of another key
+        places = stock.places(digests, step.key, homes)
+        found = {rank: _best(places, copies[rank], home, files) for rank, home in away.items()}
+        if not any(copies[rank] and (f.missing or f.source == "durable") for rank, f in found.items()):
+            break
+    return found
 
 
-def _find(
-    stock: Stock, key: Key, copies: list[Copy], slots: Mapping[int, str], local_world_size: int
-) -> dict[int, _Availability]:
-    """Return where each rank gets its snapshot. Only ranks that their own node can not serve need a search."""
-    by_rank: defaultdict[int, list[Copy]] = defaultdict(list)
-    for copy in copies:
-        by_rank[copy.rank].append(copy)
-    found: dict[int, _Availability] = {}
-    away: dict[int, str] = {}
-    in_memory = stock.in_memory(key)
-    for slot, home in slots.items():
-        parts = in_memory.get(home, {})
-        for rank in range(slot * local_world_size, (slot + 1) * local_world_size):
-            trust = _trust_at_home(by_rank[rank], parts)
-            if trust is None:
-                away[rank] = home
-            else:
-                found[rank] = _LOCAL[trust]
-    places = stock.places({part.digest for rank in away for c in by_rank[rank] for part in (c.shared, c.own, c.log)})
-    files = [_Availability(source="durable", trust=c.trust) for c in copies if c.for_all][:1]
-    return found | {rank: _best(places, by_rank[rank], home, files) for rank, home in away.items()}
-
-
-def _trust_at_home(copies: list[Copy], parts: Mapping[str, int]) -> Trust | None:
+def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | None:
     """Return the trust of a rank's most trusted copy, None if not all of that copy is among these parts."""
     best = copies[0] if copies else None
     for copy in copies:
@@ -309,20 +343,16 @@ def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
     return _Availability(source=source, missing=tuple(missing), trust=copy.trust, holders=tuple(others))
 
 
-def _holders(
-    stock: Stock, key: Key, found: dict[int, _Availability], slots: Mapping[int, str], local_world_size: int
-) -> dict[int, tuple[str, ...]]:
+def _holders(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, tuple[str, ...]]:
     """Return ``RestoreChoice.holders``."""
-    named: defaultdict[int, set[str]] = defaultdict(set)
-    for copy, node in zip(stock.copies[key], stock.nodes[key], strict=True):
-        named[-1 if copy.for_all else copy.rank // local_world_size].add(node)
+    more: defaultdict[int, set[str]] = defaultdict(set)
     for rank, availability in found.items():
+        slot = rank // step.local_world_size
         for holders in availability.holders:
-            nodes = named[rank // local_world_size]
-            if not any(node in holders for node in nodes):
-                nodes.update(islice(holders, _HOLDERS))
-    of_all = sorted(named[-1])[:1]
-    return {slot: tuple(sorted({*named[slot], *of_all} - {home})) for slot, home in slots.items()}
+            if not any(node in holders for node in (*step.describers[slot], *more[slot])):
+                more[slot].update(islice(holders, _HOLDERS))
+    of_all = () if step.for_all is None else (step.for_all[1],)
+    return {s: tuple(sorted({*step.describers.get(s, ()), *more.get(s, ()), *of_all} - {slots[s]})) for s in slots}
 
 
 def _is_in_files(copies: list[Copy]) -> bool:
@@ -333,7 +363,7 @@ def _is_in_files(copies: list[Copy]) -> bool:
 
 def _excluded(
     key: Key,
-    copies: list[Copy],
+    step: _Step,
     banned: frozenset[tuple[int, int]],
     trusted: tuple[int, int] | None,
     doubts: tuple[Doubt, ...],
@@ -342,7 +372,7 @@ def _excluded(
         return "is not trusted any more"
     if key in banned:
         return "is banned, because it led to a failure before"
-    if not all(c.finite for c in copies):
+    if not step.finite:
         return "holds values that are not finite"
     return ""
 
@@ -374,22 +404,25 @@ def _differing(stock: Stock, key: Key, topology: str) -> str:
 
 
 def _choice(
-    key: Key, found: dict[int, _Availability], slots: Mapping[int, str], local_world_size: int, refused: list[str]
+    step: _Step, found: dict[int, _Availability], slots: Mapping[int, str], refused: list[str]
 ) -> RestoreChoice:
-    source = {
-        s: max((found[s * local_world_size + i].source for i in range(local_world_size)), key=_FARTHEST.__getitem__)
-        for s in sorted(slots)
-    }
+    key = step.key
+    source: dict[int, Source] = dict.fromkeys(sorted(slots), "local")
+    for rank, availability in found.items():
+        slot = rank // step.local_world_size
+        source[slot] = max(source[slot], availability.source, key=_FARTHEST.__getitem__)
     by_source = {name: [s for s in source if source[s] == name] for name in _FARTHEST}
     origins = ", ".join(f"{_WORDS[n]}: slot{'s' * (len(s) > 1)} {_spans(s)}" for n, s in by_source.items() if s)
     newer = f"; {_first_few(refused)}" if refused else ""
     verified = all(f.trust == "verified" for f in found.values())
+    verified = verified and not any("unverified" in step.trusts(slot, home) for slot, home in slots.items())
     return RestoreChoice(
         step=key.step,
         origin=key.origin,
         source=source,
         trust="verified" if verified else "unverified",
         reason=f"step {key.step} (from {origins}){newer}",
+        holders=_holders(step, found, slots),
     )
 
 
