@@ -54,3 +54,8 @@ def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) 
 
 def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> None:
     pinned.test_torchtitan_jumps_to_its_position(nursery, tmp_path)
+
+
+@pytest.mark.parametrize(("options", "says"), [("--ema", pinned.JUMPED), ("--count", pinned.CHANGED)])
+def test_torchtitan_jumps_by_default_with_proof(nursery: Nursery, tmp_path: Path, options: str, says: str) -> None:
+    pinned.test_torchtitan_jumps_by_default_with_proof(nursery, tmp_path, options, says)

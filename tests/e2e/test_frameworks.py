@@ -27,6 +27,7 @@ PYTHON = Path(sys.prefix, "frameworks", "bin", "python")
 COLD = "workers: {warm: false}\n"
 """These runs end before a fork server could import the framework."""
 JUMPED = "the loop jumped from step"
+CHANGED = "could not jump: values of the program change"
 IMPORTED = {
     "with_lightning.py": ("lightning.pytorch",),
     "with_fabric.py": ("lightning.pytorch",),
@@ -106,16 +107,15 @@ def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str, is_for
 def test_comes_back_after_a_worker_and_a_node(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
     chance = random.Random(str(program))
     jumps = program[0] == "with_lightning.py"  # after the second failure; the first one is too early for it
-    policy = "workers: {resume: framework}\n" if jumps else ""
     holds = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "12" if jumps else "11"}
-    with with_agents(nursery, tmp_path, program, policy=policy, env=holds) as run:
+    with with_agents(nursery, tmp_path, program, env=holds) as run:
         run.lose_both_before_the_holds(chance, early=0 if jumps else 2)
         assert any(JUMPED in node.log for node in run.cluster.nodes.values()) == jumps
 
 
-def test_lightning_repeats_all_steps_by_default(nursery: Nursery, tmp_path: Path) -> None:
-    holds = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "13"}
-    with with_agents(nursery, tmp_path, ("with_lightning.py", "FOLDER"), is_forked=True, env=holds) as run:
+def test_lightning_repeats_all_steps_in_doubt(nursery: Nursery, tmp_path: Path) -> None:
+    holds, program = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "13"}, ("with_lightning.py", "FOLDER", "--hidden")
+    with with_agents(nursery, tmp_path, program, is_forked=True, env=holds) as run:
         run.lose_both_before_the_holds(random.Random(1))
         assert not any(JUMPED in node.log for node in run.cluster.nodes.values())
 
@@ -230,10 +230,12 @@ def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> N
     [
         ("with_transformers.py . --stock", "auto", JUMPED),  # into an epoch
         ("with_transformers.py . --bare --no-workers", "framework", JUMPED),  # to the beginning of an epoch
-        ("with_transformers.py . --bf16 --no-workers", "auto", "could not jump: the Trainer calls code of the program"),
-        ("with_lightning.py . --long", "framework", JUMPED),
+        ("with_transformers.py . --bf16 --no-workers --subclass", "auto", JUMPED),
+        ("with_transformers.py . --bare --no-workers --count", "auto", CHANGED),
+        ("with_lightning.py . --long --metric", "auto", JUMPED),
         ("with_lightning.py . --no-validation", "framework", JUMPED),
-        ("with_lightning.py . --no-validation --drop", "framework", "could not jump: values of the program change"),
+        ("with_lightning.py . --no-validation --drop", "auto", CHANGED),
+        ("with_lightning.py . --no-validation --hidden", "auto", "rates is an iterator"),
     ],
 )
 def test_jumps_where_that_is_exact(nursery: Nursery, tmp_path: Path, program: str, resume: str, says: str) -> None:
@@ -246,15 +248,40 @@ def test_jumps_where_that_is_exact(nursery: Nursery, tmp_path: Path, program: st
     assert (JUMPED in resumed.err[0]) == (says == JUMPED)
     assert recorded.last_words == clean.last_words
     assert resumed.last_words == clean.last_words
+    assert resumed.level == ("exact", "")
+
+
+def test_jumps_from_the_step_after_a_change(nursery: Nursery, tmp_path: Path) -> None:
+    """Only rank 1 changes its dropout, after step 4."""
+    trial = Trial(nursery, tmp_path, "with_lightning.py", ".", "--no-validation", "--drop", ranks=2, env=TORCHRUN)
+    recorded, resumed = trial.recorded(18), trial.resumed(18)
+    assert all(f"{JUMPED} 8 to step 16\n" in text for text in resumed.err), resumed.err
+    assert (resumed.level, resumed.last_words) == (("exact", ""), recorded.last_words)
+
+
+@pytest.mark.parametrize(
+    ("options", "says"),
+    [
+        ("--data=whole --workers=1", f"{JUMPED} 2 to step 8\n"),
+        ("--data=forgetful", "could not jump: the state_dict of the data loader is incomplete"),  # only on rank 1
+        ("--count", CHANGED),
+    ],
+)
+def test_torchtitan_jumps_by_default_with_proof(nursery: Nursery, tmp_path: Path, options: str, says: str) -> None:
+    trial = Trial(nursery, tmp_path, "with_torchtitan.py", "--steps=11", *options.split(), ranks=2, env=TORCHRUN)
+    recorded, resumed = trial.recorded(9), trial.resumed(9)
+    assert says in resumed.err[1], (resumed.noted("failure"), resumed.err)
+    assert (JUMPED in resumed.err[0]) == (JUMPED in says)
+    assert (resumed.level, resumed.last_words) == (("exact", ""), recorded.last_words)
 
 
 @pytest.mark.parametrize("program", ["with_transformers.py . --wide --no-workers", "with_lightning.py . --wide"])
 def test_jumps_within_the_first_epoch_and_then_again(nursery: Nursery, tmp_path: Path, program: str) -> None:
     """The second position was noted by a process that had jumped. An evaluation and a checkpoint follow the first."""
     trial = Trial(nursery, tmp_path, *program.split(), ranks=2, env=TORCHRUN)
-    recorded = trial.recorded(13, resume="framework")
+    recorded = trial.recorded(13)
     for step, position, keep in ((13, 8, [18]), (18, 16, [])):
-        resumed = trial.resumed(step, keep=keep, resume="framework")
+        resumed = trial.resumed(step, keep=keep)
         assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
         assert all(re.search(rf"{JUMPED} \d to step {position}\n", text) for text in resumed.err), resumed.err
         assert resumed.last_words == recorded.last_words

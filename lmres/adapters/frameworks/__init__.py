@@ -9,7 +9,7 @@
 | `accelerate.py` | Accelerate |
 | `deepspeed.py` | DeepSpeed |
 | `megatron.py` | Megatron Core |
-| `torchtitan.py` | TorchTitan |
+| `torchtitan.py` | TorchTitan; `torchtitan_jump.py` jumps |
 | `transformers.py` | Transformers; `transformers_jump.py` jumps |
 
 ``own.py`` attaches an adapter that a user has written (``adapter`` in the policy). ``checkpoints.py`` lets a framework

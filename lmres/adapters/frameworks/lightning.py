@@ -60,12 +60,12 @@ class Lightning(Framework):
             from lmres.adapters.frameworks.lightning_jump import let_jump  # only with this framework
 
             if all(release(version) >= self.jumps_since for _, version in self.installed()):
-                let_jump(engine, self.fit, module)
+                let_jump(engine, self.fit, module, untested=self.version_remark())
 
         for trainer, fabric in _PACKAGES:
             self.after_import(engine, trainer, leave_out)
             self.after_import(engine, fabric, leave_out)
-            if engine.begins_late:
+            if engine.may_jump:
                 self.after_import(engine, f"{trainer}.loops.fit_loop", jump, cost="jump")
             strategy = f"{trainer}.strategies.strategy"
             self.after_import(engine, strategy, lambda module: _redirect(engine, forwards, module._ForwardRedirection))

@@ -1,8 +1,9 @@
 """TorchTitan: before it loads a checkpoint it makes an optimizer step that changes nothing, and that must not count.
 
-Its position is explicit state: the step, the schedule and the data loader. With ``workers.resume: framework`` the
-position is noted now and then, and captured with the state. After a failure the trainer jumps there, so the way back
-does not grow with the run.
+Its position is explicit state: the step, the schedule and the data loader. The position is noted now and then, and
+captured with the state. After a failure the trainer jumps there, so the way back does not grow with the run. By default
+it jumps only with proof (``torchtitan_jump``). With ``workers.resume: framework`` it begins at the position, as at a
+checkpoint of its own.
 
 In 0.3 its data loader is that of torchdata. If the dataset has no state, that loader resumes by skipping batches, and
 counts them twice. The next resume would then skip too many, so the count is corrected.
@@ -35,6 +36,11 @@ class TorchTitan(Framework):
     cost = "exactness"
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
+        def jump(module: Any) -> None:
+            from lmres.adapters.frameworks.torchtitan_jump import let_jump  # only with this framework
+
+            let_jump(engine, self.fit, module.Trainer, untested=self.version_remark())
+
         optimizers = "torchtitan.components.optim.optimizer", "torchtitan.components.optimizer.optimizer"  # 0.4, 0.3
         self.after_import(
             engine, optimizers, lambda module: shield(engine, module, "init_optim_state", must_exist=True)
@@ -48,6 +54,8 @@ class TorchTitan(Framework):
                 lambda module: _keep_position(engine, self.fit, module.Trainer),
                 cost="jump",
             )
+        elif engine.may_jump:
+            self.after_import(engine, "torchtitan.trainer", jump, cost="jump")
 
 
 def _count_batches_once(module: Any) -> None:
@@ -97,6 +105,7 @@ def _keep_position(engine: Engine, fit: Fit, kind: Any) -> None:
         if loop.step % POSITION_EVERY == 0:
             position = engine.guarded(lambda: pickle.dumps([part.state_dict() for part in loop.parts]))
             engine.learned[_POSITION] = [engine.steps, loop.step, position.hex()]
+            engine.leaves_out(engine.steps - (engine.started_at or 0))
 
     @functools.wraps(should_continue)
     def note(self: Any, *args: Any, **kwargs: Any) -> Any:

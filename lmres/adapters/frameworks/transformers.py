@@ -27,7 +27,7 @@ class Transformers(Framework):
             from lmres.adapters.frameworks.transformers_jump import let_jump  # only with this framework
 
             if all(release(version) >= self.jumps_since for _, version in self.installed()):
-                let_jump(engine, self.fit, module.Trainer)
+                let_jump(engine, self.fit, module.Trainer, untested=self.version_remark())
 
         if engine.may_jump:
             self.after_import(engine, "transformers.trainer", jump)

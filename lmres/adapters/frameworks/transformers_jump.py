@@ -12,7 +12,8 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.resume.jump import LoopJump, foreign_class, is_first_loop, loader_problem
+from lmres.adapters.resume.jump import LoopJump, Places, advance, foreign_class, is_first_loop, loader_problem
+from lmres.adapters.resume.variables.attributes import variables_of
 from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.spi.engine import Loop
 from lmres.adapters.spi.fit import Fit, taking
@@ -22,6 +23,10 @@ _OF_STATE = (
     *("epoch", "global_step", "num_input_tokens_seen", "total_flos", "log_history", "stateful_callbacks"),
     *("best_metric", "best_global_step", "best_model_checkpoint"),
 )
+_OF_EACH_STEP = ("_tr_loss", "current_gradient_accumulation_steps", "_eval_dataloaders", "gather_function")
+"""A step or an evaluation sets these attributes of the Trainer before it reads them, or they are restored."""
+_OF_EACH_SAVE = ("architectures", "dtype", "transformers_version")
+"""A checkpoint writes these into the model's configuration."""
 _CALLBACKS = {
     "TrainerCallback": (),
     "DefaultFlowCallback": (),
@@ -43,8 +48,10 @@ class _LeaveEpoch(Exception):
 
 
 class TrainerJump(LoopJump):
-    def __init__(self, engine: Loop, trainer: Any, loader: Any) -> None:
-        super().__init__(engine, trainer.model, trainer.args.world_size)
+    packages = ("transformers", "accelerate")
+
+    def __init__(self, engine: Loop, trainer: Any, loader: Any, untested: str) -> None:
+        super().__init__(engine, trainer.model, trainer.args.world_size, untested)
         self._trainer = trainer
         self._loader = loader
         self._epoch = self._batches = 0
@@ -63,8 +70,6 @@ class TrainerJump(LoopJump):
                 return f"{base.__name__} may keep a state"
         if trainer.lr_scheduler not in self.engine.schedulers:
             return "the schedule is not one of PyTorch"
-        if not self.engine.begins_late and self._runs_program():
-            return "the Trainer calls code of the program. Set workers.resume: framework to jump all the same"
         others = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
         if any(isinstance(each, torch.utils.data.IterableDataset) for each in others):
             return "a dataset is iterable"
@@ -72,8 +77,7 @@ class TrainerJump(LoopJump):
             return f"a data loader is a {type(self._loader).__name__}"
         return loader_problem(self._loader.base_dataloader)
 
-    def _runs_program(self) -> bool:
-        """Return whether fast-forward would run code of the program, which may do anything."""
+    def runs_program(self) -> bool:
         trainer, optimizers = self._trainer, list(self.engine.optimizers)
         parts = [trainer, *trainer.callback_handler.callbacks]
         methods = [each for part in parts for each in vars(type(part)).values() if inspect.isfunction(each)]
@@ -93,6 +97,7 @@ class TrainerJump(LoopJump):
         intervals = trainer.state.logging_steps, trainer.state.eval_steps, trainer.state.save_steps
         settings = {name: value for name, value in vars(trainer.args).items() if type(value) in (int, float, bool)}
         return {
+            "the Trainer": trainer,
             "the callbacks": trainer.callback_handler.callbacks,
             "the dataset": trainer.train_dataset,
             "the functions": functions,
@@ -106,11 +111,15 @@ class TrainerJump(LoopJump):
         names += [(each, _CALLBACKS[foreign_class(each).__name__]) for each in trainer.callback_handler.callbacks]
         return [(owner, name) for owner, own in names for name in own]
 
-    def history(self) -> int:
-        return sum(map(len, self._trainer.state.log_history))
+    def moving_parts(self) -> Places:
+        configs = [(vars(module).get("config"), _OF_EACH_SAVE) for module in self._model.modules()]
+        return [(self._trainer, _OF_EACH_STEP), *configs, *((owner, [name]) for owner, name in self._places())]
+
+    def histories(self) -> dict[str, list[Any]]:
+        return {"log_history": self._trainer.state.log_history}
 
     def position(self) -> Any:
-        values = [getattr(owner, name) for owner, name in self._places()]
+        values = [[] if name == "log_history" else getattr(owner, name) for owner, name in self._places()]
         return {"epoch": self._epoch, "batches": self._batches, "values": values}
 
     def run_epoch(self, run: Any, given: dict[str, Any]) -> Any:
@@ -138,14 +147,25 @@ class TrainerJump(LoopJump):
     def before_batches(self, iterator: Any, count: int) -> None:
         if self._wanted is not None:
             with self.moving():
-                for _ in range(self._batches):
-                    next(iterator)
+                _pass_batches(iterator, self._batches)
                 for (owner, name), value in zip(self._places(), self._wanted["values"], strict=True):
                     setattr(owner, name, value)
         self._wanted = self.between_steps()
         if self._wanted is not None:
             raise _LeaveEpoch
         self._batches += count
+
+
+def _pass_batches(iterator: Any, count: int) -> None:
+    """Accelerate's generator holds one batch ahead. Between its first batch and the last one, torch's iterator inside
+    it moves alone, which is much faster."""
+    if count > 2:
+        next(iterator)
+        frame = getattr(iterator, "gi_frame", None)
+        inner = variables_of(frame).get("dataloader_iter") if frame is not None else None
+        count -= 1 + (advance(inner, count - 2) if inner is not None else 0)
+    for _ in range(count):
+        next(iterator)
 
 
 def _pass_once(owner: Any, name: str) -> None:
@@ -158,8 +178,8 @@ def _pass_once(owner: Any, name: str) -> None:
     setattr(owner, name, method)
 
 
-def let_jump(engine: Loop, fit: Fit, kind: Any) -> None:
-    """Patch ``kind``, the class of the Trainer."""
+def let_jump(engine: Loop, fit: Fit, kind: Any, *, untested: str = "") -> None:
+    """Patch ``kind``, the class of the Trainer. ``untested``: see ``LoopJump``."""
     loop, run, fetch = kind._inner_training_loop, kind._run_epoch, kind.get_batch_samples
     taking(fetch, "epoch_iterator", "num_batches")
     lacks = {*_OF_EPOCH.difference(inspect.signature(run).parameters), *(n for n in _PASSED if not hasattr(kind, n))}
@@ -180,7 +200,7 @@ def let_jump(engine: Loop, fit: Fit, kind: Any) -> None:
         is_usual = (own._inner_training_loop, own._run_epoch, own.get_batch_samples) == patches and not args
         with fit.tried("jump"):
             if is_usual and is_first_loop(engine) and given["resume_from_checkpoint"] is None:
-                jumps[id(self)] = TrainerJump(engine, self, given["train_dataloader"])
+                jumps[id(self)] = TrainerJump(engine, self, given["train_dataloader"], untested)
         return jumps[id(self)].run_epoch(run, given) if id(self) in jumps else run(self, *args, **given)
 
     @functools.wraps(fetch)

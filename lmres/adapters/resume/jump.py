@@ -1,41 +1,40 @@
 """Shorten fast-forward: a framework's loop jumps to a position that was noted between two steps.
 
-     steps 1 to 2 │ steps 3 .. P │ steps P+1 .. K │ step K+1
-     real         │ left out     │ fast-forward   │ state restored, variables compared
+     steps 1 to 2 │ steps 3 .. F │ steps F+1 .. P │ steps P+1 .. K │ step K+1
+     real         │ fast-forward │ left out       │ fast-forward   │ state restored, variables compared
 
 The position is small, and is captured with the state. The rules:
 
 1. A position is used only one step after it was noted. That step leaves the model's wrappers as a real one would.
-2. No code of the program runs for the steps that are left out. So the program's values must be the same after the first
-   step, before the jump and at the position (``_values``).
-3. Whole epochs are left out, so the order of an epoch must not depend on earlier ones (``loader_problem``). The batches
-   of the last epoch are skipped as in fast-forward.
-4. All ranks jump to the same step, or none jumps. Without a jump, fast-forward repeats all steps.
+2. No code of the program runs for the steps that are left out. So all that the program holds must be the same at F, at
+   each note up to P, and before the jump (``variables.changes``). F is the first step, or the note after a change.
+3. If the loop calls code of the program, the policy ``auto`` wants proof of that: an object that may hide a state, or a
+   version of the framework that is not tested, prevents the jump.
+4. Whole epochs are left out, so the order of an epoch must not depend on earlier ones (``loader_problem``).
+5. All ranks jump to the same step, or none jumps. Everything is checked before anything is changed, so without a jump
+   fast-forward simply goes on.
 """
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import fcntl
-import io
 import os
-import pickle
 import stat
 import sys
-import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, ClassVar
 
 import torch
 
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import with_code
-from lmres.adapters.resume import generators
+from lmres.adapters.resume.packing import History, pack, unpack
 from lmres.adapters.resume.variables import frames
-from lmres.adapters.resume.variables.constants import trace_of
+from lmres.adapters.resume.variables.changes import ObjectNumbers, Survey, foreign_hooks
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.spi.engine import Loop
@@ -43,33 +42,43 @@ from lmres.adapters.spi.engine import Loop
 FIRST_STEPS = (8, 16, 32, 64, 128)
 EVERY_STEPS = 256
 """The position is noted after the first steps above, and then at this interval. A note takes milliseconds."""
-MAX_BYTES = 192 << 10
-"""A position must fit into the reserve of the vault's memory."""
-MAX_HISTORY = 15_000
-"""So many logged numbers fit. Their count is the same on all ranks and their packed size is not, so the count decides
-which position is the last one."""
+MAX_BYTES = 4 << 20
+MAX_HISTORY = 300_000
+"""Entries of a framework's logs. Each capture copies them. Their count is the same on all ranks and their packed size
+is not, so the count decides which position is the last one."""
 _POSITION = "position of the framework's loop"
 _PROBLEM = "why the framework's loop cannot jump"
+_ANYWAY = "Set workers.resume: framework to jump all the same"
 _SAMPLERS = {
     "torch": ("SequentialSampler", "RandomSampler", "DistributedSampler", "BatchSampler"),
     "accelerate": ("SeedableRandomSampler", "BatchSamplerShard"),
 }
-_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
+
+Places = list[tuple[Any, Collection[str]]]
+"""Objects, each with names of its attributes."""
 
 
 class LoopJump(ABC):
-    """Notes the positions of one loop, and jumps. A subclass knows the framework. ``ranks`` run this loop together."""
+    """Notes the positions of one loop, and jumps. A subclass knows the framework."""
 
-    def __init__(self, engine: Loop, model: Any, ranks: int) -> None:
+    packages: ClassVar[tuple[str, ...]] = ()
+    """Those that run the loop."""
+    every_steps: ClassVar = EVERY_STEPS
+    follows_checkpoint: ClassVar = False
+    """Whether a loop that has begun at the program's own checkpoint can jump too."""
+
+    def __init__(self, engine: Loop, model: Any, ranks: int, untested: str = "") -> None:
+        """``ranks`` run this loop together. ``untested``: a sentence if this version of the framework is not tested."""
         self.engine = engine
         self.iterators = engine.iterators
         """How many iterators of data loaders were made before that of this epoch."""
-        self._model = model
-        self._ranks = ranks
-        self._step = 0
-        self._first: dict[str, str] = {}
+        self._model, self._ranks, self._untested = model, ranks, untested
+        self._step = self._since = 0
+        self._values: dict[str, Any] = {}  # as they have been since that step
+        self._numbers = ObjectNumbers()
+        self._histories: dict[str, History] = defaultdict(History)
         self._noted: dict[str, Any] | None = None
-        self._has_decided = False
+        self._jumps_at: int | None = None  # 0: no more
 
     @abstractmethod
     def problem(self) -> str:
@@ -77,37 +86,69 @@ class LoopJump(ABC):
 
     @abstractmethod
     def position(self) -> Any:
-        """Return what the framework counts and remembers. It is pickled."""
-
-    @abstractmethod
-    def history(self) -> int:
-        """Return how many logged numbers the position has on every rank."""
+        """Return what the framework counts and remembers, except its ``histories``. It is pickled."""
 
     @abstractmethod
     def watched(self) -> dict[str, Any]:
         """Return what must not change and may be in no variable of the program, such as its callbacks, by name."""
 
+    def moving_parts(self) -> Places:
+        """Return the framework's objects whose settings must not change, with the attributes that may."""
+        return []
+
+    def histories(self) -> dict[str, list[Any]]:
+        """Return the lists that grow with the run, by name. They have the same lengths on all ranks."""
+        return {}
+
     def owners(self) -> Sequence[Any]:
-        """Return the framework's objects whose contents are part of the position, or to which it refers."""
+        """Return the framework's objects to which the position refers."""
         return ()
+
+    def code(self) -> Sequence[Any]:
+        """Return the classes and functions that a position may name. They must be harmless with any arguments."""
+        return ()
+
+    def runs_program(self) -> bool:
+        """Return whether fast-forward would run code of the program, which may do anything."""
+        return True
+
+    def evidence(self) -> Any:
+        """Return plain values to keep beside a new position. They may be completed during the next steps."""
+        return None
+
+    def objection(self, position: Any, evidence: Any) -> str:
+        """Return why this process cannot use a position of an earlier one; empty if it can. It may take its time."""
+        return ""
 
     def between_steps(self) -> Any:
         """Note the position if that is due. Call it before the batches of a step are fetched. If it returns a position,
         the caller must move the loop there, inside ``moving``."""
         engine = self.engine
-        if engine.steps == self._step or engine.started_at or engine.checkpointer is None:
+        if engine.steps == self._step or engine.checkpointer is None or engine.phase == "setup":
+            return None
+        if engine.started_at and not self.follows_checkpoint:
             return None
         step = self._step = engine.steps
         if self._noted is not None:
             engine.learned[_POSITION], self._noted = self._noted, None
-        if step == 1:
-            self._first = self._tried(self._values) or {}
-        if engine.phase == "live" and (step in FIRST_STEPS or step % EVERY_STEPS == 0):
+            engine.leaves_out(self._left_out(engine.learned[_POSITION]))
+        if not self._since or (engine.is_returning and step == engine.learned.get(_POSITION, {}).get("from")):
+            self._since = step
+            self._values = self._tried(lambda: self._survey().values) or {}
+        if engine.phase == "live" and (step in FIRST_STEPS or step % self.every_steps == 0):
             self._tried(self._note)
-        if engine.skipping and not self._has_decided:
-            self._has_decided = True
+        if engine.skipping and self._jumps_at is None:
+            self._jumps_at = self._plan()
+        if engine.skipping and self._jumps_at and step >= self._jumps_at:
+            self._jumps_at = 0
             return self._decide()
         return None
+
+    def stored(self) -> tuple[Any, Any] | None:
+        """Return the position that was captured with the state to restore and its evidence, None if there is none."""
+        noted = self.engine.learned.get(_POSITION)
+        found = self._tried(lambda: self._unpacked(noted)) if noted is not None else None
+        return (found[0], noted.get("evidence")) if found is not None and noted is not None else None
 
     @contextlib.contextmanager
     def moving(self) -> Iterator[None]:
@@ -116,15 +157,19 @@ class LoopJump(ABC):
         self.iterators = noted["iterators before"]
         with engine.moving_loop(self.iterators):
             yield
-        random, schedules, groups = self._common
+        (random, schedules, groups), histories = self._common
+        del self._common
         with engine.ours:
             rng.set_rng(rng.unpack(random))
             for scheduler, state in zip(engine.schedulers, schedules, strict=True):
                 scheduler.load_state_dict(with_code(state, scheduler.state_dict()))
             for group, settings in zip(self._groups(), groups, strict=True):
                 group.update(settings)
+            for name, entries in histories.items():
+                self.histories()[name][:] = entries
         self._say(f"the loop jumped from step {engine.steps} to step {noted['step']}")
         engine.jump_to(noted["step"], iterators=noted["iterators"], log_length=noted["log"])
+        engine.leaves_out(self._left_out(noted))
         self._step = engine.steps
 
     def _tried(self, call: Any) -> Any:
@@ -136,44 +181,78 @@ class LoopJump(ABC):
             self.engine.learned[_PROBLEM] = f"its position cannot be kept: {error!r:.200}"
             return None
 
+    def _left_out(self, noted: dict[str, Any]) -> int:
+        return max(0, int(noted["step"] - max(noted.get("from", 1), self.engine.started_at or 0)))
+
     def _note(self) -> None:
-        engine = self.engine
-        if self.history() > MAX_HISTORY:
+        engine, histories = self.engine, self.histories()
+        if sum(map(len, histories.values())) > MAX_HISTORY:
             return
-        problem = self.problem() or file_problem() or self._change()
+        problem = self.problem() or file_problem() or self._doubt()
         if any(torch.is_tensor(value) for group in self._groups() for value in group.values()):
             problem = "a setting of the optimizer is a tensor"
-        engine.learned[_PROBLEM] = problem
         if problem:
+            engine.learned[_PROBLEM] = problem
             return
+        noted: dict[str, Any] = {"step": engine.steps, "from": self._since}
+        if _POSITION in engine.learned and self._left_out(noted) < self._left_out(engine.learned[_POSITION]):
+            return  # the position from before a change of the values still saves more
         schedules = [without_code(scheduler.state_dict()) for scheduler in engine.schedulers]
         groups = [{k: v for k, v in group.items() if k not in ("params", "param_names")} for group in self._groups()]
-        packed = _pack((self.position(), (rng.pack(rng.get_rng()), schedules, groups)), self._shared())
+        packed = pack((self.position(), (rng.pack(rng.get_rng()), schedules, groups)), self._shared())
         if len(packed) > MAX_BYTES:  # perhaps only on this rank, so it tries again with the others
-            engine.learned[_PROBLEM] = f"its position is larger than {MAX_BYTES >> 10} KiB"
-        else:
-            self._noted = {
-                "step": engine.steps,
-                "log": engine.log_length,
-                "iterators": engine.iterators,
-                "iterators before": self.iterators,
-                "packed": packed,
-            }
+            engine.learned[_PROBLEM] = f"its position is larger than {MAX_BYTES >> 20} MiB"
+            return
+        engine.learned[_PROBLEM] = ""
+        self._noted = noted | {
+            "log": engine.log_length,
+            "iterators": engine.iterators,
+            "iterators before": self.iterators,
+            "packed": packed,
+            "histories": {name: self._histories[name].update(entries) for name, entries in histories.items()},
+            "evidence": self.evidence(),
+            "is proven": self._needs_proof(),
+        }
+
+    def _plan(self) -> int:
+        """Return the step after which all ranks try to jump, 0 if they do not."""
+        engine = self.engine
+        noted = engine.learned.get(_POSITION, {})
+        if engine.checkpointer is not None and engine.checkpointer.has_new_settings():
+            noted, engine.learned[_PROBLEM] = {}, "its position has the old settings"
+        spans = _of_all_ranks(engine, self._ranks, (noted.get("from", 1), noted.get("step", 0)))
+        start, ends = max(engine.steps, *(first for first, _ in spans)), {last for _, last in spans}
+        if len(ends) == 1 and start < min(ends):
+            return int(start)
+        self._refuse(engine.learned.get(_PROBLEM) or ("another rank lacks this position" if len(ends) > 1 else ""))
+        return 0
 
     def _decide(self) -> Any:
-        engine, found = self.engine, None
-        noted = engine.learned.get(_POSITION)
-        if engine.checkpointer is not None and engine.checkpointer.has_new_settings():
-            noted, engine.learned[_PROBLEM] = None, "its position has the old settings"
-        if noted is not None and noted["step"] > engine.steps and self._tried(self._change) == "":
-            packed, is_plain = noted["packed"], not engine.begins_late
-            found = self._tried(lambda: None if self.problem() else _unpack(packed, self._shared(), is_plain=is_plain))
-        if agreed_step(engine, self._ranks, is_ready=found is not None) and found is not None:
-            position, self._common = found
-            return position
-        if problem := "another rank lacks this position" if found is not None else engine.learned.get(_PROBLEM):
+        engine, noted = self.engine, self.engine.learned[_POSITION]
+        found = self._tried(lambda: self.problem() or self._doubt() or self._opened(noted))
+        problem = engine.learned[_PROBLEM] if found is None else found if isinstance(found, str) else ""
+        if not problem and self._needs_proof() and not noted.get("is proven"):
+            problem = f"its position was noted with fewer checks. {_ANYWAY}"
+        if not problem:
+            with engine.ours:
+                problem = self.objection(found[0], noted.get("evidence"))
+        if any(_of_all_ranks(engine, self._ranks, bool(problem))):
+            self._refuse(problem or "another rank cannot")
+            return None
+        position, self._common = found
+        return position
+
+    def _unpacked(self, noted: dict[str, Any]) -> Any:
+        return unpack(noted["packed"], self._shared(), is_plain=not self.engine.begins_late)
+
+    def _opened(self, noted: dict[str, Any]) -> Any:
+        position, common = self._unpacked(noted)
+        is_plain, parts = not self.engine.begins_late, noted.get("histories", {})
+        return position, (common, {name: self._histories[name].load(parts[name], is_plain=is_plain) for name in parts})
+
+    def _refuse(self, problem: str) -> None:
+        if problem:
             self._say(f"the loop could not jump: {problem}")
-        return None
 
     def _say(self, text: str) -> None:
         """Write a line when the output is no longer suppressed."""
@@ -187,38 +266,52 @@ class LoopJump(ABC):
         return [group for optimizer in self.engine.optimizers for group in optimizer.param_groups]
 
     def _shared(self) -> list[Any]:
+        """Older positions have numbers in this list, so it may only grow at its end."""
         world = [torch.distributed.group.WORLD] if torch.distributed.is_initialized() else []
-        return [*self.owners(), *world, *self._model.modules()]
+        return [*self.owners(), *world, *self._model.modules(), *self.code()]
 
-    def _change(self) -> str:
-        """Return a sentence if a value of the program is not as it was after the first step."""
-        first, now = self._first, self._values()
-        changed = sorted(path for path in first.keys() | now.keys() if first.get(path) != now.get(path))
-        return f"values of the program change, such as {changed[0]}" if changed else ""
+    def _needs_proof(self) -> bool:
+        return not self.engine.begins_late and self.runs_program()
 
-    def _values(self) -> dict[str, str]:
-        """Return all that the program holds, by path, except the values of the tensors that are restored later."""
-        engine, modules, parameters = self.engine, dict(self._model.named_modules()), list(self._model.parameters())
-        more = self.watched()  # made before the walk, so that nothing reuses an id that it has seen
-        for name, module in modules.items():
-            more[name or "(model)"] = {k: v for k, v in vars(module).items() if k not in _OF_EVERY_MODULE}
-        known = [*self.owners(), *parameters, *self._model.buffers(), *(each.state for each in engine.optimizers)]
-        ids = set(map(id, modules.values()))
-        held = frames.walk(set(map(id, known)), ids, packages=False)
-        hidden = frames.walk_values(more, held.seen | ids)
-        values: dict[str, Any] = {
-            "requires_grad": [parameter.requires_grad for parameter in parameters],
-            "the optimizers": [len(self._groups()), engine.optimizers.count, engine.schedulers.count],
+    def _doubt(self) -> str:
+        """Return a sentence if the program may hold other values than at the last look, and then begin anew."""
+        if self._untested and self._needs_proof():
+            return f"{self._untested}. {_ANYWAY}"
+        survey, then = self._survey(), self._values
+        if (now := survey.values) != then:
+            self._values, self._since = now, self.engine.steps
+            changed = (path for path in (*now, *then) if path not in now or path not in then or now[path] != then[path])
+            return f"values of the program change, such as {', '.join(list(dict.fromkeys(changed))[:3])}"
+        return f"{survey.unseen}. {_ANYWAY}" if survey.unseen else ""
+
+    def _survey(self) -> Survey:
+        """Look at all that the program holds, except the values of the tensors that are restored later."""
+        engine, modules = self.engine, list(self._model.modules())
+        tensors = [*self._model.parameters(), *self._model.buffers(), *(p for g in self._groups() for p in g["params"])]
+        known = [*tensors, *self._groups(), *(each.state for each in engine.optimizers)]
+        held = frames.walk(set(map(id, known)), set(map(id, modules)), packages=False)
+        parts: dict[int, set[str]] = defaultdict(set)
+        for owner, names in (*self.moving_parts(), *((each, each.state_dict()) for each in engine.schedulers)):
+            parts[id(owner)].update(names)
+        hooks = [(each._optimizer_step_pre_hooks, each._optimizer_step_post_hooks) for each in engine.optimizers]
+        more = {
+            "the model": self._model,
+            **self.watched(),
+            "the optimizers": (len(self._groups()), engine.optimizers.count, engine.schedulers.count),
+            "their parameters": tuple(len(group["params"]) for group in self._groups()),
+            "their hooks": foreign_hooks(hook for pair in hooks for each in pair for hook in each.values()),
+            "the schedules": tuple((each, *getattr(each, "lr_lambdas", ())) for each in engine.schedulers),
             "the models": len(engine.roots),
-            "the classes of the modules": [type(module).__qualname__ for module in modules.values()],
-            **{path: tensor.shape for path, tensor in held.tensors.items()},
-            **{path: trace_of(tensor) for path, tensor in hidden.tensors.items()},
+            **{f"the module {name}": sys.modules.get(name.replace("/", ".")) for name in held.modules},
         }
-        for found in (held, hidden):
-            states = generators.digests(generators.states(found.generators))
-            values |= found.values | {path: states[path] for path in found.generators}
-            values |= {path: frames.hash_bytes(array.tobytes()) for path, array in found.arrays.items()}
-        return {path: repr(value) for path, value in values.items()}
+        survey = Survey(
+            is_deep=self._needs_proof(),
+            framework=self.packages,
+            parts=parts,
+            restored=set(map(id, [*known, *held.tensors.values()])),
+            numbers=self._numbers,
+        )
+        return survey.of(more).of_program()
 
 
 def is_first_loop(engine: Loop) -> bool:
@@ -226,14 +319,24 @@ def is_first_loop(engine: Loop) -> bool:
     return engine.phase == "setup" and not engine.steps and engine.outside() and not engine.is_followed
 
 
-def agreed_step(engine: Loop, ranks: int, *, is_ready: bool = True) -> int:
+def agreed_step(engine: Loop, ranks: int) -> int:
     """Return the step of the position that all ranks have, 0 if there is none. All ranks must call this together."""
-    steps = [engine.learned.get(_POSITION, {}).get("step", 0) if is_ready else 0]
-    if ranks > 1:
-        steps *= torch.distributed.get_world_size()
-        with engine.ours:
-            torch.distributed.all_gather_object(steps, steps[0])
+    steps = _of_all_ranks(engine, ranks, engine.learned.get(_POSITION, {}).get("step", 0))
     return int(steps[0]) if len(set(steps)) == 1 else 0
+
+
+def _of_all_ranks(engine: Loop, ranks: int, value: Any) -> list[Any]:
+    values = [value]
+    if ranks > 1:
+        values *= torch.distributed.get_world_size()
+        with engine.ours:
+            torch.distributed.all_gather_object(values, value)
+    return values
+
+
+def advance(iterator: Any, count: int) -> int:
+    """Take so many batches and drop them. Return how many there were."""
+    return sum(1 for _ in zip(range(count), iterator, strict=False))
 
 
 def loader_problem(loader: Any) -> str:
@@ -275,30 +378,3 @@ def file_problem() -> str:
             if is_file and not is_stream and flags & os.O_ACCMODE and not flags & os.O_APPEND:
                 return f"{path} is open for writing"
     return ""
-
-
-def _pack(value: Any, shared: Sequence[Any]) -> str:
-    """Return a value as text. Objects in ``shared`` are not copied: the next process has its own."""
-    numbers, file = {id(each): number for number, each in enumerate(shared)}, io.BytesIO()
-
-    class PositionPickler(pickle.Pickler):
-        def persistent_id(self, obj: Any) -> int | None:
-            return numbers.get(id(obj))
-
-    PositionPickler(file).dump(value)
-    return base64.b64encode(zlib.compress(file.getvalue(), 1)).decode()
-
-
-def _unpack(text: str, shared: Sequence[Any], *, is_plain: bool) -> Any:
-    """``is_plain``: accept only plain values. A state may come from a file, and other objects could run any code."""
-
-    class PositionUnpickler(pickle.Unpickler):
-        def find_class(self, module: str, name: str) -> Any:
-            if is_plain:
-                raise pickle.UnpicklingError(f"it has a {module}.{name}, which needs workers.resume: framework")
-            return super().find_class(module, name)
-
-        def persistent_load(self, pid: Any) -> Any:
-            return shared[pid]
-
-    return PositionUnpickler(io.BytesIO(zlib.decompress(base64.b64decode(text)))).load()

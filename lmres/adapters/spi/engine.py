@@ -142,6 +142,9 @@ class KeptState(Protocol):
     def has_new_settings(self) -> bool:
         """Return whether the program has other settings than in the state to restore."""
 
+    def note_difference(self, reason: str) -> None:
+        """Note why the run will differ from the one before the restart."""
+
     def start_at(self, step: int) -> None:
         """Note that the set-up has moved the framework's loop to this step, but not the parameters."""
 
@@ -151,7 +154,7 @@ class Loop(Memory, Protocol):
 
     @property
     def may_jump(self) -> bool:
-        """Whether the policy allows that where it is certainly exact."""
+        """Whether the policy allows that where the checks of a jump pass."""
 
     @property
     def begins_late(self) -> bool:

@@ -54,7 +54,7 @@ def test_older_versions_do_not_jump(monkeypatch: pytest.MonkeyPatch, version: st
     monkeypatch.setattr(metadata, "version", lambda _: version)
     monkeypatch.setitem(sys.modules, module.__name__, module)
     monkeypatch.setattr(
-        "lmres.adapters.frameworks.transformers_jump.let_jump", lambda *given: patched.append(given[-1])
+        "lmres.adapters.frameworks.transformers_jump.let_jump", lambda *given, **_: patched.append(given[-1])
     )
     engine = engine_at(0)
     engine.begins_late, engine.may_jump = False, True

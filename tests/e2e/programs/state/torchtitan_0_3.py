@@ -1,5 +1,6 @@
 """The trainer of ``with_torchtitan.py`` for TorchTitan 0.3, whose data loader is that of torchdata."""
 
+import sys
 from dataclasses import dataclass
 
 import torch
@@ -23,13 +24,36 @@ class Text(IterableDataset):
             yield {"input": words[:-1], "positions": torch.arange(LENGTH)}, words[1:]
 
 
+class NumberedText(IterableDataset):
+    """If it is forgetful, its rows depend on a number that is not in its state."""
+
+    def __init__(self, rank, is_forgetful):
+        self.rank, self.is_forgetful, self.row = rank, is_forgetful, 0
+
+    def __iter__(self):
+        first = self.row if self.is_forgetful else 0
+        while True:
+            self.row += 1
+            made = torch.Generator().manual_seed((self.row - first) * 8 + self.rank)
+            words = torch.randint(256, (LENGTH + 1,), generator=made)
+            yield {"input": words[:-1], "positions": torch.arange(LENGTH)}, words[1:]
+
+    def state_dict(self):
+        return {"row": self.row}
+
+    def load_state_dict(self, state):
+        self.row = state["row"]
+
+
 class Loader(ParallelAwareDataloader):
     @dataclass(kw_only=True, slots=True)
     class Config(ParallelAwareDataloader.Config):
-        pass
+        data: str | None = None
 
     def __init__(self, config, *, dp_world_size, dp_rank, local_batch_size, **_):
-        super().__init__(Text(dp_rank), dp_rank, dp_world_size, batch_size=local_batch_size)
+        is_forgetful = config.data == "forgetful" and dp_rank == dp_world_size - 1
+        text = NumberedText(dp_rank, is_forgetful) if config.data else Text(dp_rank)
+        super().__init__(text, dp_rank, dp_world_size, batch_size=local_batch_size, num_workers=config.num_workers)
 
 
 class PacedTrainer(Trainer):
@@ -39,6 +63,8 @@ class PacedTrainer(Trainer):
 
     def train_step(self, batches):
         super().train_step(batches)
+        if "--count" in sys.argv:
+            self.count = getattr(self, "count", 0) + 1
         pace(self.step)
 
 
@@ -53,7 +79,7 @@ def build(args):
         lr_scheduler=given.lr_scheduler,
         activation_checkpoint=None,
         tokenizer=Words.Config(),
-        dataloader=Loader.Config(),
+        dataloader=Loader.Config(data=args.data, num_workers=args.workers),
         dump_folder=args.folder or "outputs",
         training=TrainingConfig(
             local_batch_size=ROWS,

@@ -1,5 +1,6 @@
 """The trainer of ``with_torchtitan.py`` for TorchTitan 0.4, whose data loader is that of Grain."""
 
+import sys
 from dataclasses import dataclass
 
 import numpy as np
@@ -36,6 +37,8 @@ class PacedTrainer(Trainer):
 
     def train_step(self, batches):
         super().train_step(batches)
+        if "--count" in sys.argv:
+            self.count = getattr(self, "count", 0) + 1
         pace(self.engine.num_completed_steps)
 
 

@@ -1,14 +1,17 @@
 """Lightning's Trainer, with its own logs in a folder. Accumulation, clipping, a schedule. Validation and its own
 checkpoints, unless ``--no-validation`` or ``--no-checkpoints``. With ``--bf16`` in mixed precision.
 ``--long``: epochs of 5 steps, progress bar, early stopping and TensorBoard. ``--drop``: rank 1 raises its dropout.
-``--wide``: two epochs of 11 steps."""
+``--wide``: two epochs of 11 steps. ``--metric``: it logs an accuracy of TorchMetrics. ``--hidden``: a callback takes
+the learning rate from an iterator."""
 
+import itertools
 import os
 import sys
 
 import lightning
 import torch
 import torch.nn.functional as F
+import torchmetrics
 from common import Rows, finish, net, pace, written
 from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
@@ -19,10 +22,15 @@ class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         self.net = net()
+        self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=4) if "--metric" in sys.argv else None
 
     def training_step(self, batch, index):
         x, y = batch
-        loss = F.cross_entropy(self.net(x), y)
+        scores = self.net(x)
+        loss = F.cross_entropy(scores, y)
+        if self.accuracy is not None:
+            self.accuracy(scores, y)
+            self.log("accuracy", self.accuracy, on_step=True, on_epoch=True)
         self.log("loss", loss, on_step=True, on_epoch=True)
         if index % 2:
             pace(self.global_step + 1)
@@ -46,6 +54,14 @@ class Model(lightning.LightningModule):
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
 
+class Decay(lightning.Callback):
+    def __init__(self):
+        self.rates = (1e-2 / count for count in itertools.count(1))
+
+    def on_train_batch_start(self, trainer, *_):
+        trainer.optimizers[0].param_groups[0]["lr"] = next(self.rates)
+
+
 def shown(folder):
     """The values that TensorBoard's two readers in Python find."""
     from tensorboard.backend.event_processing import event_accumulator, plugin_event_accumulator
@@ -62,6 +78,7 @@ def main():
     has_checkpoints = "--no-checkpoints" not in sys.argv
     is_long, is_wide = "--long" in sys.argv, "--wide" in sys.argv
     more = [EarlyStopping("validation", min_delta=9, patience=2), LearningRateMonitor()] if is_long else []
+    more += [Decay()] if "--hidden" in sys.argv else []
     boards = [TensorBoardLogger(os.path.join(sys.argv[1], "board"))] if is_long else []
     trainer = lightning.Trainer(
         accelerator="cpu",

@@ -1,6 +1,7 @@
 """A small Llama with TorchTitan: FSDP2, also with ``--tensor 2`` or ``--replicas 2``. Clipping, a schedule. With
 ``--folder`` its own checkpoints, which all ranks write there. From 0.4 on, ``--ema`` keeps an average of the
-weights."""
+weights. With ``--count`` the trainer has a counter that is not in its state. In 0.3, ``--data`` chooses a dataset with
+a ``whole`` state, or one that is ``forgetful``, and ``--workers`` read it."""
 
 import argparse
 import importlib
@@ -22,6 +23,9 @@ def main():
     options.add_argument("--steps", type=int, default=12)
     options.add_argument("--folder")
     options.add_argument("--ema", action="store_true")
+    options.add_argument("--count", action="store_true")
+    options.add_argument("--data", choices=["whole", "forgetful"])
+    options.add_argument("--workers", type=int, default=0)
     trainer = version.build(options.parse_args())
     trainer.train()
     owner, optimizers, step = version.results(trainer)

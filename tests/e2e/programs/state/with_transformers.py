@@ -1,7 +1,8 @@
 """The Trainer of Transformers with a small GPT-2, and its own checkpoints in a folder. Accumulation, warmup, evaluation
 after each epoch, workers of the loader unless ``--no-workers``. With ``--bf16`` in mixed precision, with
 ``--deepspeed`` through DeepSpeed. ``--bare``: neither evaluation nor checkpoints. ``--stock``: early stopping instead
-of a callback of its own. ``--count``: its callback counts the steps. ``--wide``: two epochs of 11 steps."""
+of a callback of its own. ``--count``: its callback counts the steps. ``--wide``: two epochs of 11 steps.
+``--subclass``: a Trainer with a loss of its own."""
 
 import os
 import sys
@@ -47,6 +48,12 @@ class Pace(TrainerCallback):
             self.step = state.global_step
 
 
+class HalfLoss(Trainer):
+    def compute_loss(self, model, inputs, return_outputs=False, **more):
+        loss, outputs = super().compute_loss(model, inputs, True, **more)
+        return (loss / 2, outputs) if return_outputs else loss / 2
+
+
 def main():
     through_deepspeed = "--deepspeed" in sys.argv
     if through_deepspeed:
@@ -81,7 +88,8 @@ def main():
     )
     callback = EarlyStoppingCallback(9, 1.0) if is_stock else Pace()
     words = Words(176 if is_wide else 64 if is_bare else 72)  # 11, 4 or 5 steps in an epoch of two ranks
-    trainer = Trainer(model, arguments, train_dataset=words, eval_dataset=Words(16), callbacks=[callback])
+    kind = HalfLoss if "--subclass" in sys.argv else Trainer
+    trainer = kind(model, arguments, train_dataset=words, eval_dataset=Words(16), callbacks=[callback])
     if is_stock:
         model.register_forward_pre_hook(lambda *_: pace(trainer.state.global_step) if model.training else None)
     trainer.train()
