@@ -91,6 +91,16 @@ def test_a_slow_link_shows_in_the_lag_and_lengthens_the_waits(stack: ExitStack, 
     until(lambda: worker.round_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
 
 
+def test_a_worker_learns_of_a_long_round_even_if_it_gets_no_grant(stack: ExitStack, tmp_path: Path) -> None:
+    group, worker = started(stack, tmp_path)
+    with gate(group.nodes[1], "link"):
+        capture(worker, 1, size=SIZE)
+        wait_grant(worker)  # the last buffer
+        reached(group.nodes[1], "link")
+        time.sleep(LONG_ROUND_S)  # the slowness of the link
+    until(lambda: worker.round_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
+
+
 def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: ExitStack, tmp_path: Path) -> None:
     group, worker = started(stack, tmp_path)
     owner, holder = group.nodes

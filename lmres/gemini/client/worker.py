@@ -387,8 +387,9 @@ class WorkerVault:
                 self._take_log(fds[0], message.log_bytes)
             case messages.SlotMemory():
                 self._map_slot(message, fds)
-            case messages.GrantSlot():
+            case messages.RoundLimit():
                 self.round_s = max(self.round_s, message.round_s)
+            case messages.GrantSlot():
                 self._grant = Grant(
                     slot=message.slot,
                     number=message.number,

@@ -215,13 +215,18 @@ class SlotMemory(_Message):
 
 
 class GrantSlot(_Message):
-    """See ``mapped.Grant``. ``round_s``: see ``limits.round_limit_s``."""
+    """See ``mapped.Grant``."""
 
     slot: Count
     number: Count
     stores_shared: bool = True
     wants_checksum: bool = False
-    round_s: Number = 0.0
+
+
+class RoundLimit(_Message):
+    """See ``limits.round_limit_s``. It does not come with a grant, since a worker needs it while it waits for one."""
+
+    round_s: Number
 
 
 class Flushed(_Message):
@@ -461,7 +466,7 @@ class NoPart(_Message):
 FromWorker: TypeAlias = (
     WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await | Flush
 )
-ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | Flushed | Loading | Found | NotFound
+ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | RoundLimit | Flushed | Loading | Found | NotFound
 WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
 WithVault: TypeAlias = (
     VaultHello | VaultWelcome | Ping | Pong | Manifest | Held | NotHeld | Report | Verdict | WhoHas | Holders

@@ -28,6 +28,7 @@ from lmres.gemini.vault.services import Services
 
 MEMORY_PARTS = ("shared", "own")
 MAX_REPLAYED = 8
+_ROUND_ROOM = 1.25  # so that the worker is not told of every small rise
 
 
 class Worker(Protocol):
@@ -94,6 +95,7 @@ class LocalRank:
         self._has_asked = self._reserved = False  # of the present worker
         self._wants_checksum = self._granted_checksum = False
         self._number = 0
+        self._round_s = 0.0  # as the present worker knows it
         self._to_hash: deque[Callable[[], None]] = deque()
         self._hashing = False
         self._unwanted: set[Key] = set()
@@ -105,7 +107,7 @@ class LocalRank:
     def attach(self, worker: Worker, generation: int) -> None:
         assert self.worker is None
         self.worker = worker
-        self.generation = generation
+        self.generation, self._round_s = generation, 0.0
         for slot in self.slots:
             slot.sent = {}
         log = self.journal.segment
@@ -275,6 +277,9 @@ class LocalRank:
         """Send the worker its memory, and grant it a slot if one may be overwritten. ``round_s``: for its waits."""
         if self.worker is None or not self._has_asked or not self._sizes:
             return
+        if round_s > self._round_s:
+            self._round_s = _ROUND_ROOM * round_s
+            self.worker.send(messages.RoundLimit(self._round_s))
         self._reserved = self._reserved or not self._allocating
         if not self._reserved:
             return
@@ -289,11 +294,7 @@ class LocalRank:
         self._granted_checksum = self._wants_checksum
         self.worker.send(
             messages.GrantSlot(
-                slot=index,
-                number=self._number,
-                stores_shared=self.stores_shared,
-                wants_checksum=self._wants_checksum,
-                round_s=round_s,
+                slot=index, number=self._number, stores_shared=self.stores_shared, wants_checksum=self._wants_checksum
             )
         )
 
