@@ -30,6 +30,7 @@ PARTS = {
     "modes": "every mode of every framework under real agents",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
     "install": "the wheel and a git URL, installed with pip into a new environment; needs a package index",
+    "size": "4,096 played hosts that lose a rack",
     "seeds": "more seeds of the simulator",
 }
 
@@ -51,6 +52,7 @@ NEEDS = {
     "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
     "e2e/test_saving.py::test_save_pretrained_may_work_between_its_files": "frameworks",
     "e2e/test_watching.py": "browser",
+    "sim/test_size.py": "size",
 }
 """The part of tests that need root, a large program or the frameworks. A function's entry counts before its file's."""
 
