@@ -32,6 +32,7 @@ checkpoint: {interval_steps: 8}
 workers: {resume: fast_forward, warm: false}
 """
 PLAIN = {"plain": [HERE / "plain.py"], "scheduled": [HERE / "plain.py", "--scheduled"]}
+PLAIN["stream"] = [HERE / "stream.py"]
 PROGRAMS = PLAIN | own_share.PROGRAMS
 
 

@@ -107,6 +107,7 @@ def build(
     cycles.install(noted)
     compilers.install(engine)
     suppressor = suppress.Suppressor(engine)
+    noted.followers.set_up(takes=settings.resume != "hop", uses=not settings.failures, say=suppressor.say)
     if engine.resume_step or settings.steps_made:
         checkpoint_loads.watch(engine)
     checkpointer = Checkpointer(engine, settings, vault, restored, noted, report, findings)

@@ -351,6 +351,8 @@ class Checkpointer:
     def at_boundary(self, step: int, arguments: tuple[Any, Any]) -> None:
         """Do what is due at this boundary. Between two captures that is next to nothing."""
         self._steps += 1
+        if self._steps == 1 and not self._is_measuring:  # the set-up and the way back say nothing about a step
+            self._meter.cut(steps=1, steps_s=0.0)
         if self._pending is not None:  # copies from a device were not finished at the step
             self._meter.copy_steps = step - self._pending.step
             self._guarded(self._seal_if_done)

@@ -74,11 +74,12 @@ class CapturePace:
         self.replays_wanted = _shortest(self.replays_wanted, self._replay_s / (REPLAY_SHARE * left * step_s))
 
     def is_late(self, *, steps: int, since_s: float) -> bool:
-        """Return whether steps have become so slow that the next capture must come sooner, and request that."""
+        """Return whether steps are so slow that the next capture must come sooner, and request that. Before the first
+        measurement this shortens the first interval."""
         if not self.is_measured or since_s < MAX_LOSS_S or steps < 1:
             return False
         longest = _longest(since_s / steps)
-        if longest >= self.wanted:
+        if longest >= (self.wanted or self.interval):
             return False
         self.wanted = longest
         return True

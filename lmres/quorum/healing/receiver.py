@@ -122,6 +122,8 @@ class OwnLog:
         self._memory = bytes(memory[: self._end])
         self._places = {mark.step: (mark.end, after.start) for mark, after in itertools.pairwise(marks)}
         self._at = self._step_end = 0
+        self._firsts: dict[int, Any] = {}
+        """A search takes longer the older the run is, and a line may ask in each step."""
 
     def go_to(self, step: int) -> None:
         """Continue with the first value that was read after this step."""
@@ -137,8 +139,10 @@ class OwnLog:
 
     def first(self, site: int) -> Any:
         """Return the first value that was ever read in this line, None if there is none."""
-        entry = find_value(self._memory, 0, self._end, site)
-        return entry[1] if entry is not None else None
+        if site not in self._firsts:
+            entry = find_value(self._memory, 0, self._end, site)
+            self._firsts[site] = entry[1] if entry is not None else None
+        return self._firsts[site]
 
 
 class HealReceiver(JournalReader):

@@ -49,7 +49,7 @@ WITHOUT_VAULT = ResumeSettings(
 """For a program whose states are not kept. It can only repeat its loop."""
 FIRST_INTERVAL, RARELY = 64, 10
 """All replicas wait while one captures its state, and states are needed only if all are lost. So captures are rarer
-than in mode restart."""
+than in mode restart. With slow steps the first one comes sooner (``CapturePace.is_late``)."""
 
 
 class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):

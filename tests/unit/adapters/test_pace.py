@@ -61,6 +61,15 @@ def test_slower_steps_are_noticed_before_the_next_capture() -> None:
     assert not pace.is_late(steps=10, since_s=MAX_LOSS_S)
 
 
+@pytest.mark.parametrize(("steps", "step_s", "wanted"), [(1, 30.0, 1), (5, 1.0, 4), (50, 0.1, 32)])
+def test_a_long_first_interval_is_shortened_for_slow_steps(steps: int, step_s: float, wanted: int) -> None:
+    pace = CapturePace(0, 0.001)
+    pace.interval = 64
+    assert not pace.is_late(steps=63, since_s=MAX_LOSS_S - 1)
+    assert pace.is_late(steps=steps, since_s=steps * step_s)
+    assert pace.wanted == wanted
+
+
 def test_one_costly_capture_does_not_count() -> None:
     pace = CapturePace(0, 0.01)
     for cost_s in (0.0005, 0.5, 0.0005):

@@ -5,9 +5,8 @@ right size. These batches are still fetched for real:
 
 - the last few batches of each iterator that exists when the wanted step is reached. The program may hold them (it
   fetches ahead), and the dataset may draw from the process's random generators, whose states were noted;
-- every batch of such an iterator if it has loader workers, since each item advances a worker's own generators.
-  Iterators of earlier epochs are gone by then, with their workers;
-- every batch of an iterable dataset, which keeps its own position;
+- with loader workers, an iterable dataset or a loader of torchdata, the batches after a bookmark (``bookmarks``), or
+  all if there is none. Iterators of earlier epochs over a map-style dataset are gone by then, with their workers;
 - every batch of an iterator that ``itertools.cycle`` stores (``cycles``), because it repeats these batches;
 - every batch when the program starts from its own checkpoint, because its iterators differ from the noted ones. They
   begin with other states of the generators, so in another order.
@@ -18,19 +17,27 @@ the process's generators are noted when an iterator is created and at its last d
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import functools
 import itertools
+import sys
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.capture.rng import Noted, is_generator, kept_rng, set_rng, unpack
+from lmres.adapters.capture.rng import Noted, kept_rng, set_rng, unpack
 from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.resume.bookmarks.batches import CachedTensor
+from lmres.adapters.resume.bookmarks.followers import PASS, Followers
+from lmres.adapters.resume.bookmarks.movers import loader_generators
+from lmres.adapters.resume.bookmarks.passes import LOADED, is_far
+from lmres.adapters.resume.bookmarks.source import kept_generators
 from lmres.adapters.resume.interfaces import LoaderEngine
 from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.spi.registry import order_problem
@@ -38,10 +45,8 @@ from lmres.adapters.spi.registry import order_problem
 REAL_DELIVERIES = 4
 KEPT_ITERATORS = 64
 """Iterators that a program uses at the same time."""
-SMALL_BYTES = 1 << 16
-
-
-Notes = tuple[int, list[bytes], int, int, int, list[bytes]]
+_TRAILS = 0
+"""No iterator has this number, so the notes have the bookmarks there."""
 
 
 class LiveIterator:
@@ -84,9 +89,9 @@ class LiveIterator:
         self.rng_last.append(Noted())
         del self.rng_last[:-REAL_DELIVERIES]
 
-    def skip(self) -> None:
-        """Note that a cached batch is about to be delivered. The state of the generators means nothing then."""
-        self.delivered += 1
+    def skip(self, count: int) -> None:
+        """Note that batches are left out. The state of the generators means nothing then."""
+        self.delivered += count
         self.rng_last.clear()
         self.last_batches.clear()
 
@@ -106,6 +111,7 @@ class Loaders:
         self._engine = engine
         self._used = WeakRegistry()
         self._batches: dict[Any, Any] = {}
+        self.followers = Followers(engine)
         self.keeping = False
         """``itertools.cycle`` stores the batches of the next iterator."""
         self.fetches_all = False
@@ -129,7 +135,7 @@ class Loaders:
         if known is not None:
             set_rng(known["rng_made"])
         self.live[number] = LiveIterator(Noted(), self._used.use(loader, 0), _length(loader))
-        self.live[number].generators = [as_bytes(g.get_state()) for g in _generators(loader) if _is_of_torch(g)]
+        self.live[number].generators = [as_bytes(g.get_state()) for g in loader_generators(loader) if _is_of_torch(g)]
         # Not by number: while a program reads one epoch, it may create and drop many iterators for evaluations.
         for old in [n for n, iterator in self.live.items() if iterator.is_gone]:
             del self.live[old]
@@ -158,10 +164,25 @@ class Loaders:
         """Drop the notes when the iterator is gone."""
         self.live[number].iterator = weakref.ref(iterator)
 
-    def note_delivery(self, number: int, *, is_real: bool = True) -> None:
+    def note_delivery(self, number: int) -> None:
+        if (live := self.live.get(number)) is not None:
+            live.deliver()
+
+    def note_skipped(self, number: int, count: int = 1) -> None:
+        if (live := self.live.get(number)) is not None:
+            live.skip(count)
+
+    def skippable(self, iterator: Any) -> int:
+        """Return how many batches of an iterator without workers over a map-style dataset need not be fetched."""
+        engine, (number, known, loader) = self._engine, iterator._lmres
         live = self.live.get(number)
-        if live is not None:
-            live.deliver() if is_real else live.skip()
+        if not (is_far(engine) and self.returning and self.exact) or self.fetches_all or live is None or live.kept:
+            return 0
+        if loader is None or loader.num_workers or _is_iterable(loader):
+            return 0
+        if known is None or live.delivered >= known["delivered"]:
+            return sys.maxsize
+        return max(0, int(known["delivered"]) - len(known["rng_last"]) - live.delivered)
 
     def rng_of_delivery(self, known: dict[str, Any] | None, count: int) -> Any:
         """Return the generator state noted at the ``count``-th delivery, None if that was not one of the last."""
@@ -185,13 +206,17 @@ class Loaders:
                     loader.collate_fn,
                     loader.drop_last,
                 )
-                self._batches[key] = pytree.tree_map_only(torch.Tensor, _Cached, fetcher.fetch(indices))
-        return pytree.tree_map_only(_Cached, _Cached.delivered, self._batches[key])
+                with kept_generators(fetcher) if loader.num_workers else contextlib.nullcontext():
+                    batch = fetcher.fetch(indices)  # later workers begin as copies of this dataset
+                self._batches[key] = pytree.tree_map_only(torch.Tensor, CachedTensor, batch)
+        return pytree.tree_map_only(CachedTensor, CachedTensor.delivered, self._batches[key])
 
-    def notes(self) -> dict[int, Notes]:
+    def notes(self) -> dict[int, Any]:
         """Return the notes for the captured state: the deliveries, the noted generator states, the loader, the number
         of batches, the place and the loader's own generators of each iterator."""
-        return {
+        trails = self.followers.notes()
+        notes: dict[int, Any] = {_TRAILS: trails} if trails else {}
+        return notes | {
             number: (
                 live.delivered,
                 [noted.packed() for noted in (live.rng_made, *live.rng_last)],
@@ -204,8 +229,10 @@ class Loaders:
             if not live.is_gone
         }
 
-    def want(self, notes: dict[int, Notes]) -> None:
+    def want(self, notes: dict[int, Any]) -> None:
         """Set the captured notes as the ones to reach."""
+        if _TRAILS in notes:
+            self.followers.want(notes.pop(_TRAILS))
         for number, (delivered, states, loader, batches, place, *generators) in notes.items():
             made, *last = map(unpack, states)
             self.wanted[number] = {
@@ -258,9 +285,11 @@ class Loaders:
         if loader.num_workers:
             iterator._shutdown_workers()
         live.rng_made, live.delivered, live.generators = Noted(), 0, known["generators"]
-        for generator, state in zip(_generators(loader), live.generators, strict=True):
+        for generator, state in zip(loader_generators(loader), live.generators, strict=True):
             generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
         live.rng_last.clear()
+        if (mine := vars(iterator).pop(PASS, None)) is not None:
+            mine.follower.forget(LOADED)
         type(iterator).__init__(iterator, loader)
         fetches = loader.num_workers or _is_iterable(loader)
         for count in range(1, known["delivered"] + 1):
@@ -278,19 +307,6 @@ class Loaders:
                     iterator._num_yielded += 1
             except StopIteration:
                 return  # the last attempt may have ended it before the restart, too
-
-
-def _generators(loader: Any) -> list[Any]:
-    """Return the random generators that a loader and its samplers hold."""
-    found = (value for each in _samplers(loader) for value in getattr(each, "__dict__", {}).values())
-    return list({id(value): value for value in found if is_generator(value)}.values())
-
-
-def _samplers(outer: Any, depth: int = 4) -> Iterator[Any]:
-    yield outer
-    for name in ("batch_sampler", "sampler") if depth else ():
-        if (inner := getattr(outer, "__dict__", {}).get(name)) is not None:
-            yield from _samplers(inner, depth - 1)
 
 
 def _is_of_torch(generator: Any) -> bool:
@@ -328,7 +344,7 @@ def _why_not_again(live: LiveIterator, iterator: Any, known: dict[str, Any]) -> 
         return "it keeps its workers"
     if iterator._num_yielded > live.delivered:
         return "another thread uses it"
-    batches, generators = known["batches"], _generators(loader)
+    batches, generators = known["batches"], loader_generators(loader)
     if len(generators) != len(known["generators"]) or not all(map(_is_of_torch, generators)):
         return "it has a random generator of its own"
     if problem := order_problem(loader):
@@ -342,21 +358,6 @@ def _is_iterable(loader: Any) -> bool:
     from torch.utils.data.dataloader import _DatasetKind
 
     return bool(loader._dataset_kind == _DatasetKind.Iterable)
-
-
-class _Cached:
-    """A tensor of a cached batch. It is kept on the host, since a loader may have batches of many sizes."""
-
-    def __init__(self, tensor: Any) -> None:
-        self._device = tensor.device if tensor.is_cuda and type(tensor) is torch.Tensor else None
-        self._tensor = tensor if self._device is None else tensor.cpu()
-
-    def delivered(self) -> Any:
-        """Return the tensor. A small one is copied, because the program may write into it or keep it."""
-        tensor = self._tensor
-        if self._device is not None:
-            return tensor.to(self._device)
-        return tensor.clone() if tensor.numel() * tensor.element_size() <= SMALL_BYTES else tensor
 
 
 class SkippedIterator:
@@ -382,22 +383,78 @@ class SkippedIterator:
         return len(self._loader)
 
     def __next__(self) -> Any:
-        reader = self._engine.reader
-        if self._real is None and (not self._engine.skipping or (reader is not None and reader.needs_batches)):
+        if self._real is None and not is_far(self._engine):
             self._begin()
         if self._real is not None:
             return next(self._real)
         with self._engine.ours:
             indices = next(self._sampler)
-        self._loaders.note_delivery(self._number, is_real=False)
+        self._loaders.note_skipped(self._number)
         return self._loaders.cached(self._loader, indices)
+
+    def pass_over(self, count: int) -> int:
+        """Leave out up to so many batches, and return how many there were."""
+        if self._real is not None or not is_far(self._engine):
+            return 0
+        with self._engine.ours:
+            passed, _ = _last_of(self._sampler, count)
+        self._loaders.note_skipped(self._number, passed)
+        return passed
 
     def _begin(self) -> None:
         """Continue with real workers, because fast-forward ended while this iterator was in use."""
         with self._engine.ours, kept_rng():
+            if (
+                self._engine.is_followed
+            ):  # the batches since the death were never used, so no worker has to draw for them
+                rest = copy.copy(self._loader)
+                vars(rest).update(
+                    {"batch_sampler" if rest._auto_collation else "sampler": self._sampler}, generator=None
+                )
+                self._real = self._make(rest)
+                return
             self._real = self._make(self._loader)
             for _ in range(self._loaders.live[self._number].delivered):
                 next(self._real)
+
+
+def pass_over(iterator: Any, count: int) -> int:
+    """Leave out up to so many batches of a data loader's iterator during fast-forward, at the speed of its sampler.
+    Return how many. It stops at the end of the pass, and before the first batch that must be fetched."""
+    if isinstance(iterator, SkippedIterator):
+        return iterator.pass_over(count)
+    own = getattr(iterator, "__dict__", {})
+    if count > 0 and PASS in own:
+        return _leave_out(iterator, count, is_attempt=False) if own[PASS].skips(iterator) else 0
+    loaders = own.get("_lmres_loaders")
+    if count <= 0 or loaders is None or not (count := min(count, loaders.skippable(iterator))):
+        return 0
+    with loaders._engine.ours:
+        passed, indices = _last_of(iterator._sampler_iter, count)
+    if passed:
+        iterator._num_yielded, iterator._lmres_indices = iterator._num_yielded + passed, indices
+        loaders.note_skipped(iterator._lmres[0], passed)
+    return passed
+
+
+def advance(iterator: Any, count: int) -> int:
+    """Take so many batches and drop them, without fetching where that is possible. Return how many there were."""
+    passed = pass_over(iterator, count)
+    return passed + sum(1 for _ in itertools.islice(iterator, count - passed))
+
+
+def _last_of(sampler: Any, count: int) -> tuple[int, Any]:
+    """Take up to so many indices. Return how many there were, and the last ones."""
+    last = deque(enumerate(itertools.islice(sampler, count), 1), maxlen=1)
+    return last[0] if last else (0, None)
+
+
+def _leave_out(iterator: Any, count: int, *, is_attempt: bool = True) -> int:
+    """Move an iterator towards its bookmark. ``is_attempt``: the end of the pass counts as a delivery."""
+    passed: int = vars(iterator)[PASS].skip(iterator, count)
+    if "_lmres" in vars(iterator):
+        iterator._lmres_loaders.note_skipped(iterator._lmres[0], passed or is_attempt)
+    return passed
 
 
 def install(engine: LoaderEngine) -> Loaders:
@@ -407,8 +464,10 @@ def install(engine: LoaderEngine) -> Loaders:
     make = dataloader.DataLoader._get_iterator
     base = dataloader._BaseDataLoaderIter
     single = dataloader._SingleProcessDataLoaderIter
-    deliver, next_index = base.__next__, base._next_index
     iterable = dataloader._DatasetKind.Iterable
+    _note_indices(base, iterable)
+    loaders.followers.install()
+    deliver = base.__next__
 
     @functools.wraps(make)
     def _get_iterator(self: Any) -> Any:
@@ -431,14 +490,20 @@ def install(engine: LoaderEngine) -> Loaders:
                 skipped = SkippedIterator(loaders, engine, self, make, number)
                 loaders.watch(number, skipped)
                 return skipped
-            iterator = make(self)
+            iterator = make(self) if kept else loaders.followers.iterate(self, number, make)
         # A loader whose workers persist has its iterator. If that had the loader, too, neither would be freed.
         iterator._lmres = (number, known, None if self.persistent_workers else self)
+        iterator._lmres_loaders = loaders
         loaders.watch(number, iterator)
         return iterator
 
     @functools.wraps(deliver)
     def __next__(self: Any) -> Any:
+        followed = self.__dict__.get(PASS)
+        if followed is not None and followed.skips(self):
+            if not _leave_out(self, 1):
+                raise StopIteration
+            return followed.stand_in()
         mine = self.__dict__.get("_lmres")
         if mine is None or not engine.outside():
             return deliver(self)
@@ -450,15 +515,11 @@ def install(engine: LoaderEngine) -> Loaders:
             rng = loaders.rng_of_delivery(known, live.delivered + 1 if live is not None else 0)
             if rng is not None:
                 set_rng(rng)
-            elif (
-                engine.skipping
-                and not loaders.fetches_all
-                and (engine.reader is None or not engine.reader.needs_batches)
-            ):
+            elif is_far(engine) and not loaders.fetches_all:
                 with engine.ours:
                     indices = self._next_index()
                 self._num_yielded += 1
-                loaders.note_delivery(number, is_real=False)
+                loaders.note_skipped(number)
                 return loaders.cached(loader, indices)
         loaders.note_delivery(number)
         with engine.ours:
@@ -467,6 +528,14 @@ def install(engine: LoaderEngine) -> Loaders:
             live.last_batches.append([weakref.ref(each) for each in _tensors(batch)])
         return batch
 
+    dataloader.DataLoader._get_iterator = _get_iterator
+    base.__next__ = __next__
+    return loaders
+
+
+def _note_indices(base: Any, iterable: int) -> None:
+    next_index = base._next_index
+
     @functools.wraps(next_index)
     def _next_index(self: Any) -> Any:
         indices = next_index(self)
@@ -474,9 +543,7 @@ def install(engine: LoaderEngine) -> Loaders:
             self._lmres_indices = indices
         return indices
 
-    dataloader.DataLoader._get_iterator = _get_iterator
-    base.__next__, base._next_index = __next__, _next_index
-    return loaders
+    base._next_index = _next_index
 
 
 def _sync_generators(engine: LoaderEngine, *, always: bool = False) -> bytes | None:
