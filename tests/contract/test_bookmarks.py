@@ -40,11 +40,9 @@ def fails_twice(trial: Trial, first: int, second: int) -> None:
     "words",
     [
         "map 2 999",
-        "map 1 16",
         "stream 0 999",
         "stream 0 11",
         "stream 2 35",
-        "stream 2 30 persistent",
     ],
 )
 def test_only_the_last_batches_are_fetched(program: Start, words: str) -> None:

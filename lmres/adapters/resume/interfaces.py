@@ -50,6 +50,8 @@ class LoaderEngine(LogEngine, Protocol):
 
     def count_iterator(self) -> int: ...
 
+    def fail(self, error: ResumeError) -> ResumeError: ...
+
 
 class ErrorEngine(Steps, Protocol):
     """For the patch that logs the errors which the program catches."""

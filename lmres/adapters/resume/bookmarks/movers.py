@@ -124,7 +124,7 @@ class WorkerPass(_Restartable):
             raise Doubt("it has other workers than before the restart")
         for number, note in enumerate(bookmark.notes):
             iterator._index_queues[number].put((-1, Task(number=-1, load=note)))
-        answers = []
+        answers: list[Any] = []
         while len(answers) < self.workers:  # what the workers had fetched ahead comes first, and is dropped
             index, data = iterator._get_data()
             if type(data).__name__ == "_IterableDatasetStopIteration":

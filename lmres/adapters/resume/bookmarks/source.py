@@ -60,7 +60,7 @@ class Source:
         process, note = _opened(packed)
         of_dataset, of_iterator = note["states"]
         dataset, is_stream = fetcher.dataset, hasattr(fetcher, "dataset_iter")
-        if is_stream and (of_dataset is not None or of_iterator is not None):
+        if is_stream:
             for name, value in note["plain"]["dataset"].items():  # counters that its state lacks
                 if f"dataset.{name}" in note["changing"] and type(value) is type(getattr(dataset, name, None)) is int:
                     setattr(dataset, name, value)

@@ -1,0 +1,25 @@
+"""More loaders with workers than ``contract/test_bookmarks.py`` has time for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.contract.resume_kit import Nursery, Trial
+from tests.contract.test_bookmarks import NEAR, comes_back, fetched
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    found = Nursery()
+    yield found
+    found.close()
+
+
+@pytest.mark.parametrize("words", ["map 1 16", "stream 2 30 persistent"])
+def test_short_passes_are_skipped_whole(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    assert fetched(comes_back(Trial(nursery, tmp_path, "streams.py", *words.split()))) <= NEAR + 10
