@@ -54,6 +54,11 @@ def test_a_second_failure(program: Start, words: str, second: int) -> None:
     fails_twice(program("streams.py", *words.split()), 100, second)
 
 
+@pytest.mark.parametrize("kind", ["map", "stream"])
+def test_many_batches_are_passed_over_at_once(program: Start, kind: str) -> None:
+    assert fetched(comes_back(program("streams.py", kind, "0", "500", "strides"), 120)) <= NEAR + 8 * 30
+
+
 def test_taking_bookmarks_changes_nothing(program: Start) -> None:
     trial = program("streams.py", "stream", "0", "60")
     assert trial.clean().last_words == trial.recorded(settings=SETTINGS).last_words

@@ -1,4 +1,5 @@
-"""Loaders whose batches cannot be computed from their indices alone: KIND WORKERS LENGTH [persistent] [stateful].
+"""Loaders whose batches cannot be computed from their indices alone: KIND WORKERS LENGTH [persistent] [stateful]
+[strides].
 
 LENGTH is the number of batches in a pass. The last line on standard error counts the batches that were fetched.
 """
@@ -151,11 +152,23 @@ loader = DataLoader(
     persistent_workers="persistent" in options,
     collate_fn=(lambda rows: collate([(torch.tensor(r["x"]), r["y"]) for r in rows])) if "hf" in kind else collate,
 )
+
+
+def strides():
+    """Use every eighth batch, and drop the others as a framework's jump does."""
+    from lmres.adapters.resume.patches.loaders import advance
+
+    batches = iter(loader)
+    for batch in batches:
+        yield batch
+        advance(batches, 7)
+
+
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
 step, tokens = 0, 0
 while step < STEPS:
-    for batch in loader:
+    for batch in strides() if "strides" in options else loader:
         if batch["extra"] == 2:
             continue
         optimizer.zero_grad()

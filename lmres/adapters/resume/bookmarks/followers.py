@@ -101,7 +101,7 @@ class Followers:
         if follower is None:
             self._stateful += not number
             name = number or -self._stateful
-            follower = Follower(self._engine, name, self._wanted.pop(name, None), self._forms, self._say_once)
+            follower = Follower(self._engine, name, self._wanted.get(name), self._forms, self._say_once)
             self._named[name] = follower
             is_sampled = number and not isinstance(loader.dataset, torch.utils.data.IterableDataset)
             is_newcomer = self._engine.is_followed and self._engine.resume_step and self._engine.phase != "live"
