@@ -13,7 +13,8 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.resume.jump import LoopJump, Places, advance, foreign_class, is_first_loop, loader_problem
+from lmres.adapters.resume.jump import LoopJump, Places, foreign_class, is_first_loop, loader_problem
+from lmres.adapters.resume.patches.loaders import advance
 from lmres.adapters.spi.engine import Loop
 from lmres.adapters.spi.fit import Fit, taking
 

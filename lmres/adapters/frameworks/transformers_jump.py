@@ -12,7 +12,8 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.resume.jump import LoopJump, Places, advance, foreign_class, is_first_loop, loader_problem
+from lmres.adapters.resume.jump import LoopJump, Places, foreign_class, is_first_loop, loader_problem
+from lmres.adapters.resume.patches.loaders import advance
 from lmres.adapters.resume.variables.attributes import variables_of
 from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.spi.engine import Loop

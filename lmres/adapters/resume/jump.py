@@ -334,11 +334,6 @@ def _of_all_ranks(engine: Loop, ranks: int, value: Any) -> list[Any]:
     return values
 
 
-def advance(iterator: Any, count: int) -> int:
-    """Take so many batches and drop them. Return how many there were."""
-    return sum(1 for _ in zip(range(count), iterator, strict=False))
-
-
 def loader_problem(loader: Any) -> str:
     """Return why an epoch of this data loader may depend on earlier ones; empty if it does not."""
     if type(loader) is not torch.utils.data.DataLoader:
