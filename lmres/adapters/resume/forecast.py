@@ -12,7 +12,7 @@ import statistics
 import time
 from collections import deque
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import ForecastEngine
 from lmres.adapters.resume.stopwatch import Stopwatch
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
@@ -36,7 +36,7 @@ _WARNED = "warned of a long way back"
 class Forecast:
     """Measures or estimates the cost of a skipped step, and reports what follows from it."""
 
-    def __init__(self, engine: ResumeEngine, report: Reporter) -> None:
+    def __init__(self, engine: ForecastEngine, report: Reporter) -> None:
         self.due_step = 0
         """``at_boundary`` has nothing to do before this step."""
         self._engine, self._report = engine, report

@@ -13,6 +13,7 @@ from lmres.adapters.resume.boundaries import ForwardUse
 from lmres.adapters.resume.journal import JournalReader, ResumeJournal
 from lmres.adapters.resume.position import Counted
 from lmres.adapters.resume.registry import WeakRegistry
+from lmres.adapters.resume.stopwatch import Stopwatch
 from lmres.adapters.spi.engine import KeptState, Loop, Memory, Position, Reads, Steps
 from lmres.errors import ResumeError
 
@@ -113,6 +114,19 @@ class HopEngine(Loop, Protocol):
     """For ``adapters.hop``."""
 
     def fail(self, error: ResumeError) -> ResumeError: ...
+
+
+class ForecastEngine(Memory, Protocol):
+    @property
+    def jump(self) -> bool:
+        """Whether the program starts its loop at the wanted step itself."""
+
+    @property
+    def left_out(self) -> int:
+        """The steps that a way back would leave out now."""
+
+    def time_program(self, stopwatch: Stopwatch | None) -> None:
+        """Let this stopwatch count the time of the program's own code."""
 
 
 class SharedState(KeptState, Protocol):
