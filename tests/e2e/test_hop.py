@@ -78,13 +78,13 @@ def hops_in(log: str) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("name", ["shards", "workers"])
 def test_agents_lose_a_worker_and_then_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setenv("STEPS", "950")
-    env = {"STEPS": "950", "HOLD_AT": "470", "HOLD_AGAIN_AT": "870"}
+    monkeypatch.setenv("STEPS", "1300")
+    env = {"STEPS": "1300", "HOLD_AT": "720", "HOLD_AGAIN_AT": "1220"}
     with running(tmp_path, f"{PROGRAMS}/{name}.py", nnodes="2:2", env=env, policy=POLICY) as run:
         run.cluster.form("a", "b", "s")
-        run.wait_step(470)
+        run.wait_step(720)
         run.kill_worker(random.Random(1))
-        run.wait_step(870)
+        run.wait_step(1220)
         run.active()[0].kill_node()
         run.assert_bitwise()
         assert run.cluster.all_events("resume_degraded") == []
@@ -93,8 +93,8 @@ def test_agents_lose_a_worker_and_then_a_node(tmp_path: Path, monkeypatch: pytes
 
 
 def test_a_wrong_hop_costs_no_level_and_no_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("STEPS", "500")
-    env = {"STEPS": "500", "HOLD_AT": "470"}
+    monkeypatch.setenv("STEPS", "750")
+    env = {"STEPS": "750", "HOLD_AT": "720"}
     with running(tmp_path, f"{PROGRAMS}/odd_shown.py", nnodes="2:2", max_restarts=1, env=env, policy=POLICY) as run:
         run.cluster.form("a", "b")
         run.wait_held()

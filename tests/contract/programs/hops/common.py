@@ -57,4 +57,5 @@ class End:
             print(f"this process has run {sys.steps_run} steps", file=sys.stderr)
             if dist.is_initialized():
                 dist.barrier()
+                dist.destroy_process_group()
             sys.exit()
