@@ -134,9 +134,7 @@ class Hopper:
                     pass
         except Exception as error:
             pass_on(error)
-            raise engine.fail(
-                ResumeError(f"{self._findings.shortcut or 'a hop'} has failed: {_reason(error)}")
-            ) from error
+            raise engine.fail(ResumeError(f"the hop has failed: {_reason(error)}")) from error
 
     def _decide(self) -> None:
         """Agree on the hops with all ranks."""
@@ -151,11 +149,7 @@ class Hopper:
         if self._hops:
             self._findings.shortcut = "the hop"
             self._outcome = f"hopped {', '.join(f'from step {a} to step {b}' for a, b in self._hops.items())}"
-            if (
-                problem := self._history["problem"]
-                if max(self._noted) + EVERY_STEPS <= self._engine.resume_step
-                else ""
-            ):
+            if self._history["problem"] and max(self._noted) + EVERY_STEPS <= self._engine.resume_step:
                 self._outcome += f", but no further: {problem}"
         else:
             self._loaders.fetches_all = False
