@@ -80,7 +80,7 @@ def hops_in(log: str) -> list[tuple[str, str]]:
 def test_agents_lose_a_worker_and_then_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("STEPS", "1300")
     env = {"STEPS": "1300", "HOLD_AT": "720", "HOLD_AGAIN_AT": "1220"}
-    with running(tmp_path, f"{PROGRAMS}/{name}.py", nnodes="2:2", env=env, policy=POLICY) as run:
+    with running(tmp_path, f"{PROGRAMS}/{name}.py", nnodes="2:3", env=env, policy=POLICY) as run:
         run.cluster.form("a", "b", "s")
         run.wait_step(720)
         run.kill_worker(random.Random(1))

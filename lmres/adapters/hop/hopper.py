@@ -61,10 +61,11 @@ class Hopper:
         self._hops: dict[int, int] = {}
         self._noted = {entry["step"]: entry for entry in self._history["notes"]}
         self._retaken: list[Entry] = []
-        self._outcome = ""
+        self._outcome = self._file_problem = ""
         torch_views.install()
         loader_views.install(loaders)
         loaders.fetches_all = not has_failed and bool(history.possible(self._history))
+        engine.hooks.began.insert(0, self._look_at_files)  # before the output is diverted to other descriptors
         engine.hooks.skipped.append(self._skipped)
         engine.hooks.ended.append(self._ended)
         engine.hooks.restored.append(self._restored)
@@ -122,6 +123,9 @@ class Hopper:
 
     # -- on the way back -----------------------------------------------------------------------------------------------
 
+    def _look_at_files(self) -> None:
+        self._file_problem = file_problem()
+
     def _skipped(self, step: int) -> None:
         if step != FIRST_STEP and not (self._hops and step in self._noted):
             return
@@ -162,8 +166,8 @@ class Hopper:
             raise Doubt("the last way back has failed")
         if checkpointer is None or checkpointer.has_new_settings():
             raise Doubt("the program has new settings")
-        if offer and (problem := file_problem()):
-            raise Doubt(problem)
+        if offer and self._file_problem:
+            raise Doubt(self._file_problem)
         if offer and FIRST_STEP in self._noted and self._noted[FIRST_STEP]["shape"] != self._shape(self._walk()[0]):
             raise Doubt("the program's code or its objects are not as before the restart")
         return offer

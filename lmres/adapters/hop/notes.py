@@ -145,9 +145,13 @@ def _twins(start: Note, goal: Note) -> dict[str, str]:
     """Return for the objects of ``goal`` the path in ``start`` of the one that is reused."""
     free = {node.identity: path for path, node in reversed(start.items())}
     twins = {"": ""}
+    for root in goal[""].parts.values():  # nothing could put another object in its place
+        if type(root) is Ref and root in start and start[root][:2] == goal[root][:2]:
+            twins[root] = root
+            free.pop(start[root].identity, None)
     for path, node in goal.items():
         twin = path if path in start and start[path].identity == node.identity else free.get(node.identity)
-        if path and twin and start[twin][:2] == node[:2] and free.pop(node.identity, None):
+        if path not in twins and twin and start[twin][:2] == node[:2] and free.pop(node.identity, None):
             twins[path] = twin
     taken = set(twins.values())
     for path, node in goal.items():
@@ -180,6 +184,10 @@ def write(start: Note, goal: Note, living: Living, is_clock: Callable[[Any], boo
             done[path] = value
             if wanted.how == SAMPLED:
                 return value
+        if MAKE in wanted.parts and not all(
+            same(before.get(k), v) for k, v in wanted.parts.items() if type(v) is not Ref
+        ):
+            before = {}  # a size and its bytes belong together, so none of them is left as it is
         parts = {key: merged(before.get(key, _ABSENT), item, view, key) for key, item in wanted.parts.items()}
         if wanted.how in (FIXED, FILLED):  # what only this process has
             parts |= {k: v for k, v in view.parts.items() if k not in before and k not in parts and _is_name(k)}
