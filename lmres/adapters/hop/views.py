@@ -161,8 +161,8 @@ def look(value: Any) -> View:
         reduced = value.__reduce_ex__(2)
         if isinstance(reduced, str):  # the name of a global, such as a function of NumPy
             return View(FIXED, reduced, {})
-        make, args, state, *more = [*reduced, None]
-        is_told = package in TRANSPARENT and callable(make) and not any(more)
+        make, args, state = (list(reduced) + [None])[:3]  # noqa: RUF005
+        is_told = package in TRANSPARENT and callable(make) and not any(reduced[3:])
     except (TypeError, ValueError, RuntimeError, NotImplementedError):
         is_told = False
     if not is_told:
