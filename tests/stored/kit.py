@@ -62,7 +62,7 @@ def structure(manifest: Path) -> dict[str, Any]:
         "set-up": _types(json.loads(item(items[contents.SETUP_NOTES])), 1),
         "loaders": _types(list(loaders.values()), 2),
         "generators": [_types(msgspec.msgpack.decode(each), 2) for each in (initial, item(meta["rng"]["cpu"]))],
-        "log": sorted({tag for tag, *_ in entries.entries(log, 0, len(log))}),
+        "log": sorted({tag.replace(b"D", b"F") for tag, *_ in entries.entries(log, 0, len(log))}),  # floats, by value
     }
 
 
