@@ -25,6 +25,7 @@ from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
 from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
+from lmres.rendezvous.protocol.planner.preemption import told_to_leave
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (
     PLACES,
@@ -392,6 +393,11 @@ class Agent:
         view, head = self.view, self.view.head()
         self._call = view.derived("call", lambda: merged_call(view, self.cache.observers()))
         self.timing.note_pause(now_ms, wanted=self._call.pause)
+        if head is not None and (view.stop_request() or view.derived("leaving", lambda: told_to_leave(view, head))):
+            self.preemption.notices.phase(view, head, now_ms)  # the grace runs already if the observers go first
+        is_running = head is not None and not self._call.freeze
+        state = f"generation {view.generation} is running" if is_running else "waiting for a plan"
+        self.reason = self._quarantine() or state
         is_asked = head is not None and self._slot() is not None and must_look(view, head, self.me, self._call)
         self._answer_call(inspect=is_asked, lists_all=False)
 

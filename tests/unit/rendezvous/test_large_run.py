@@ -15,13 +15,15 @@ from lmres.gemini.protocol.inventory import Holdings
 from lmres.observer import client
 from lmres.rendezvous.protocol.codec import decode, packed
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, Notice
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Done, Keys, Paused, Ready
-from lmres.rendezvous.protocol.rounds import Freeze
+from lmres.rendezvous.protocol.records import Done, Hold, Keys, Paused, Ready
+from lmres.rendezvous.protocol.rounds import Freeze, Leave
+from lmres.rendezvous.protocol.store_cache import OBSERVERS
 from lmres.rendezvous.protocol.vault_orders import assignment, preparation, setting_aside, vault_plan_of
 from lmres.store.api import MAX_VALUE_BYTES, Put, Txn
 from lmres.store.tcp.engine import StoreEngine
-from tests.unit.rendezvous.kit import Node, let, running
+from tests.unit.rendezvous.kit import Node, let, put, running
 
 
 def test_the_bytes_of_an_agent_are_the_same_at_64_and_1024_hosts() -> None:
@@ -138,3 +140,26 @@ def test_the_largest_plan_for_4096_hosts_is_well_under_the_limit_of_a_value(reco
 def test_a_packed_text_that_is_damaged_is_no_record(data: bytes) -> None:
     with pytest.raises(RecordError):
         decode(Plan, json.dumps({"record": "Plan", "zlib": base64.b64encode(data).decode()}))
+
+
+def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> None:
+    nodes = running(StoreEngine(), *(f"n{i:02d}" for i in range(44)))
+    observers, last, others = nodes[:OBSERVERS], nodes[-1], nodes[OBSERVERS:-1]
+    for node in (*observers, last):
+        node.see(notice=Notice(reason="SIGTERM received", at_ms=node.now_ms, within_ms=30_000))
+    let(*observers, *others, last, ms=GATHER_MS, step_ms=500)
+    for _ in range(2):  # the last one is still saving
+        let(*observers, *others, ms=500, step_ms=500)
+    assert all(node.outcome.end is not None for node in observers)
+    for node in observers:
+        node.see(leave=Leave(reason="SIGTERM received", planned=True)).round()
+    let(*others, ms=500, step_ms=500)
+    assert last.round(after_ms=500).end is not None, others[0].outcome.waiting_for
+
+
+def test_an_agent_that_does_not_decide_says_what_it_waits_for() -> None:
+    engine = StoreEngine()
+    *_, far, spare = running(engine, *(f"n{i:02d}" for i in range(34)), standbys=("spare",))
+    assert far.outcome.waiting_for == "generation 1 is running"
+    put(engine, spare.agent.keys.of(Hold, "spare"), Hold(node_id="spare", kind="drain", generation=1, reason="repair"))
+    assert spare.round().waiting_for == "drained by the operator: repair"
