@@ -30,6 +30,8 @@ KEPT_LENGTH = 16 << 20
 large run thousands of ranks may have reported each failure."""
 MAX_PATHS = MAX_TXN_OPS - 32
 """What does not fit into one transaction is removed in the next generations."""
+MAX_UNANSWERED = 4
+"""After so many requests in a row without an answer, a removal waits for the next generation. Or no round would end."""
 
 
 @dataclass(slots=True)
@@ -46,6 +48,7 @@ class Removal:
     _number: int = 0
     _tidied: int = 0
     """The last generation in which nothing is left to do."""
+    _unanswered: int = 0
 
     def follow(self) -> Requests:
         """Drop what was removed since the last call. Raises Displaced if the own registration is among it."""
@@ -90,16 +93,19 @@ class Removal:
             if len(paths) + len(group) <= MAX_PATHS:
                 paths += group
         paths = sorted(set(paths))
-        if paths and generation:
+        if paths and generation and self._unanswered < MAX_UNANSWERED:
             named = tuple(path.removeprefix(cache.keys.base) for path in paths)
             record = Removed(number=self._number + 1, generation=generation, paths=named)
             deletions = (DeletePrefix(prefix=p) if p.endswith("/") else Delete(key=p) for p in paths)
             # A node that was gone may just have registered again.
             compares = tuple(cache.unchanged(cache.keys.of(kind)) for kind in (Removed, RegistrationFence))
-            if not (yield from cache.write(cache.put(record), *deletions, compares=compares)):
+            self._unanswered += 1
+            is_done = yield from cache.write(cache.put(record), *deletions, compares=compares)
+            self._unanswered = 0
+            if not is_done:
                 return
             yield from self.follow()
-        self._tidied = newest
+        self._tidied, self._unanswered = newest, 0
 
 
 def _newest_old(view: View) -> int:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 
+from lmres.errors import StoreUnavailable
 from lmres.observer.incidents import incidents_of_run, removed_incidents
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import removal
@@ -15,8 +17,8 @@ from lmres.rendezvous.protocol.planner.rehearsal import appointment
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import sickness
 from lmres.rendezvous.protocol.records import Gone, Hold, Member
-from lmres.rendezvous.protocol.rounds import Inputs, Leave
-from lmres.store.api import Put, Txn
+from lmres.rendezvous.protocol.rounds import Inputs, Leave, Outcome
+from lmres.store.api import Delete, Put, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import KEYS, TIMEOUT, Node, let, put, running
 from tests.unit.rendezvous.test_agent_rounds import evidence, head, stored
@@ -180,3 +182,31 @@ def test_long_details_are_removed_sooner(monkeypatch: pytest.MonkeyPatch) -> Non
     a, b = running(StoreEngine(), "a", "b", **CONFIG)
     restart(a, b, times=2)
     assert set(a.agent.view.details()) == {3} and [i.id for i in incidents_of_run(a.agent.view)] == [3]
+
+
+def test_a_removal_that_the_store_does_not_answer_waits_for_the_next_generation() -> None:
+    """A store process of 0.2.0 closes the connection. A round that asked again and again would end the agent."""
+    unanswered: list[Txn] = []
+
+    class OldStore(StoreEngine):
+        def apply(self, txn: Txn) -> TxnResult:
+            if any(isinstance(op, Delete) for op in txn.success):
+                unanswered.append(txn)
+                raise StoreUnavailable("the connection was closed")
+            return super().apply(txn)
+
+    class Retrying(Node):
+        def round(self, *, after_ms: int = 0) -> Outcome:
+            self.now_ms += after_ms
+            for _ in range(removal.MAX_UNANSWERED):
+                with contextlib.suppress(StoreUnavailable):
+                    return super().round()
+            return super().round()
+
+    engine = OldStore()
+    a, b = (Retrying(engine, name, **CONFIG) for name in "ab")
+    let(a, b, ms=1500)
+    a.starts()
+    b.starts()
+    restart(a, b, times=KEPT + 4)
+    assert len(unanswered) > removal.MAX_UNANSWERED and a.outcome.standing == "active"
