@@ -34,7 +34,7 @@ def node_rank_in(args: argparse.Namespace, words: Sequence[str], environ: Mappin
     rank = getattr(args, "node_rank", None)
     if rank is None or rank != 0 or "PET_NODE_RANK" in environ:
         return None if rank is None else _number("--node-rank", str(rank))
-    program = [args.training_script, *args.training_script_args]
+    program = [getattr(args, "training_script", None), *(getattr(args, "training_script_args", None) or ())]
     if list(words[-len(program) :]) != program:
         return 0  # a launcher has called torchrun with other words; if all nodes have this 0, it does not count
     return 0 if any(word.startswith(("--node-", "--node_")) for word in words[: -len(program)]) else None

@@ -1,11 +1,12 @@
 """The numbers of a node: from torchrun's own parser, and from the scheduler. And how long a start waits for them."""
 
+from argparse import Namespace
 from dataclasses import replace
 
 import pytest
 from torch.distributed.run import parse_args
 
-from lmres.rendezvous.agent.node_rank import host_index, node_rank_in
+from lmres.rendezvous.agent.node_rank import given_node_rank, host_index, node_rank_in
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import Node, let
 
@@ -49,3 +50,10 @@ def test_the_wait_for_earlier_nodes_is_short_and_ends_no_agent(alone_ms: int, ge
     let(b, c, ms=1500)
     assert b.agent.view.generation == 1
     assert b.agent.end is c.agent.end is None
+
+
+def test_the_arguments_of_a_launcher_need_not_be_those_of_torchrun() -> None:
+    def run(args: Namespace) -> int | None:
+        return given_node_rank()
+
+    assert [run(Namespace(node_rank=0)), run(Namespace(node_rank=3)), run(Namespace())] == [0, 3, None]
