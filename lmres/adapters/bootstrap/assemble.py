@@ -89,6 +89,7 @@ def build(
         on_failure=on_failure,
         on_aside=on_aside,
         limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
+        has_failed=settings.failures > 0,
     )
     for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step, ResumeEngine.read):
         untraced(ours.__code__, all_below=True)

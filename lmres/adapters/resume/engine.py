@@ -135,6 +135,7 @@ class ResumeEngine:
         on_failure: Callable[[ResumeError], None] | None = None,
         on_aside: Callable[[], None] | None = None,
         limit: AbstractContextManager[None] | None = None,
+        has_failed: bool = False,
     ) -> None:
         """``on_step`` gets each new step, ``on_problem`` why protection ends, ``on_failure`` why the way back failed.
         With ``on_aside``, protection ends after the first step after the restore, and it is called. ``limit`` bounds
@@ -158,6 +159,7 @@ class ResumeEngine:
         """The program starts its loop at the wanted step itself, without fast-forward."""
         self.may_jump = resume in ("auto", "framework")
         self.begins_late = resume == "framework"
+        self.has_failed = has_failed
         self.has_loaded = False
         """The program's set-up has loaded a file."""
         self.is_followed = False

@@ -220,6 +220,8 @@ class LoopJump(ABC):
         noted = engine.learned.get(_POSITION, {})
         if engine.checkpointer is not None and engine.checkpointer.has_new_settings():
             noted, engine.learned[_PROBLEM] = {}, "its position has the old settings"
+        if noted and engine.has_failed and not engine.begins_late:  # after this attempt the loop's place is given up
+            noted, engine.learned[_PROBLEM] = {}, "the last way back has failed"
         spans = _of_all_ranks(engine, self._ranks, (noted.get("from", 1), noted.get("step", 0)))
         start, ends = max(engine.steps, *(first for first, _ in spans)), {last for _, last in spans}
         if len(ends) == 1 and start < min(ends):

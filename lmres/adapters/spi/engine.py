@@ -161,6 +161,10 @@ class Loop(Memory, Protocol):
         """Whether it allows that elsewhere too, and a start at the framework's own newest checkpoint."""
 
     @property
+    def has_failed(self) -> bool:
+        """Whether the last way back has failed. A jump may have been the cause."""
+
+    @property
     def checkpointer(self) -> KeptState | None:
         """None without protection."""
 

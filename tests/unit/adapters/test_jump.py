@@ -100,6 +100,17 @@ def test_a_doubt_counts_by_default(resume: str, span: tuple[int, int], doubt: st
     assert (doubt in loop.engine.learned[jump._PROBLEM]) == (resume == "auto")
 
 
+@pytest.mark.parametrize(
+    ("resume", "has_failed", "jumps_at"), [("auto", False, 2), ("auto", True, 0), ("framework", True, 2)]
+)
+def test_after_a_failed_way_back_the_loop_does_not_jump(resume: str, has_failed: bool, jumps_at: int) -> None:
+    loop = LoggingLoop(resume)
+    loop.run_to(9)
+    engine: Any = loop.engine
+    engine.steps, engine.checkpointer, engine.has_failed = 2, None, has_failed
+    assert loop._plan() == jumps_at
+
+
 def test_a_position_runs_no_code_unless_the_policy_allows_it() -> None:
     plain = {"epoch": 3, "values": [0.5, None, (b"random",), numpy.float32(2), torch.int8]}
     assert repr(packing.unpack(packing.pack(plain), is_plain=True)) == repr(plain)
