@@ -91,6 +91,16 @@ def test_a_doubt_after_skipped_passes_ends_the_attempt_and_the_next_one_fetches(
     assert second.last_words == recorded.last_words
 
 
+def test_a_run_that_must_be_exact_does_not_end_for_the_texts_of_stand_ins(program: Start, tmp_path: Path) -> None:
+    """Its batches also have numbers that are too large for the log."""
+    trial, settings = program("streams.py", "stream", "0", "999", "named"), {**SETTINGS, "exact_only": True}
+    recorded = trial.recorded(140, settings=settings)
+    assert [note[2] for note in trial.resumed(140, settings=settings).noted("failure")] == ["ResumeError"]
+    second = trial.live("resume", "again", step=140, images=tmp_path / "images", settings={**settings, "failures": 1})
+    assert second.level == ("exact", "")
+    assert second.last_words == recorded.last_words
+
+
 def test_a_stream_without_a_state_is_fetched_and_the_user_is_told_once(nursery: Nursery, tmp_path: Path) -> None:
     life = comes_back(Trial(nursery, tmp_path, "streams.py", "stateless", "0", "100", env={"STEPS": "310"}), 300)
     assert fetched(life) >= 310

@@ -13,3 +13,5 @@ class Findings:
     """Texts that the program's variables had before the restart, each with the present one. Set at the restore."""
     shortcut: str = ""
     """What has left out steps and may be the cause of a difference. Then the way back fails, and is made without."""
+    had_stand_ins: bool = False
+    """A data loader has gone to its bookmark without fetching, so the program has seen other batches."""

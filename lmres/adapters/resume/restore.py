@@ -126,6 +126,7 @@ class Restorer:
     def put_loaders_back(self) -> None:
         """Set the data loaders to the captured place if they are elsewhere. This may fetch many batches."""
         engine = self._engine
+        self._findings.had_stand_ins = self._loaders.followers.has_goals and not self._is_others
         self._loaders.followers.arrive()
         if self._is_others or engine.jump:
             return

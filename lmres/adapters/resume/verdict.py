@@ -73,7 +73,10 @@ class Verdict:
     def restored(self, step: int) -> None:
         """Judge the restore of ``step`` after the next step."""
         self._step = step
-        self._blame_shortcut([*self.findings.differences, *self.doubts])
+        reasons = [*self.findings.differences, *self.doubts]
+        self._blame_shortcut(reasons)
+        if reasons and self._settings.exact_only and self.findings.had_stand_ins:  # the next attempt fetches them all
+            raise self._engine.fail(ResumeError(f"leaving out batches has failed: {sentence(reasons)}"))
         if self._engine.reader is not None and self._engine.reader.has_missed:
             self.doubts.append(_DROPPED)
         if self.doubts:  # a step that changes no sampled element, as of frozen layers, proves nothing

@@ -1,5 +1,5 @@
 """Loaders whose batches cannot be computed from their indices alone: KIND WORKERS LENGTH [persistent] [stateful]
-[strides].
+[strides] [named].
 
 LENGTH is the number of batches in a pass. The last line on standard error counts the batches that were fetched.
 """
@@ -26,6 +26,8 @@ def collate(rows):
     x, y = torch.stack([row[0] for row in rows]), torch.tensor([int(row[1]) for row in rows])
     extra = int(y.sum()) % 3 if kind == "padded" else 0
     both = torch.cat([x, y[:, None], torch.ones(len(x), extra)], dim=1)  # a worker needs a millisecond for each tensor
+    if "named" in options:
+        return {"rows": both, "extra": extra, "names": list(map(str, y.tolist())), "hash": (1 << 100) + int(y.sum())}
     return {"rows": both, "extra": extra, "names": ["row"] * len(x)}
 
 
@@ -175,7 +177,7 @@ while step < STEPS:
         F.cross_entropy(model(batch["rows"][:, :FEATURES]), batch["rows"][:, FEATURES].long()).backward()
         optimizer.step()
         step += 1
-        tokens += batch["rows"].numel()
+        tokens += batch["rows"].numel() + batch["names"].count("1")
         pace(step)
         if step == STEPS:
             break

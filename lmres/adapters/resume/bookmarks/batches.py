@@ -21,15 +21,16 @@ Form = list[Any]
 SMALL_BYTES = 1 << 16
 HASHED_ELEMENTS = 1 << 16
 MAX_LEAVES = 1024
-_NUMBERS = (int, float, bool)
 
 
 def form_of(batch: Any) -> Form:
     """Return the shape of each tensor as a list, each number itself, and None for anything else."""
-    return [
-        list(leaf.shape) if _is_tensor(leaf) else leaf if type(leaf) in _NUMBERS else None
-        for leaf in _leaves(batch, [])
-    ]
+    return [list(leaf.shape) if _is_tensor(leaf) else leaf if _is_number(leaf) else None for leaf in _leaves(batch, [])]
+
+
+def _is_number(leaf: Any) -> bool:
+    """The log has no room for whole numbers of more than 64 bits, such as hashes."""
+    return type(leaf) in (float, bool) or (type(leaf) is int and -(1 << 63) <= leaf < 1 << 64)
 
 
 def is_alike(first: Form, other: Form) -> bool:

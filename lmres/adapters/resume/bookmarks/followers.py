@@ -61,6 +61,11 @@ class Followers:
         if self._uses:
             self._wanted = msgspec.msgpack.decode(notes, type=dict[int, Trail])
 
+    @property
+    def has_goals(self) -> bool:
+        """Whether fast-forward goes to captured bookmarks, and so gives stand-ins to the program."""
+        return bool(self._wanted)
+
     def arrive(self) -> None:
         """Handle the end of fast-forward. Raises ResumeError if a loader has skipped batches and is not checked."""
         self._wanted = {}
