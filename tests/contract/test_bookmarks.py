@@ -105,3 +105,20 @@ def test_a_stream_without_a_state_is_fetched_and_the_user_is_told_once(nursery: 
     life = comes_back(Trial(nursery, tmp_path, "streams.py", "stateless", "0", "100", env={"STEPS": "310"}), 300)
     assert fetched(life) >= 310
     assert life.err[0].count("state_dict() has") == 1
+
+
+def test_a_shuffle_buffer_that_shares_its_generator_with_dropout_is_not_called_exact(program: Start) -> None:
+    program("drawing_stream.py", "20", "0.1").is_state(40, "Shuffled gives other samples", "one of its own")
+
+
+@pytest.mark.parametrize(("buffer", "dropout"), [("0", "0.1"), ("20", "0")])
+def test_a_stream_that_draws_is_exact_without_a_buffer_or_without_dropout(
+    program: Start, buffer: str, dropout: str
+) -> None:
+    comes_back(program("drawing_stream.py", buffer, dropout), 40)
+
+
+def test_a_skipped_epoch_leaves_the_datasets_generator_as_it_is_for_later_workers(
+    nursery: Nursery, tmp_path: Path
+) -> None:
+    comes_back(Trial(nursery, tmp_path, "hops/workers.py", env={"STEPS": "620"}), 610)

@@ -130,6 +130,7 @@ class Restorer:
         self._loaders.followers.arrive()
         if self._is_others or engine.jump:
             return
+        self._verdict.doubts += self._loaders.doubts
         with self._part("the data order"):
             if (engine.started_at or self._loaders.is_misplaced) and (problem := self._loaders.put_back()):
                 self._findings.differences.append(f"the data order differs, because {problem}")

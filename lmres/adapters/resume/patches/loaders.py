@@ -13,6 +13,9 @@ right size. These batches are still fetched for real:
 
 At the wanted step, iterators that are elsewhere are set to the noted place and order (``put_back``). The states of
 the process's generators are noted when an iterator is created and at its last deliveries.
+
+A stream in this process may keep what it has drawn from them earlier, as in a shuffle buffer. Fast-forward gives it
+other numbers if the skipped steps had drawn too. So the last batches of a stream that draws are compared.
 """
 
 from __future__ import annotations
@@ -33,18 +36,21 @@ from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.rng import Noted, kept_rng, set_rng, unpack
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.resume.bookmarks.batches import CachedTensor
+from lmres.adapters.resume.bookmarks.batches import CachedTensor, digest
 from lmres.adapters.resume.bookmarks.followers import PASS, Followers
 from lmres.adapters.resume.bookmarks.movers import loader_generators
 from lmres.adapters.resume.bookmarks.passes import LOADED, is_far
 from lmres.adapters.resume.bookmarks.source import kept_generators
 from lmres.adapters.resume.interfaces import LoaderEngine
 from lmres.adapters.resume.registry import WeakRegistry
+from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.registry import order_problem
 
 REAL_DELIVERIES = 4
 KEPT_ITERATORS = 64
 """Iterators that a program uses at the same time."""
+_DRAWS_EVERY = 16
+"""One in so many batches of a stream shows whether it draws from the process's generators."""
 _TRAILS = 0
 """No iterator has this number, so the notes have the bookmarks there."""
 
@@ -63,6 +69,8 @@ class LiveIterator:
         """The states of the loader's own generators when the iterator was created."""
         self.last_batches: deque[list[Callable[[], Any]]] = deque(maxlen=REAL_DELIVERIES)
         """Weak references to their tensors, while the order may be wrong. The program may hold them, to fetch ahead."""
+        self.digests: deque[tuple[int, int]] = deque(maxlen=REAL_DELIVERIES)
+        """The numbers and hashes of the last batches, if this is a stream that draws from the process's generators."""
         self.kept = False  # ``itertools.cycle`` stores its batches
         self.iterator: Callable[[], Any] | None = None
 
@@ -89,6 +97,19 @@ class LiveIterator:
         self.rng_last.append(Noted())
         del self.rng_last[:-REAL_DELIVERIES]
 
+    def note_streamed(self, batch: Any, *, draws: bool) -> tuple[int, int] | None:
+        """Note the batch that a stream in this process has just delivered. Return its entry in ``digests``, if any.
+        ``draws``: the stream is known to draw from the process's generators."""
+        is_tried = self.delivered % _DRAWS_EVERY == 1
+        if not (draws or self.digests or (is_tried and self.rng_last[-1].packed() != Noted().packed())):
+            return None
+        try:
+            self.digests.append((self.delivered, digest(batch)))
+        except Exception as error:  # a batch that cannot be hashed is not compared
+            pass_on(error)
+            return None
+        return self.digests[-1]
+
     def skip(self, count: int) -> None:
         """Note that batches are left out. The state of the generators means nothing then."""
         self.delivered += count
@@ -99,6 +120,7 @@ class LiveIterator:
         """Use the captured notes, because this iterator is at the same place."""
         self.delivered, self.batches, self.generators = known["delivered"], known["batches"], known["generators"]
         self.rng_made, self.rng_last = Noted(known["rng_made"]), [Noted(state) for state in known["rng_last"]]
+        self.digests = deque(known["digests"].items(), maxlen=REAL_DELIVERIES)
 
 
 class Loaders:
@@ -116,6 +138,8 @@ class Loaders:
         """``itertools.cycle`` stores the batches of the next iterator."""
         self.fetches_all = False
         """The way back uses torch's own iterators and fetches every batch, because a hop will move them."""
+        self.doubts: list[str] = []
+        """Why the next batches may differ from those before the restart, although the iterators are at their place."""
         engine.hooks.ended.append(self._batches.clear)
         engine.hooks.restored.append(self.forget_batches)
 
@@ -172,6 +196,23 @@ class Loaders:
         if (live := self.live.get(number)) is not None:
             live.skip(count)
 
+    def note_batch(self, iterator: Any, batch: Any, *, is_streamed: bool) -> None:
+        """Note a real batch. ``is_streamed``: a stream in this process gave it, so it may have to be compared."""
+        number, known, _ = iterator._lmres
+        if (live := self.live.get(number)) is None:
+            return
+        if self.returning and iterator._auto_collation:  # else it may be a tensor of the data set
+            live.last_batches.append([weakref.ref(each) for each in _tensors(batch)])
+        if not is_streamed:
+            return
+        then = known["digests"] if known is not None and self.returning else {}
+        count, now = live.note_streamed(batch, draws=bool(then)) or (0, 0)
+        if then.get(count, now) != now and self.rng_of_delivery(known, count) is not None:
+            self.doubts.append(
+                f"{type(iterator._dataset).__name__} gives other samples than before the restart. It draws from the"
+                " process's random generators: give it one of its own"
+            )
+
     def skippable(self, iterator: Any) -> int:
         """Return how many batches of an iterator without workers over a map-style dataset need not be fetched."""
         engine, (number, known, loader) = self._engine, iterator._lmres
@@ -213,7 +254,7 @@ class Loaders:
 
     def notes(self) -> dict[int, Any]:
         """Return the notes for the captured state: the deliveries, the noted generator states, the loader, the number
-        of batches, the place and the loader's own generators of each iterator."""
+        of batches, the place, the loader's own generators and the digests of each iterator."""
         trails = self.followers.notes()
         notes: dict[int, Any] = {_TRAILS: trails} if trails else {}
         return notes | {
@@ -224,6 +265,7 @@ class Loaders:
                 live.batches,
                 live.place,
                 live.generators,
+                list(live.digests),
             )
             for number, live in self.live.items()
             if not live.is_gone
@@ -233,7 +275,7 @@ class Loaders:
         """Set the captured notes as the ones to reach."""
         if _TRAILS in notes:
             self.followers.want(notes.pop(_TRAILS))
-        for number, (delivered, states, loader, batches, place, *generators) in notes.items():
+        for number, (delivered, states, loader, batches, place, *newer) in notes.items():
             made, *last = map(unpack, states)
             self.wanted[number] = {
                 "delivered": delivered,
@@ -242,7 +284,8 @@ class Loaders:
                 "loader": loader,
                 "batches": batches,
                 "place": place,
-                "generators": generators[0] if generators else [],  # format 1 lacks them
+                "generators": newer[0] if newer else [],  # format 1 lacks them
+                "digests": dict(newer[1]) if len(newer) > 1 else {},  # and format 2 lacks these
             }
 
     @property
@@ -511,11 +554,12 @@ def install(engine: LoaderEngine) -> Loaders:
         live = loaders.live.get(number)
         if live is not None and live.kept:
             return _stored_delivery(engine, deliver, self)
-        if loaders.returning and isinstance(self, single) and loaders.exact and self._dataset_kind != iterable:
+        is_local, is_stream = isinstance(self, single), self._dataset_kind == iterable
+        if loaders.returning and is_local and loaders.exact and (not is_stream or (known and known["digests"])):
             rng = loaders.rng_of_delivery(known, live.delivered + 1 if live is not None else 0)
             if rng is not None:
                 set_rng(rng)
-            elif is_far(engine) and not loaders.fetches_all:
+            elif is_far(engine) and not (loaders.fetches_all or is_stream):
                 with engine.ours:
                     indices = self._next_index()
                 self._num_yielded += 1
@@ -524,8 +568,7 @@ def install(engine: LoaderEngine) -> Loaders:
         loaders.note_delivery(number)
         with engine.ours:
             batch = deliver(self)
-        if live is not None and loaders.returning and self._auto_collation:  # else it may be a tensor of the data set
-            live.last_batches.append([weakref.ref(each) for each in _tensors(batch)])
+            loaders.note_batch(self, batch, is_streamed=is_local and is_stream)
         return batch
 
     dataloader.DataLoader._get_iterator = _get_iterator
