@@ -30,7 +30,7 @@ PARTS = {
     "modes": "every mode of every framework under real agents",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
     "install": "the wheel and a git URL, installed with pip into a new environment; needs a package index",
-    "size": "4,096 played hosts that lose a rack",
+    "size": "16 workers on 2 agents, 32 agents with workers, and 4,096 played hosts; needs 10 GiB of memory",
     "seeds": "more seeds of the simulator",
 }
 
@@ -51,6 +51,7 @@ NEEDS = {
     "e2e/test_recipes.py": "namespaces",
     "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
     "e2e/test_saving.py::test_save_pretrained_may_work_between_its_files": "frameworks",
+    "e2e/test_size.py": "size",
     "e2e/test_watching.py": "browser",
     "sim/test_size.py": "size",
 }
@@ -68,6 +69,7 @@ ALONE = {
     "e2e/test_no_false_alarm.py",
     "e2e/test_nodes_die.py",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails",
+    "e2e/test_size.py",
     "e2e/test_store_fails.py::test_a_store_frozen_for_20_seconds_is_forgiven",
     "e2e/test_stragglers.py",
 }
