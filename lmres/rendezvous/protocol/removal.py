@@ -146,7 +146,8 @@ def _needed_plans(view: View, *, is_replica: bool) -> set[int]:
     The first shows whether the job began from files. The one with the most steps shows whether the policy's rehearsal
     is past. A replica looks up the causes of its strikes in their plans.
     """
-    plans = view.plans_after(0)
+    if not (plans := view.plans_after(0)):
+        return set()
     furthest = max(reversed(plans), key=lambda plan: max(plan.steps_made, plan.recovery_step))
     strikes = {strike.at_run_ms for strike in plans[-1].strikes if is_replica}
     return {1, furthest.generation, *(plan.generation for plan in plans if plan.cause and plan.run_ms in strikes)}

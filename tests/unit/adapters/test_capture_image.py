@@ -16,7 +16,7 @@ from torch import nn
 from lmres.adapters.capture.collect import Collector, collect
 from lmres.adapters.capture.image import META, plan_layout
 from lmres.adapters.capture.restore import read
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import FORMAT, State
 from lmres.adapters.capture.tensors import DTYPES, bits, core
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
@@ -68,7 +68,7 @@ def test_both_parts_are_one_safetensors_file(tmp_path: Any) -> None:
     snapshot = collect(program.state())
     with safe_open(path, "pt") as file:
         assert set(file.metadata()) == {META}
-        assert json.loads(file.metadata()[META])["format"] == 2
+        assert json.loads(file.metadata()[META])["format"] == FORMAT
         for item in (*snapshot.shared, *snapshot.own):
             assert torch.equal(bits(file.get_tensor(item.name)), bits(item.tensor)), item.name
     assert len(own) % 64 == 0
@@ -135,8 +135,8 @@ def changed(own: bytes, change: Any) -> bytes:
 
 def test_another_format_is_refused() -> None:
     own, shared = image()
-    with pytest.raises(CaptureError, match="format 3"):
-        read(memoryview(changed(own, lambda header, meta: meta.update(format=3))), memoryview(shared))
+    with pytest.raises(CaptureError, match=f"format {FORMAT + 1}"):
+        read(memoryview(changed(own, lambda header, meta: meta.update(format=FORMAT + 1))), memoryview(shared))
 
 
 @pytest.mark.parametrize("cut", [0, 4, 8, 100, 5000])

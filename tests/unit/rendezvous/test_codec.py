@@ -44,6 +44,9 @@ PLAN = Plan(
 )
 RECORDS: tuple[Any, ...] = (
     PLAN,
+    records.VaultAddress(node_id="a", incarnation="i", address="10.0.0.1", port=29401),
+    records.Removed(number=2, generation=7, paths=("ctl/plan/3", "ctl/ready/3/")),
+    records.Call(node_id="a", incarnation="i", generation=3, pause=True, target=12, pause_at=12, going=("b",)),
     records.RunConfig(
         min_nodes=2,
         max_nodes=3,

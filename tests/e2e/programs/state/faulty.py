@@ -46,7 +46,7 @@ def plant(part: str, kind: str, generation: str = "") -> None:
     owner, name = path.split(".")
     setattr(getattr(sys.modules[module], owner), name, broken)
     # A part of ours may take 30 s; nobody wants to wait for that here.
-    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine._limit._seconds = 2.0
+    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine._limit._least_s = 2.0
 
 
 def main() -> None:
