@@ -96,6 +96,9 @@ def choose(
             if other is None and _is_in_files(stock.copies[key]):
                 other = None if _excluded(key, step, banned, trusted, doubts) else stock.copies[key][0]
             continue
+        if len(refused) >= _MAX_SHOWN and step.for_all is None and len(step.by_rank) < len(slots) * local_world_size:
+            refused.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
+            continue
         why = _excluded(key, step, banned, trusted, doubts) or _differing(stock, key, topology)
         found = {} if why else _find(stock, step, slots)
         missing = {rank: f.missing for rank, f in found.items() if f.missing}
