@@ -38,7 +38,7 @@ def ways_back(name: str, ages: list[int], folder: Path) -> list[list[str]]:
         "adapter": "benchmarks.programs.age_timer:AgeTimer",
         "settings": {"interval_steps": math.gcd(*ages, 100), "replay_every": 0},
     }
-    env = TORCHRUN | {"AGES": json.dumps(ages), "PYTHONWARNINGS": "ignore"}
+    env = TORCHRUN | {"AGES": json.dumps(ages), "PYTHONWARNINGS": "ignore", "LIFE_S": str(300 + max(ages))}
     found = defaultdict(list)
     with nursery_with([*IMPORTED[f"with_{name}.py"], "benchmarks.programs.age_timer"]) as nursery:
         trial = Trial(nursery, folder, *PROGRAMS[name], f"--steps={max(ages) + LATER_STEPS + 1}", env=env)

@@ -314,9 +314,10 @@ def _store() -> tuple[int, int]:
 
 
 def _life_of_rank(job: dict[str, Any], rank: int, port: int) -> int:
-    signal.alarm(LIFE_S)
+    life_s = int(job["env"].get("LIFE_S", LIFE_S))
+    signal.alarm(life_s)
     folder = Path(job["folder"])
-    faulthandler.dump_traceback_later(LIFE_S - 10)
+    faulthandler.dump_traceback_later(life_s - 10)
     for number, name in ((1, "out"), (2, "err")):
         os.dup2(os.open(folder / f"{name}{rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND), number)
     os.environ.update(
