@@ -87,13 +87,9 @@ class Removal:
         if self._tidied == newest or view.formed(newest) is None or cache.observer_index() != 0:
             return
         yield from self.follow()
-        generation, paths = _newest_old(view), list[str]()
-        needed = _needed_plans(view, is_replica=self.is_replica)
-        for group in (*_old_generations(view, generation, needed), *_old_nodes(cache, generation)):
-            if len(paths) + len(group) <= MAX_PATHS:
-                paths += group
-        paths = sorted(set(paths))
-        if paths and generation and self._unanswered < MAX_UNANSWERED:
+        generation = _newest_old(view)
+        paths = self._old_paths(generation) if generation and self._unanswered < MAX_UNANSWERED else []
+        if paths:
             named = tuple(path.removeprefix(cache.keys.base) for path in paths)
             record = Removed(number=self._number + 1, generation=generation, paths=named)
             deletions = (DeletePrefix(prefix=p) if p.endswith("/") else Delete(key=p) for p in paths)
@@ -106,6 +102,15 @@ class Removal:
                 return
             yield from self.follow()
         self._tidied, self._unanswered = newest, 0
+
+    def _old_paths(self, generation: int) -> list[str]:
+        """Return the old keys and folders that fit into one transaction. ``generation``: the newest old one."""
+        view, paths = self.cache.view, list[str]()
+        needed = _needed_plans(view, is_replica=self.is_replica)
+        for group in (*_old_generations(view, generation, needed), *_old_nodes(self.cache, generation)):
+            if len(paths) + len(group) <= MAX_PATHS:
+                paths += group
+        return sorted(set(paths))
 
 
 def _newest_old(view: View) -> int:

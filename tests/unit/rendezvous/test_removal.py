@@ -57,6 +57,13 @@ def restart(*nodes: Node, times: int = 1, by: Node | None = None, step: int = 0)
         settle(*nodes)
 
 
+def test_a_young_run_does_not_search_for_old_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    searched: list[int] = []
+    monkeypatch.setattr(removal, "_old_nodes", lambda cache, generation: searched.append(generation) or ())
+    restart(*running(StoreEngine(), "a", "b", **CONFIG), times=KEPT)
+    assert searched == [1]
+
+
 def is_in_step(node: Node) -> bool:
     records = {key for key in stored(node.engine) if not key.startswith(KEYS.leases)}
     return set(node.agent.view.stored) == records
