@@ -231,6 +231,7 @@ class Story:
         generation: int | None = None,
         unlisted: str = "",
         unreadable: str = "",
+        is_partial: bool = False,
     ) -> Story:
         """The node tells what its vault holds: images as RANK@STEP/ORIGIN, with +PART where not all parts are there.
 
@@ -252,6 +253,7 @@ class Story:
             problem=problem,
             unlisted=unlisted,
             unreadable=unreadable,
+            is_partial=is_partial,
         )
         self.put(self.keys.of(Holdings, node), held)
         what = [*images, *(f"{i} in files" for i in files.split())]

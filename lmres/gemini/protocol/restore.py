@@ -50,6 +50,7 @@ class RestoreChoice:
     ``source``: for each slot, the most distant place that any part of its ranks comes from. ``local``: the node's own
     memory; ``replica``: the shared part of another live rank; ``peer``: a copy in another vault; ``durable``: files.
     ``holders``: for each slot, the few other nodes whose reports describe its snapshots, or that have parts it lacks.
+    ``incomplete``: the newer keys that are skipped only because parts of them are in no report.
     """
 
     step: int
@@ -58,18 +59,20 @@ class RestoreChoice:
     trust: Trust
     reason: str
     holders: dict[int, tuple[str, ...]] = field(default_factory=dict, compare=False)
+    incomplete: tuple[Key, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NothingToRestore:
     """No step can be restored. ``lost``: there was a state; otherwise the run begins at step 0.
 
-    ``refused``: there is a state, but of a group of another shape.
+    ``refused``: there is a state, but of a group of another shape. ``incomplete``: as in ``RestoreChoice``.
     """
 
     reason: str
     lost: bool
     refused: bool = False
+    incomplete: tuple[Key, ...] = field(default=(), compare=False)
 
 
 def choose(
@@ -89,6 +92,7 @@ def choose(
     """
     stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
     refused: list[str] = []
+    incomplete: list[Key] = []
     other: Copy | None = None
     for key in newest_first(stock.samples):
         step = stock.step(key, topology, local_world_size)
@@ -96,10 +100,12 @@ def choose(
             if other is None and _is_in_files(stock.copies[key]):
                 other = None if _excluded(key, step, banned, trusted, doubts) else stock.copies[key][0]
             continue
+        why = _excluded(key, step, banned, trusted, doubts)
         if len(refused) >= _MAX_SHOWN and step.for_all is None and len(step.by_rank) < len(slots) * local_world_size:
             refused.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
+            incomplete += [] if why else [key]
             continue
-        why = _excluded(key, step, banned, trusted, doubts) or _differing(stock, key, topology)
+        why = why or _differing(stock, key, topology)
         found = {} if why else _find(stock, step, slots)
         missing = {rank: f.missing for rank, f in found.items() if f.missing}
         if not why and not missing and other is not None:
@@ -107,9 +113,10 @@ def choose(
             reason = f"{held}; this group is of {topology}, which only the earlier {_key_text(key)} fits"
             return NothingToRestore(reason=reason, lost=True, refused=True)
         if not why and not missing:
-            return _choice(step, found, slots, refused)
+            return replace(_choice(step, found, slots, refused), incomplete=tuple(incomplete))
         refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
-    return _nothing(stock, topology, refused)
+        incomplete += [] if why else [key]
+    return replace(_nothing(stock, topology, refused), incomplete=tuple(incomplete))
 
 
 def choose_despite(

@@ -29,7 +29,7 @@ T = TypeVar("T")
 class AgentSettings:
     """Settings that do not change while an agent runs, except that ``me.incarnation`` is only the first one.
 
-    ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a new job waits to learn
+    ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a job waits to learn
     what is in the durable directory. ``ends_store``: the store ends with this agent. ``order_wait_ms``: how long the
     first start waits for nodes that may come first in the scheduler's order.
     """

@@ -35,6 +35,7 @@ class Timing:
 
     - ``_head_seen``, ``_formed_seen``, ``_evidence_seen``, ``_proposed``: a generation, and when the agent first saw
       its plan, its formation, its first evidence of a failure, and the first proposal for it.
+    - ``_files_ms``: when the decision first waited for a state in this generation. No other wait resets it.
     - ``_holdings_awaited_ms``: by incarnation, since when the agent waits for the report of its vault.
     - ``_reports_awaited_ms``: by node id, since when the agent waits for a report on its workers.
     """
@@ -50,6 +51,7 @@ class Timing:
     _waiting_ms: int | None = None
     _pausing_ms: int | None = None
     _unknown_ms: int | None = None
+    _files_ms: int | None = None
     _abandoned: tuple[str, int] = ("", 0)
     _holdings_awaited_ms: dict[str, int] = field(default_factory=dict)
     _reports_awaited_ms: dict[str, int] = field(default_factory=dict)
@@ -74,7 +76,7 @@ class Timing:
         generation = self.cache.view.generation
         if self._head_seen[0] != generation:
             self._head_seen = (generation, self.cache.leases.attended_ms(now_ms))
-            self._waiting_ms = self._pausing_ms = self._unknown_ms = None
+            self._waiting_ms = self._pausing_ms = self._unknown_ms = self._files_ms = None
             self._abandoned = ("", 0)
             self._holdings_awaited_ms.clear()
             self._reports_awaited_ms.clear()
@@ -106,6 +108,7 @@ class Timing:
                 m.node_id for m in cache.view.live_members() if self._holdings_overdue(m, attended_ms)
             ),
             state_overdue=self._is_state_overdue(attended_ms),
+            files_overdue=self._files_ms is not None and attended_ms - self._files_ms >= settings.files_timeout_ms,
             healthy_overdue=self._is_healthy_overdue(attended_ms),
             awaits_order=self._awaits_order(attended_ms),
         )
@@ -229,6 +232,8 @@ class Timing:
             self._unknown_ms = None
         elif self._unknown_ms is None:
             self._unknown_ms = attended_ms
+        if wait.for_state and self._files_ms is None:
+            self._files_ms = attended_ms
         # Without a freeze no node has to report.
         left, asked = set(untold(view, view.head(), frozenset()) if wait.freeze else ()), set(wait.untold)
         live = {m.incarnation for m in view.live_members() if m.node_id in left}

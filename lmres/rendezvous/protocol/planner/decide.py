@@ -47,6 +47,7 @@ from lmres.rendezvous.protocol.planner.resume import (
     Known,
     Resume,
     is_inherited,
+    newer_in_files,
     newest_in_part,
     newest_trusted,
     resume,
@@ -86,6 +87,7 @@ class Observed:
     - ``wait_over``: the time limit for a standby to join is over.
     - ``holdings_overdue``: members that did not report in time what state they hold.
     - ``state_overdue``: the time limit for learning whether there is any state is over.
+    - ``files_overdue``: the time limit for learning whether files hold a newer state is over.
     - ``sightings_overdue``: nodes that did not report in time what their workers are doing.
     - ``pause_overdue``: the time limit for pausing the workers is over.
     - ``step``: the newest step in the leases of active nodes.
@@ -103,6 +105,7 @@ class Observed:
     wait_over: bool = False
     holdings_overdue: frozenset[str] = frozenset()
     state_overdue: bool = False
+    files_overdue: bool = False
     sightings_overdue: frozenset[str] = frozenset()
     pause_overdue: bool = False
     step: int = 0
@@ -117,7 +120,7 @@ class Wait:
     """Commit no plan yet.
 
     - ``for_standby``: training has stopped until a standby joins.
-    - ``for_state``: no state is known, but a node or the directory may have one and does not answer.
+    - ``for_state``: a node or the directory may have a state that is not known, and has not answered.
     - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
     - ``unseen``: nodes that have not reported what their workers are doing.
     - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
@@ -247,6 +250,22 @@ class _Rules:
             return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
         plan = stop_plan(head, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak)
         return Commit(plan=_keeping(self, head, plan, self.resume(head, head.active), 0), settle="now")
+
+    def wait_if_lost(self, head: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
+        """Wait until every report is there if ``state`` would lose all steps. ``has_failed``: training has stopped."""
+        if state is None or state.step or not (state.lost or made):
+            return None
+        return self.wait_for_holdings(head) or (self.wait_for_state(head) if has_failed else None)
+
+    def wait_for_files(self, head: Plan, state: Resume | None) -> Wait | None:
+        """Return a ``Wait`` if files that no vault has read may complete a state that is newer than this one."""
+        if state is None or self.observed.files_overdue:
+            return None
+        newer = newer_in_files(self.view, head, self.known(head), state)
+        if newer is None:
+            return None
+        reason = f"waiting to learn whether the files in {self.checkpointing.directory} complete step {newer.step}"
+        return Wait(reason=reason, for_state=True, freeze=True)
 
     def wait_for_pause(self, head: Plan, why: str) -> Wait | None:
         """Return a ``Wait`` if some workers have not yet stopped at the common step."""
@@ -503,6 +522,8 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
     if waits is not None:
         return waits
     state = rules.resume(head, head.active)
+    if final and (waits := rules.wait_for_files(head, state)) is not None:
+        return waits
     run_ms = head.run_ms + observed.generation_ms
     clear = blame.is_clear(first, found)
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
@@ -516,7 +537,9 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         code = fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
         plan = stop_plan(head, reason, code, first.cause, streak, clear=clear)
-        return Commit(plan=_keeping(rules, head, plan, state, _made(rules, head, first)), settle="brief")
+        made = _made(rules, head, first)
+        undecided = rules.wait_if_lost(head, state, made, has_failed=True)  # an unknown state may be progress
+        return undecided or Commit(plan=_keeping(rules, head, plan, state, made), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
     charged = blame.charged_node(first, head, lost) if choice.is_counted else None
     strikes = blame.next_strikes(head, first, charged if clear else None, streak, run_ms, policy)
@@ -624,10 +647,9 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
     state = case.state if active == head.active or slots.empty else rules.resume(head, active)
     newest = state.newest if state is not None else None
-    if state is not None and not state.step and (state.lost or made):
-        waits = rules.wait_for_holdings(head) or (rules.wait_for_state(head) if case.first is not None else None)
-        if waits is not None:
-            return waits
+    waits = rules.wait_if_lost(head, state, made, has_failed=case.first is not None)
+    if waits is not None:
+        return waits
     if state is not None and state.lost and not case.fallback.reason:
         if case.first is None:
             reason = f"{slots.filled[0].reason}; training goes on, because {state.words}"

@@ -11,7 +11,8 @@ if the state would be lost without it. But a missing report never counts as "no 
 the run waits for it, and in the end stops (``unknown``).
 
 In a large run each vault reports only the files of its own ranks. If nothing can be restored from these reports, the
-run waits in the same way for the first observer, whose vault then reads the whole directory.
+run waits in the same way for the first observer, whose vault then reads the whole directory. If an older state can
+be restored, but the files of a departed node may complete a newer one, it waits too, but only for ``FILES_MS``.
 """
 
 from __future__ import annotations
@@ -19,17 +20,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from lmres.gemini.protocol.inventory import Doubt, Holdings, newest_first, topology_text
+from lmres.gemini.protocol.inventory import Doubt, Holdings, Key, newest_first, topology_text
 from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, Stock, choose, choose_despite
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
-from lmres.rendezvous.protocol.records import Formed, Member, RunConfig
+from lmres.rendezvous.protocol.records import Formed, Member, PreemptionNotice, RunConfig
 from lmres.rendezvous.protocol.view import View
 
 TELL_MS = 10_000
 """How long a member that sends heartbeats may take to report what it holds."""
 FILES_MS = 60_000
-"""How long a new job waits at least to learn what is in the durable directory."""
+"""How long a job waits at least to learn what is in the durable directory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +71,7 @@ class Resume:
     - ``newest``: the newest complete state, also if it is banned; None if there is none.
     - ``lost``: there was a state, but none can be restored; ``words`` say why.
     - ``refused``: none can be restored because the states are from a group of another shape.
+    - ``incomplete``: newer states of which only parts are reported.
     """
 
     step: int
@@ -84,6 +86,7 @@ class Resume:
     doubts: tuple[Doubt, ...] = ()
     silence: str = ""
     holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    incomplete: tuple[Key, ...] = ()
 
 
 def valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
@@ -139,6 +142,21 @@ def unknown(view: View, known: Known) -> dict[str, str]:
     if not found and known.is_partial:
         return {view.deciding_order()[0]: "has not read the files of all ranks"}
     return found
+
+
+def newer_in_files(view: View, head: Plan, known: Known, state: Resume) -> Key | None:
+    """Return a state newer than ``state`` that files may complete which no vault of a large run has read.
+
+    A lost host usually leaves an incomplete step in memory, and the whole directory is slow to read. So a step counts
+    only if other ranks have it in files, or if a node was told to end, because that node writes its own ranks.
+    """
+    is_read = any(not h.is_partial and not h.unlisted for h in known.held)
+    if not state.incomplete or is_read or not any(h.is_partial for h in known.held):
+        return None
+    told = {(notice.node_id, notice.incarnation) for _, notice in view.under(PreemptionNotice)}
+    if any((n.node_id, n.incarnation) in told for n in head.active):
+        return state.incomplete[0]
+    return next((key for key in state.incomplete if any(c.place == "durable" for c in known.stock.copies[key])), None)
 
 
 def newest_in_part(known: Known) -> tuple[int, int] | None:
@@ -234,6 +252,7 @@ def resume(
                 newest=newest_key or (found.step, found.origin),
                 doubts=doubts,
                 holders={str(s): nodes for s, nodes in found.holders.items()} if view.keys.is_large else {},
+                incomplete=found.incomplete,
             )
         case NothingToRestore():
             began_again = head is not None and not head.recovery_step and bool(known.stock.copies)
@@ -246,7 +265,7 @@ def resume(
             if nothing.lost and not nothing.refused and not has_files and (aside := _given_up(view, head)):
                 words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
                 nothing = replace(nothing, words=words)
-            return replace(nothing, newest=newest_key, doubts=doubts, silence=silence)
+            return replace(nothing, newest=newest_key, doubts=doubts, silence=silence, incomplete=found.incomplete)
 
 
 def _given_up(view: View, plan: Plan | None) -> tuple[int, int] | None:
