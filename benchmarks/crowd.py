@@ -286,7 +286,7 @@ def heartbeats(
     address: StoreAddress, store: psutil.Process, hosts: int, recoveries: Sequence[int]
 ) -> Iterator[dict[str, Any]]:
     """Yield the cost of a heartbeat after each of these numbers of recoveries."""
-    slowed = max(1.0, hosts / REAL_HOSTS)
+    slowed, began_s = max(1.0, hosts / REAL_HOSTS), time.monotonic()
     with (
         _counted_traffic(),
         # Records never change, so the agents can share them. None is read during the heartbeats that are measured.
@@ -296,7 +296,7 @@ def heartbeats(
         mock.patch("lmres.rendezvous.protocol.timing.TELL_MS", REQUEST_MS),
         formed(address, hosts, REAL_BEAT_S * slowed, Checkpointing(enabled=True, directory="/durable")) as crowd,
     ):
-        print(f"{hosts} hosts have formed a group", file=sys.stderr, flush=True)
+        print(f"{hosts} hosts have formed a group in {time.monotonic() - began_s:.0f} s", file=sys.stderr, flush=True)
         for number in range(1, max(recoveries) + 1):
             before = sum(one.traffic for one in crowd)
             crowd[-number % hosts].crash()

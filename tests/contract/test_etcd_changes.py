@@ -107,6 +107,15 @@ def test_a_reader_of_pages_may_go_on_after_the_last_change_that_it_got(pair, ran
     assert reader.read() == {"b": "1"} and ranges == []
 
 
+def test_the_watch_of_an_area_ends_when_only_other_areas_are_read(pair, ranges) -> None:
+    reader, writer = pair
+    for _ in range(changes.MAX_UNASKED):
+        reader.store.transact(Txn(success=(Range(prefix="/lmres/r/ctl/"),)), timeout_ms=LONG_MS)
+    assert reader.store._changes.watches() == []
+    write(writer, a="1")
+    assert reader.read() == {"a": "1"}
+
+
 def test_a_read_is_the_area_at_its_revision_while_others_write(pair) -> None:
     reader, writer = pair
     over, rng = threading.Event(), random.Random(0)

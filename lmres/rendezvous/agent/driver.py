@@ -3,6 +3,9 @@
 If a request gets no answer, the whole round is repeated after a random pause. A write of the failed round may have
 arrived; the next round then reads it. The store counts as lost when it is unreachable for ``read_timeout``, or when its
 port refuses connections for ``REFUSED_S``.
+
+An agent that joins a large run has much to read, at the same time as all others, and has no lease to lose. So its
+requests get more time with each failure, and its pauses grow further.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ SHORT_TRIES = 4
 """How many tries have only ``first_request_ms``."""
 LEAVE_S = 3.0
 """How long an agent that leaves tries to report it."""
+JOIN_REQUEST_MS, JOIN_RETRY_S = 16_000, 4.0
+"""The longest request and the longest pause of an agent that joins a large run."""
 
 
 class Driver:
@@ -71,7 +76,7 @@ class Driver:
         while True:
             inputs = self._inputs()
             try:
-                outcome = self._attempt(inputs, self._first_request_ms if failures < SHORT_TRIES else self._request_ms)
+                outcome = self._attempt(inputs, failures)
             except StoreUnavailable as error:
                 if self._lease is not None:
                     self._lease.check()
@@ -90,7 +95,8 @@ class Driver:
                     log.warning(
                         "the store does not answer (%s); trying again for up to %.0f s", error, self._read_timeout_s
                     )
-                pause_s = random.uniform(0, min(self._retry_max_s, FIRST_RETRY_S * 2 ** min(failures, 10)))
+                longest_s = JOIN_RETRY_S if self._joins_large_run(inputs) else self._retry_max_s
+                pause_s = random.uniform(0, min(longest_s, FIRST_RETRY_S * 2 ** min(failures, 10)))
                 self._sleep(pause_s if self._lease is None else self._lease.limited(round(pause_s * 1000)) / 1000)
                 failures += 1
             else:
@@ -98,12 +104,23 @@ class Driver:
                     log.warning("the store answers again after %.1f s", time.monotonic() - failing_since)
                 return outcome, inputs
 
-    def _attempt(self, inputs: Inputs, request_ms: int) -> Outcome:
+    def _joins_large_run(self, inputs: Inputs) -> bool:
+        is_idle = not inputs.workers_alive and inputs.leave is None and inputs.notice is None
+        return is_idle and self._agent.keys.is_large and not self._agent.cache.registered
+
+    def _limit_ms(self, inputs: Inputs, failures: int) -> int:
+        """Return the time for the next request."""
+        if self._joins_large_run(inputs):
+            return min(JOIN_REQUEST_MS, self._request_ms << min(failures, 10))
+        return self._first_request_ms if failures < SHORT_TRIES else self._request_ms
+
+    def _attempt(self, inputs: Inputs, failures: int) -> Outcome:
         steps, lease = self._agent.round(inputs), self._lease
         try:
             txn = next(steps)
             sent_s = time.monotonic()
             while True:
+                request_ms = self._limit_ms(inputs, failures)
                 limit_ms = request_ms if lease is None else lease.limited(request_ms)
                 result = self._store.transact(txn, timeout_ms=limit_ms)
                 if lease is not None:

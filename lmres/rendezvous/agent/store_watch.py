@@ -31,13 +31,15 @@ class StoreWatch:
         self._read = threading.Condition()
         self._revision = 0
         self._members = 0
-        self._observes = True
+        self._observes: bool | None = None if agent.keys.is_large else True
+        """None until the first round has shown the part of this agent in a large run."""
         self._is_over = False
 
     def follow(self, agent: Agent) -> None:
         """Note what the agent has read. Call it after each round."""
         with self._read:
-            self._observes = not agent.cache.registered or agent.cache.observer_index() is not None
+            is_observer = agent.cache.observer_index() is not None
+            self._observes = is_observer if agent.cache.registered else not self._keys.is_large
             self._members, self._revision = len(agent.view.live_members()), agent.view.revision
             self._read.notify_all()
 
@@ -48,6 +50,8 @@ class StoreWatch:
             self._read.notify_all()
 
     def run(self) -> None:
+        with self._read:
+            self._read.wait_for(lambda: self._is_over or self._observes is not None)
         while not self._is_over:
             revision = self._revision
             try:
@@ -65,6 +69,7 @@ class StoreWatch:
         """Return the keys that wake this agent.
 
         Registrations and evidence wake only the agents that decide. The others read them with their next heartbeat.
+        So does an agent that joins a large run, or etcd would send each registration to each of them.
         """
         keys = self._keys
         return (keys.ctl, keys.reg, *[keys.reports] * keys.is_large) if self._observes else (keys.ctl,)

@@ -57,7 +57,12 @@ class Joining:
 
     def attempt(self, inputs: Inputs) -> Requests:
         """Try once to register."""
+        cache = self.cache
+        was_empty = not cache.view.stored
         yield from self._attempt(inputs)
+        has_lost_race = was_empty and cache.view.config and not cache.view.revision_of(Member, cache.me.node_id)
+        if cache.keys.is_large and has_lost_race and self.end is None:
+            yield from self._attempt(inputs)  # another agent has begun the run, and no watch wakes this one
         end = self.end
         if end is not None and end.exit_code == ExitCode.BAD_CONFIGURATION and not end.run_over:
             me = self.cache.me
@@ -95,6 +100,10 @@ class Joining:
     def _clear_unless_held(self, inputs: Inputs, refusal: End) -> Requests:
         """Delete the records of a run that this agent can not join, if none of its agents is alive. Otherwise refuse
         this agent."""
+        self.cache.wants_all_leases = True
+        if not self.cache.has_all_leases:
+            self.reason = f"{refusal.reason}; waiting to see whether its nodes are alive"
+            return
         for node_id in self.cache.view.unreadable_members():
             if not self._await_silence(node_id, inputs):
                 return
@@ -137,6 +146,8 @@ class Joining:
 
     def _watch_heartbeat(self, member: Member) -> bool:
         """Watch the member's lease. Return whether it has sent a heartbeat since the first call."""
+        if not self.cache.has_lease_of(member.node_id):
+            return False
         counter = self.cache.leases.seen(member.node_id).lease.counter
         return counter > self._first_counter.setdefault(member.incarnation, counter)
 
@@ -170,7 +181,7 @@ class Joining:
         puts = [cache.put(me), cache.put(fence), cache.beat(inputs)]
         if cache.view.config is None:
             puts.append(cache.put(self.config))
-        self.tried = True
+        self.tried, cache.wants_all_leases = True, False
         unchanged = (cache.unchanged(keys.of(Member, me.node_id)), cache.unchanged(keys.of(RunConfig)))
         yield from cache.write(*puts, compares=(*unchanged, *cache.no_other_mode()))
         registered = cache.view.member(me.node_id)

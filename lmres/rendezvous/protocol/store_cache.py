@@ -3,7 +3,8 @@
 The cache owns the view and the leases. It makes all requests: read the changes, write if nothing relevant has changed,
 send a heartbeat, declare a member lost. Every write of a registered agent compares its registration. So a late request
 fails if another agent has taken the node id or the records were deleted. An agent that is not registered reads all
-records each time, because the store does not report deletions.
+records each time, because the store does not report deletions. In a large run it keeps what it has read as long as
+nothing can have been deleted, and reads only the leases that it needs.
 
 With more than ``ALL_OBSERVE_UP_TO`` members, only the first ``OBSERVERS`` watch all members and decide. The others
 watch the observers, so the number of records that an agent reads does not grow with the run.
@@ -39,7 +40,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.rounds import Asked, Inputs, Requests
 from lmres.rendezvous.protocol.vault_orders import nodes_needed
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import Stored, View
 from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
 
 OBSERVERS = 8
@@ -50,13 +51,17 @@ _LASTING = (RunConfig, Plan, Formed, Finished, Banned)
 
 @dataclass(slots=True)
 class StoreCache:
-    """``registered``: as far as this agent knows, the store has the registration of its incarnation."""
+    """``registered``: as far as this agent knows, the store has the registration of its incarnation.
+
+    ``wants_all_leases``: it is not registered, and must know of every member whether it is alive.
+    """
 
     keys: Keys
     me: Member
     leases: LeaseTable
     view: View = field(init=False)
     registered: bool = False
+    wants_all_leases: bool = False
     _counter: int = 0
     _order: tuple[object, object, tuple[str, ...]] | None = None
     """The observers, with the records that they follow from. Kept because a round needs them several times."""
@@ -64,6 +69,10 @@ class StoreCache:
     """Those of this round, for heartbeats between two pages."""
     _watches_all: bool = False
     """The last read of leases had all of them."""
+    _leases_read: tuple[str, ...] = ()
+    """Otherwise it had those of these nodes."""
+    _basis: tuple[Stored, Stored | None] | None = None
+    """``_deletion_marks`` when this agent, not yet registered, read all records."""
     _reports_read: int = 0
     """The revision up to which all reports were read."""
     _fetched: int = 0
@@ -100,8 +109,11 @@ class StoreCache:
             reads.append(Range(prefix=self.keys.reports, min_mod_revision=self._reports_read + 1, limit=PAGE))
         every = (*reads, *more)
         result = yield Txn(compares=compares, success=(*puts, *every), failure=every)
+        is_first = not self.view.stored
         for entries in result.reads[: len(reads)]:
             self.view.apply(entries, result.revision)
+        if is_first:
+            self._basis = self._deletion_marks()
         if has_page:
             page = result.reads[len(reads) - 1]
             self._reports_read = max(e.mod_revision for e in page) if len(page) >= PAGE else result.revision
@@ -184,17 +196,19 @@ class StoreCache:
         incarnation.
         """
         self._inputs = inputs
+        if self.keys.is_large and not self.registered:
+            yield from self._read_to_join(inputs.now_ms)
+            return
+        self._basis = None
         if not self.registered:
-            self.view, self._reports_read, self._fetched = View(keys=self.keys), 0, 0
+            self._forget()
         known, has_all = self.view.revision, self._reads_all_leases()
         self._unsure = {key: when for key, when in self._unsure.items() if when >= self.view.generation - 1}
         result, leases = yield from self._ask(
             (self.beat(inputs),) if self.registered else (),
             (self._registration(),) if self.registered else (),
             gets=sorted(self._unsure)[:_MAX_UNSURE],
-            more=[Range(prefix=self.keys.leases)]
-            if has_all
-            else [Get(key=self.keys.lease(n)) for n in self.observers()],
+            more=self._lease_reads(None if has_all else self.observers()),
         )
         if result.revision < known:
             raise StoreReset
@@ -204,6 +218,29 @@ class StoreCache:
         self._counter += 1
         self._observe(leases, inputs.now_ms, has_all=has_all)
         yield from self.catch_up()
+
+    def _read_to_join(self, now_ms: int) -> Requests:
+        """Read the changes since the last try. Read all records if some may have been deleted since."""
+        is_kept = self._basis is not None and self._basis == self._deletion_marks()
+        if not is_kept:
+            self._forget()
+        known, has_all = self.view.revision, self.wants_all_leases
+        leases = self._lease_reads(None if has_all else (self.me.node_id, *self.observers()))
+        result, (config, *read) = yield from self._ask((), (), more=(Get(key=self.keys.of(RunConfig)), *leases))
+        self.view.apply(config, result.revision)  # a store that was restarted may use the same revision again
+        if is_kept and (not config or result.revision < known or self._basis != self._deletion_marks()):
+            self._forget()
+            yield from self._read_to_join(now_ms)
+        else:
+            self._observe(tuple(read), now_ms, has_all=has_all)
+
+    def _deletion_marks(self) -> tuple[Stored, Stored | None] | None:
+        """Return the records of which one changes with each deletion. None before the run has begun."""
+        config = self.view.stored.get(self.keys.of(RunConfig))
+        return None if config is None else (config, self.view.stored.get(self.keys.of(Removed)))
+
+    def _forget(self) -> None:
+        self.view, self._reports_read, self._fetched, self._basis = View(keys=self.keys), 0, 0, None
 
     def _restore_registration(self, inputs: Inputs) -> Asked:
         """Write the own registration again if its text is damaged. Return whether that was done."""
@@ -229,10 +266,26 @@ class StoreCache:
         few = len(self.view.live_members()) <= ALL_OBSERVE_UP_TO
         return few or not self.registered or self.observer_index() is not None
 
+    def _lease_reads(self, node_ids: tuple[str, ...] | None) -> list[Op]:
+        """Return the reads of these nodes' leases. None stands for all."""
+        if node_ids is None:
+            return [Range(prefix=self.keys.leases)]
+        return [Get(key=self.keys.lease(node_id)) for node_id in node_ids]
+
+    @property
+    def has_all_leases(self) -> bool:
+        return self._watches_all
+
+    def has_lease_of(self, node_id: str) -> bool:
+        """Return whether the last read of leases had that of this node."""
+        return self._watches_all or node_id in self._leases_read
+
     def _observe(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int, *, has_all: bool) -> None:
         self._watches_all = has_all
         prefix = len(self.keys.leases)
-        self.leases.observe(((e.key[prefix:], e) for entries in reads for e in entries), now_ms)
+        found = {e.key[prefix:]: e for entries in reads for e in entries}
+        self._leases_read = () if has_all else tuple(found)
+        self.leases.observe(found.items(), now_ms)
         self.leases.expect((m.node_id for m in self.watched()), now_ms)
 
     def give_up(

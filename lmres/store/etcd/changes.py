@@ -8,6 +8,7 @@ it is late by an unknown time, and older versions of etcd may report its progres
    and in whole revisions. So the changes are complete once the watch has brought the marker's revision.
 3. If the watch is late, lost or compacted, a range at the revision of the transaction takes its place.
 4. A watch begins when a range has found no change. During a burst, one range is cheaper than an event for each key.
+5. A watch ends when its area is no longer asked for. Otherwise etcd would send events that are never read.
 
 Other programs put no marker. What they write is returned as soon as the watch has brought it, also if that is later
 than a range would have.
@@ -33,6 +34,8 @@ from lmres.system.sockets import Deadline
 
 LATE_MS = 250
 """How long a read waits for its watch. etcd serves a new watch within 100 ms."""
+MAX_UNASKED = 4
+"""A watch ends after so many reads in a row of other areas only."""
 _LINE_MS = 5
 
 
@@ -41,12 +44,13 @@ class _Area:
     """``read``: the revision of the last read. ``seen``: all changes up to this revision are returned or in ``events``.
 
     ``quiet``: that read has found no change from this revision on. An event is an entry; that of a deleted key has
-    the creation revision 0.
+    the creation revision 0. ``unasked``: the reads of other areas since then.
     """
 
     read: int = 0
     quiet: int = 0
     seen: int = 0
+    unasked: int = 0
     watch: MemberConnection | None = None
     events: deque[StoreEntry] = field(default_factory=deque)
 
@@ -62,7 +66,7 @@ class _Area:
         return min(wanted, self.events[0].mod_revision if self.events else self.seen + 1)
 
     def note_read(self, revision: int, *, by_range: bool) -> None:
-        self.read = revision
+        self.read, self.unasked = revision, 0
         if by_range:
             self.seen = max(self.seen, revision)
         while self.events and self.events[0].mod_revision <= revision:
@@ -113,7 +117,15 @@ class ChangeReader:
             if not changed and area.watch is None and wanted.min_mod_revision > 1:
                 with contextlib.suppress(StoreError):  # the next read is a range again
                     area.watch = self._open_watch(wanted.prefix, area.seen, deadline)
+        if done:
+            self._end_unasked({wanted.prefix for wanted in followed.values()})
         return replace(result, reads=tuple(reads))
+
+    def _end_unasked(self, asked: set[str]) -> None:
+        for prefix, area in self._areas.items():
+            area.unasked += prefix not in asked
+            if area.unasked >= MAX_UNASKED:
+                area.end_watch()
 
     def watches(self) -> list[MemberConnection]:
         """Return the open connections. Any thread may call this."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
 from lmres.rendezvous.agent import driver
-from lmres.rendezvous.agent.driver import LEAVE_S, REFUSED_S, SHORT_TRIES, Driver
+from lmres.rendezvous.agent.driver import JOIN_RETRY_S, LEAVE_S, REFUSED_S, SHORT_TRIES, Driver
 from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.rendezvous.protocol.rounds import Inputs, Leave
 from lmres.store.api import Txn, TxnResult
@@ -28,6 +29,7 @@ class Host:
     ) -> None:
         self.now_s, self.errors, self.tries, self.pauses = 100.0, errors, 0, list[float]()
         self.timeouts_ms: list[int] = []
+        self.keys, self.cache = SimpleNamespace(is_large=True), SimpleNamespace(registered=True)
         monkeypatch.setattr(driver.time, "monotonic", lambda: self.now_s)
         self.driver = Driver(
             agent=self,  # type: ignore[arg-type]
@@ -69,6 +71,14 @@ def test_a_store_that_may_lose_a_request_is_asked_again_soon(monkeypatch: pytest
     host = Host(monkeypatch, [])
     host.driver.round()
     assert host.timeouts_ms == [2_000]
+
+
+def test_an_agent_that_joins_a_large_run_gives_a_slow_store_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(monkeypatch, [StoreUnavailable("slow")] * 40, first_request_ms=500)
+    host.cache.registered = False
+    host.driver.round()
+    assert host.timeouts_ms[:5] == [2_000, 4_000, 8_000, 16_000, 16_000]
+    assert 0.3 < max(host.pauses) <= JOIN_RETRY_S and len(set(host.pauses)) == 40
 
 
 @pytest.mark.parametrize(
