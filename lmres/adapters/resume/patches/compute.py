@@ -18,6 +18,7 @@ from lmres.adapters.resume.patches.caught_errors import CaughtErrors
 from lmres.adapters.resume.patches.fake_outputs import FakeOutputs, free_graph, with_stale_graph
 from lmres.adapters.resume.patches.gradients import Gradients
 from lmres.adapters.resume.patches.steps import InnerStep
+from lmres.adapters.resume.patches.stock import copies_of
 from lmres.adapters.resume.patches.wrap import layer, shield, stand_in
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.import_watch import when_imported
@@ -207,16 +208,16 @@ def _nothing(*args: Any, **kwargs: Any) -> None:
 
 def _clipping(engine: ComputeEngine) -> None:
     @functools.lru_cache(maxsize=1)
-    def plain_zero(roots: int) -> Any:
-        """Return a zero if these models have only plain parameters on the CPU. A look at the first one is slow."""
+    def plain_zeros(roots: int) -> Any:
+        """Return what makes zeros, if these models have only plain parameters on the CPU. A look at one is slow."""
         parameters = (each for root in engine.roots for each in root.parameters())
         is_plain = all(type(each) is torch.nn.Parameter and each.is_cpu for each in parameters)
-        return torch.zeros((), device="cpu") if is_plain and not torch.cuda.is_initialized() else None
+        return copies_of(torch.zeros((), device="cpu")) if is_plain and not torch.cuda.is_initialized() else None
 
     def zero(parameters: Any, *args: Any, **kwargs: Any) -> Any:
         """Return a zero norm like the real one, which is replicated if the parameters are sharded."""
-        if engine.is_far and (plain := plain_zero(engine.roots.count)) is not None:
-            return plain.clone()
+        if engine.is_far and (plain := plain_zeros(engine.roots.count)) is not None:
+            return plain()
         first = parameters if torch.is_tensor(parameters) else next(iter(parameters), None)
         mesh = getattr(first, "device_mesh", None)
         if first is None or mesh is None:

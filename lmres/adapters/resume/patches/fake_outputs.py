@@ -22,11 +22,14 @@ from types import ModuleType, NoneType
 from typing import Any
 
 import torch
+from torch import Tensor, is_grad_enabled
+from torch._C import _is_any_autocast_enabled
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.resume.interfaces import ComputeEngine
 from lmres.adapters.resume.patches.collectives import alone, fill
+from lmres.adapters.resume.patches.stock import copies_of
 from lmres.adapters.resume.sizes import Sizes, guess, predict
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.autograd import nodes_of, saved_by
@@ -197,8 +200,7 @@ class _Tensor:
         is_on_host = self._memory is not None and self._memory.is_cpu
         make = functools.partial(self.new, shape, is_near=False)
         if is_on_host and self._is_small(shape):  # a clone has the graph of its source
-            source = with_stale_graph(engine, make()) if self.has_graph else make()
-            return source.clone  # type: ignore[no-any-return]
+            return copies_of(with_stale_graph(engine, make()) if self.has_graph else make())
         if is_on_host:
             make = make().detach
         return (lambda: with_stale_graph(engine, make())) if self.has_graph else make
@@ -267,7 +269,7 @@ def _graph_source() -> Any:
 def free_graph(engine: ComputeEngine, roots: Any) -> None:
     """Free the tensors that were saved for a backward from these tensors on a device. The engine fails if a backward
     needs one after fast-forward."""
-    if type(roots) is torch.Tensor and roots.is_cpu:
+    if type(roots) is Tensor and roots.is_cpu:
         return
     roots = roots if isinstance(roots, (list, tuple)) else [roots]
     for node in nodes_of(root for root in roots if torch.is_tensor(root) and not root.is_cpu):
@@ -325,12 +327,12 @@ def _shape(part: Any) -> Sizes:
 
 def _signature(module: Any, args: Any, kwargs: Any) -> tuple[Any, ...] | None:
     """Return quickly what decides the output of a training forward. None: only ``_describe`` can tell."""
-    if not torch.is_grad_enabled():
+    if not is_grad_enabled():
         return None
     parts = [id(module), module.training, casts(), *kwargs]
     for each in (*args, *kwargs.values()) if kwargs else args:
         kind = type(each)
-        if kind is torch.Tensor and not each.is_nested:
+        if kind is Tensor and not each.is_nested:
             parts += each.dtype, each.shape
         elif kind in _SIMPLE:
             parts.append(kind)
@@ -341,7 +343,7 @@ def _signature(module: Any, args: Any, kwargs: Any) -> tuple[Any, ...] | None:
 
 def casts() -> tuple[Any, ...]:
     """Return the types of autocast."""
-    if not torch._C._is_any_autocast_enabled():
+    if not _is_any_autocast_enabled():
         return ()
     return tuple(torch.is_autocast_enabled(d) and torch.get_autocast_dtype(d) for d in ("cpu", "cuda"))
 

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch import Tensor, is_grad_enabled
 
 from lmres.adapters.resume.interfaces import ComputeEngine
 from lmres.adapters.resume.patches.fake_outputs import casts, with_stale_graph
+from lmres.adapters.resume.patches.stock import copies_of
 from lmres.adapters.resume.patches.wrap import layer
 from lmres.adapters.runtime import graphs
 
@@ -47,24 +50,24 @@ def install(engine: ComputeEngine) -> None:
 def _loss(engine: ComputeEngine, original: Any) -> Any:
     """Compute the first loss of each kind, and return copies of it from then on."""
     main, transformed = threading.get_ident(), torch._C._functorch.peek_interpreter_stack
-    known: dict[tuple[Any, ...], Any] = {}
+    known: dict[tuple[Any, ...], Callable[[], Any]] = {}
 
     def loss(*args: Any, **kwargs: Any) -> Any:
         if not engine.is_far or engine.inside or kwargs or threading.get_ident() != main or graphs.is_recording():
             return original(*args, **kwargs)
         output, target, *rest = args
-        is_plain = type(output) is type(target) is torch.Tensor and transformed() is None
-        if not (is_plain and output.requires_grad and torch.is_grad_enabled()):
+        is_plain = type(output) is type(target) is Tensor and transformed() is None
+        if not (is_plain and output.requires_grad and is_grad_enabled()):
             return original(*args)
-        if rest and isinstance(rest[0], torch.Tensor):  # the weights of the classes
+        if rest and rest[0] is not None and isinstance(rest[0], Tensor):  # the weights of the classes
             rest[0] = rest[0].dtype
         kind = (output.dtype, output.ndim, output.device, target.dtype, target.ndim, casts(), *rest)
-        first = known.get(kind)
-        if first is not None:
-            return first.clone()
+        copy = known.get(kind)
+        if copy is not None:
+            return copy()
         result = original(*args)
         if result.ndim == 0 and len(known) < MAX_KINDS:
-            known[kind] = with_stale_graph(engine, result.detach().clone())
+            known[kind] = copies_of(with_stale_graph(engine, result.detach().clone()))
         return result
 
     return loss

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import sys
 import threading
 from typing import Any
@@ -20,6 +21,7 @@ METHODS = ("__bool__", "__complex__", "equal", "allclose", "is_nonzero")
 FUNCTIONS = ("equal", "allclose", "is_nonzero")
 MAX_LIST = 4096
 MAX_ARRAY = 64
+_C_TYPES: dict[Any, Any] = {torch.float32: ctypes.c_float, torch.float64: ctypes.c_double}
 
 
 def install(engine: LogEngine) -> None:
@@ -38,7 +40,13 @@ def install(engine: LogEngine) -> None:
 def _write_back(tensor: Any, value: Any) -> None:
     """Write a value from the log into its tensor, because the program may keep the tensor too (a memory of actions).
     Only a tensor with memory of its own is changed: any other may be a part of a data set, and of another row."""
-    if type(tensor) is torch.Tensor and owns_memory(tensor):
+    if type(tensor) is not torch.Tensor or not owns_memory(tensor):
+        return
+    # Operators would take a tenth of a skipped step. But a leaf needs them: its version shows that it was changed.
+    kind = None if tensor.is_leaf or tensor.ndim or not tensor.is_cpu else _C_TYPES.get(tensor.dtype)
+    if kind is not None and (at := tensor.data_ptr()):
+        kind.from_address(at).value = value
+    else:
         tensor.detach().fill_(value)
 
 
