@@ -42,6 +42,8 @@ def ways_back_s(style: str, options: argparse.Namespace, folder: Path) -> list[f
             wait_until(f"step {stop}", lambda: len(lines()) >= count, 120 + stop / 100)
             return lines()
 
+        arrivals(stops[0], 1)
+        trial.wait_warm(120)  # else only the later ages would have warm starts
         times = []
         for stop in stops:
             for kill in range(options.kills):
@@ -49,6 +51,9 @@ def ways_back_s(style: str, options: argparse.Namespace, folder: Path) -> list[f
             first, *later = arrivals(stop, options.kills + 1)
             if any(line.more[1] != first.more[1] for line in later) or trial.all_events("resume_degraded"):
                 raise SystemExit(f"{style}: the run is not the same at step {stop}")
+            missed = [line for line in trial.agents[0].log_lines() if "could not hop" in line]
+            if missed:
+                raise SystemExit(f"{style}, step {stop}: {missed[0]}")
             times.append(statistics.median(float(line.more[0]) for line in later))
             (folder / str(stop)).touch()
         return times

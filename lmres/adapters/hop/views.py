@@ -56,6 +56,7 @@ INERT = {"typing", "tensorboard", "tensorboardX", "wandb", "mlflow", "tokenizers
 """Packages whose objects only write reports, or keep nothing that a loop changes."""
 _CONTAINERS = (OrderedDict, dict, list, deque)
 _ROUTINES = (types.FunctionType, types.BuiltinFunctionType, types.MethodDescriptorType, types.WrapperDescriptorType)
+_OF_CYTHON = ("cython_function_or_method", "fused_cython_function")
 _OURS = os.path.dirname(sys.modules["lmres"].__file__ or "") + os.sep  # noqa: PTH120
 
 
@@ -78,7 +79,7 @@ def name_of(value: Any) -> Named | None:
     if isinstance(value, type):
         return None if is_own_class(value) else Named((value.__module__, value.__qualname__))
     if type(value) not in _ROUTINES:
-        return None
+        return _name_in_cython(value) if type(value).__name__ in _OF_CYTHON else None
     if isinstance(value, types.FunctionType):
         inner = value
         while not is_program(inner.__code__.co_filename) and type(vars(inner).get("__wrapped__")) is type(value):
@@ -91,6 +92,16 @@ def name_of(value: Any) -> Named | None:
         return None  # a bound method
     owner = getattr(value, "__objclass__", None)
     return Named((owner.__module__, value.__qualname__) if owner else (value.__module__ or "", value.__name__))
+
+
+def _name_in_cython(function: Any) -> Named | None:
+    """Name a compiled function that its module has. It makes objects such as NumPy's seed sequence, which a process has
+    after a cold start but not after a warm one. So it must be no part of the shape."""
+    name = Named((function.__module__ or "", function.__qualname__))
+    try:
+        return name if name.find() is function else None
+    except (KeyError, AttributeError):  # a closure
+        return None
 
 
 def is_own_class(kind: Any) -> bool:

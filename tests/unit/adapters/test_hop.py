@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from lmres.adapters.hop import history, slots
+from lmres.adapters.hop import history, notes, slots, torch_views
 
 needs_slots = pytest.mark.skipif(sys.version_info[:2] not in slots.VERSIONS, reason="this Python cannot hop")
 
@@ -95,3 +95,20 @@ def test_ranks_make_only_the_hops_that_all_can_make() -> None:
 
 def test_a_shape_that_keeps_changing_reaches_the_bound() -> None:
     assert not history.fits(past(99, shape=lambda step: step)["notes"])
+
+
+@pytest.mark.parametrize("warm_first", [False, True])
+def test_numpy_s_generator_hops_between_a_cold_and_a_warm_start(warm_first) -> None:
+    numpy = pytest.importorskip("numpy")
+    torch_views.install()
+    cold, warm = numpy.random.RandomState(), numpy.random.RandomState()
+    warm.seed()  # as the fork server does; it drops the seed sequence
+    before, after = (warm, cold) if warm_first else (cold, warm)
+    start = notes.walk({"generator": before})[0]
+    before.rand(1000)
+    goal = notes.walk({"generator": before})[0]
+    now, living = notes.walk({"generator": after})
+    assert notes.fixed_labels(now) == notes.fixed_labels(start)
+    notes.write(start, goal, living, lambda value: False)
+    notes.check(notes.walk({"generator": after})[0], start, goal, lambda path, value: False)
+    assert after.rand(5).tolist() == before.rand(5).tolist()
