@@ -250,7 +250,8 @@ class View:
     def live_members(self) -> tuple[Member, ...]:
         """Return the members that are not gone, in order of registration."""
         if self._live is None:
-            members = [pair for pair in self.under(Member) if self.gone(pair[1].node_id) is None]
+            gone = {g.node_id for _, g in self.under(Gone) if self.gone(g.node_id) is not None}
+            members = [pair for pair in self.under(Member) if pair[1].node_id not in gone]
             self._live = tuple(m for _, m in sorted(members, key=lambda pair: pair[0].revision))
             self._live_lives = frozenset((m.node_id, m.incarnation) for m in self._live)
         return self._live
