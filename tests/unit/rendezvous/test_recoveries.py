@@ -153,3 +153,14 @@ def test_a_replica_loses_steps_only_if_no_other_has_the_state():
     agent.plan(made=50, fallback=BY_ITSELF).plan(made=0).say("began", step=40, loaded=True).say("first_step", step=1)
     assert agent.completed == [(True, "exact", 0), (False, "own_checkpoint", 10)]
     assert agent.degraded == [("exact", "own_checkpoint", 10)]
+
+
+def test_a_recovery_begins_with_its_own_fault_and_not_with_an_earlier_report(monkeypatch):
+    agent, clock = Agent(), [now_ms()]
+    monkeypatch.setattr(recoveries, "now_ms", lambda: clock[0])
+    for failure_class, later_ms in (("straggler", 3_600_000), ("process_crash", 500)):
+        agent.reports.noticed(1, "", failure_class)
+        clock[0] += later_ms
+    agent._first = replace(agent._first, failure_class="process_crash")
+    agent.plan(made=30, restores=28).returns("exact", 28)
+    assert agent.told("recovery_completed", "decide_s") == [(0.5,)]

@@ -34,6 +34,8 @@ _WHERE = {
     "own_checkpoint": "its own checkpoint (step {})",
     "start": "its beginning",
 }
+_MAY_GO_ON = frozenset({"straggler", "silent_corruption"})
+"""Faults that may be only reported. The recovery from a later failure does not begin with them."""
 _DONE = {
     "exact": "recovered in",
     "state": "recovered, but not exactly, in",
@@ -49,7 +51,7 @@ class Recoveries:
         self._lock = threading.Lock()
         self.records: tuple[Recovered, ...] = ()
         """For the store, oldest first."""
-        self._noticed: dict[tuple[int, str], int] = {}
+        self._noticed: dict[tuple[int, str, str], int] = {}
         self._attempt: Attempt | None = None
         self._marks: Marks | None = None
         """Of the attempt, until it is reported."""
@@ -60,9 +62,9 @@ class Recoveries:
         self._before = self._reported = "exact"
         """The level of the last recovery, and the lowest one that was reported for this attempt."""
 
-    def noticed(self, generation: int, node_id: str) -> None:
-        """Note that this agent has learned of a fault of this node. An empty id stands for any fault."""
-        self._noticed.setdefault((generation, node_id), now_ms())
+    def noticed(self, generation: int, node_id: str, failure_class: str) -> None:
+        """Note that this agent has learned of a fault of this node. An empty id stands for any node."""
+        self._noticed.setdefault((generation, node_id, failure_class), now_ms())
 
     def follow(self, plan: Plan) -> None:
         """End the last attempt, and begin that of this plan."""
@@ -73,7 +75,12 @@ class Recoveries:
         newest = max((r.generation for r in earlier), default=0)
         last = lowest(r for r in earlier if r.generation == newest)
         blamed = cause.node_id if cause is not None and plan.verdict == "attributed" else ""
-        any_fault = self._noticed.get((plan.from_generation, ""), now)
+        unrelated = _MAY_GO_ON - {cause.failure_class if cause is not None else plan.failure_class}
+        first_ms = {
+            node_id: at_ms
+            for (generation, node_id, failure_class), at_ms in reversed(self._noticed.copy().items())
+            if generation == plan.from_generation and failure_class not in unrelated
+        }
         with self._lock:
             self._attempt = Attempt(plans, is_replica=self._context.replica is not None)
             self._before = last.level if last is not None and last.level in LEVELS else "exact"
@@ -82,7 +89,7 @@ class Recoveries:
                 generation=plan.generation,
                 cause=cause.headline() if cause is not None else plan.reason,
                 detect_ms=cause.detect_ms if cause is not None else None,
-                noticed_ms=self._noticed.get((plan.from_generation, blamed), any_fault),
+                noticed_ms=first_ms.get(blamed, first_ms.get("", now)),
                 planned_ms=now,
             )
 

@@ -87,7 +87,7 @@ class AgentReporter:
         self._events.emit(note.event, generation, **fields)
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
-                self._recoveries.noticed(generation, suspect["node_id"])
+                self._recoveries.noticed(generation, suspect["node_id"], fields["failure_class"])
             log.warning("fault in generation %d (%s): %s", generation, fields["failure_class"], fields["detail"])
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
