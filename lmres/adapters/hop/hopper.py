@@ -168,9 +168,17 @@ class Hopper:
             raise Doubt("the program has new settings")
         if offer and self._file_problem:
             raise Doubt(self._file_problem)
-        if offer and FIRST_STEP in self._noted and self._noted[FIRST_STEP]["shape"] != self._shape(self._walk()[0]):
-            raise Doubt("the program's code or its objects are not as before the restart")
+        if offer and FIRST_STEP in self._noted:
+            self._check_shape(self._walk()[0], self._noted[FIRST_STEP])
         return offer
+
+    def _check_shape(self, now: Note, then: Entry) -> None:
+        """Raise Doubt, with the first difference, unless the program has the shape of that note."""
+        if self._shape(now) != then["shape"]:
+            what = notes.first_difference(now, notes.unpack(then["packed"])) or "the number of models or optimizers"
+            raise Doubt(
+                f"at step {then['step']} the program's code or its objects are not as before the restart: {what}"
+            )
 
     def _visit(self, step: int) -> bool:
         """Do what is due at a note. Return whether the program has hopped to another one. Raises Doubt."""
@@ -186,8 +194,7 @@ class Hopper:
             self._history["notes"], self._digests = self._retaken, _digests(now, living)
         if step not in self._hops:
             return False
-        if self._shape(now) != entry["shape"]:
-            raise Doubt(f"at step {step} the program's code or its objects are not as before the restart")
+        self._check_shape(now, entry)
         goal = self._noted[self._hops[step]]
         notes.write(notes.unpack(entry["packed"]), notes.unpack(goal["packed"]), living, self._is_clock)
         self._engine.jump_to(goal["step"], iterators=goal["iterators"], log_length=goal["log"])

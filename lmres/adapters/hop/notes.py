@@ -14,7 +14,7 @@ import base64
 import pickle
 import warnings
 import zlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -114,6 +114,17 @@ def entries(note: Note, prefix: str = "") -> Iterator[tuple[str, Node]]:
 def fixed_labels(note: Note) -> dict[str, str]:
     """Return the labels of the objects that a hop cannot make, by path."""
     return {path: repr(node.label) for path, node in entries(note) if not _can_be_made(node)}
+
+
+def first_difference(now: Note, then: Note) -> str:
+    """Name an object that a hop cannot make and that only one of the notes has. Empty if there is none."""
+    mine, theirs = fixed_labels(now), fixed_labels(then)
+    for has, lacks, word in ((mine, theirs, "is new"), (theirs, mine, "is missing")):
+        more = Counter(has.values()) - Counter(lacks.values())
+        for path, label in has.items():
+            if more[label] and lacks.get(path) != label:
+                return f"{readable(path)} {'has changed' if path in lacks else word} ({label:.80})"
+    return ""
 
 
 def digests(note: Note) -> dict[str, int]:

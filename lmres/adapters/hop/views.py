@@ -244,9 +244,13 @@ def _tuple(value: tuple[Any, ...]) -> View:
 @look.register(set)
 @look.register(frozenset)
 def _set(value: Any) -> View:
-    if not set(map(type, value)) <= ATOMS:
+    if not set(map(type, value)) <= ATOMS and not all(map(_is_plain, value)):
         raise Doubt("it is a set of objects")
     return View(FIXED, ("a set", len(value), checksum(sorted(map(repr, value)))), {})  # its order cannot be written
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) in ATOMS or (type(value) is tuple and all(map(_is_plain, value)))
 
 
 def checksum(value: Any) -> int:

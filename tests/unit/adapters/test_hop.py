@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import numpy as np
 import pytest
 
 from lmres.adapters.hop import history, notes, slots, torch_views
@@ -112,3 +113,35 @@ def test_numpy_s_generator_hops_between_a_cold_and_a_warm_start(warm_first) -> N
     notes.write(start, goal, living, lambda value: False)
     notes.check(notes.walk({"generator": after})[0], start, goal, lambda path, value: False)
     assert after.rand(5).tolist() == before.rand(5).tolist()
+
+
+def test_numpys_unseeded_generator_is_the_same_in_a_cold_and_a_warm_worker() -> None:
+    torch_views.install()
+    roots, before = {"process": torch_views.Process()}, np.random.get_bit_generator()
+    np.random.set_bit_generator(np.random.MT19937())  # as after the import
+    try:
+        start = notes.walk(roots)[0]
+        np.random.rand(1000)
+        goal, drawn = notes.walk(roots)[0], np.random.rand()
+        np.random.seed()  # as in a warm worker
+        now, living = notes.walk(roots)
+        assert notes.fixed_labels(now) == notes.fixed_labels(start)
+        notes.write(start, goal, living, lambda value: False)
+        assert np.random.rand() == drawn
+    finally:
+        np.random.set_bit_generator(before)
+
+
+def test_a_refused_hop_names_what_differs() -> None:
+    none, one, two = (notes.walk(roots)[0] for roots in ({}, {"seen": {1}}, {"seen": {1, 2}}))
+    assert notes.first_difference(one, one) == ""
+    assert notes.first_difference(one, none).startswith("seen is new")
+    assert notes.first_difference(none, one).startswith("seen is missing")
+    assert notes.first_difference(two, one).startswith("seen has changed")
+
+
+def test_a_set_may_hold_tuples_of_plain_values() -> None:
+    one, other = (notes.walk({"allowed": {("tarfile", name)}})[0] for name in ("TarInfo", "TarFile"))
+    assert notes.fixed_labels(one) != notes.fixed_labels(other)
+    with pytest.raises(slots.Doubt, match="a set of objects"):
+        notes.walk({"allowed": {("tarfile", object())}})
