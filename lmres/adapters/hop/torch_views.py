@@ -75,7 +75,6 @@ def install() -> None:
         look.register(kind, inert)
     look.register(torch.utils.hooks.RemovableHandle, inert)
     when_imported("numpy", _install_numpy, "the way back cannot hop over arrays")
-    when_imported("numpy.random", _install_numpy_random, "the way back cannot hop over NumPy's generator")
     when_imported("tqdm.std", _install_tqdm, "the way back cannot hop over progress bars")
 
 
@@ -153,22 +152,6 @@ def _install_numpy(numpy: Any) -> None:
     ATOMS.update(numpy.sctypeDict.values(), (type(numpy.dtype(code)) for code in numpy.typecodes["All"]))
     look.register(numpy.ndarray, functools.partial(_array, numpy))
     look.register(numpy.ufunc, lambda value: View(FIXED, value.__name__, {}))
-
-
-def _install_numpy_random(module: Any) -> None:
-    look.register(module.RandomState, _random_state)
-
-
-def find_numpy_generator() -> Any:
-    return sys.modules["numpy.random"].mtrand._rand
-
-
-def _random_state(value: Any) -> View:
-    """Of NumPy's global generator, show only the state. Until it is seeded it also holds a ``SeedSequence``, which it
-    lacks in a warm worker."""
-    if value is not find_numpy_generator():
-        return look.dispatch(object)(value)
-    return built(find_numpy_generator, state=value.get_state(legacy=False), put=value.set_state)
 
 
 def _array(numpy: Any, value: Any) -> View:
