@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -9,7 +10,8 @@ from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMar
 
 MAX_NAMED = 8
 _DEFAULT_GROUP = frozenset({"", "0", "default_pg", "default"})
-_LIBRARIES = ("site-packages", "dist-packages", "/lib/python3", "<frozen", "/lmres/adapters/")
+_LIBRARIES = ("site-packages", "dist-packages", "/lib/python3", "<frozen")
+_OURS = re.compile(r"/lmres/(adapters|gemini|policy|quorum|rendezvous|scout|store|system)/")
 DOING: dict[str, str] = {
     "start": "has not completed its first step",
     "user": "is in the program's own code",
@@ -203,7 +205,9 @@ def activity_text(rank: Rank) -> str:
         return f"{rank.named} {STATES['Z']}"
     where = f", at {program_line(observation.stack)}" if observation.stack else ""
     busy = ", using the processor" if observation.state == "R" else ""
-    return f"{rank.named} {DOING[rank.phase]}{where}{busy}, without progress for {seconds(observation.quiet_ms)}"
+    is_in_ours = rank.phase == "user" and _is_in_lmres(observation.stack)
+    doing = "is in a call of lmres" if is_in_ours else DOING[rank.phase]
+    return f"{rank.named} {doing}{where}{busy}, without progress for {seconds(observation.quiet_ms)}"
 
 
 def state_text(rank: Rank) -> str:
@@ -213,8 +217,15 @@ def state_text(rank: Rank) -> str:
 
 def program_line(stack: Sequence[str]) -> str:
     """Return the innermost stack line of the program itself; without one, the innermost line."""
-    own = [line for line in stack if not any(mark in line for mark in _LIBRARIES)]
+    own = [line for line in stack if not _OURS.search(line) and not any(mark in line for mark in _LIBRARIES)]
     return (own or list(stack))[-1].strip()[:200]
+
+
+def _is_in_lmres(stack: Sequence[str]) -> bool:
+    """Return whether the innermost line outside other libraries is one of quorum mode. The adapters do not count: they
+    wrap calls of the program."""
+    lines = [line for line in stack if _OURS.search(line) or not any(mark in line for mark in _LIBRARIES)]
+    return bool(lines) and "/lmres/quorum/" in lines[-1]
 
 
 def silent_nodes_text(graph: WaitGraph) -> str:

@@ -225,6 +225,14 @@ def test_the_activity_of_the_missing_rank_is_the_cause(phase: Phase, words: str)
     assert words in found.detail, found.detail
 
 
+@pytest.mark.parametrize("folder", ["/src", "/v/site-packages"])
+def test_our_own_files_are_not_the_programs_code(folder: str) -> None:
+    ours = f"{folder}/lmres/quorum/collectives/replicas.py:680 meet"
+    stack = ("/home/me/lmres/train.py:41 main", ours, "/usr/lib/python3.12/threading.py:355 wait")
+    found = localize(sights(waiting(0), waiting(1), late(2, phase="user", stack=stack), waiting(3)))
+    assert "call of lmres, at /home/me/lmres/train.py:41" in found.detail and "own code" not in found.detail
+
+
 def test_a_rank_that_never_used_the_group_is_behind() -> None:
     found = localize(sights(waiting(0, 1), waiting(1, 1), worker(2, phase="start", step=0), waiting(3, 1)))
     assert named(found) == [("c", 2)]
