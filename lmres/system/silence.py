@@ -1,0 +1,42 @@
+"""Measure a peer's silence. Time in which the observer was itself stopped is no peer's silence.
+
+A scheduler suspends a job by stopping all its processes, and the clocks go on. A process can see that only as a gap
+between two of its looks at the clock. So:
+
+1. The time between two looks counts for at most two turns.
+2. After a gap as long as the whole limit, the measurement begins again. The peer may have been stopped a moment before
+   the observer, and may continue a moment after it.
+
+So a limit may end late, but never because of a stop. Times are milliseconds of the observer's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True, kw_only=True)
+class Silence:
+    """``limit_ms``: how long the peer may be silent. ``turn_ms``: how often the observer looks while it runs.
+    ``looked_ms``: its last look; at first, when the wait begins."""
+
+    limit_ms: float
+    turn_ms: int
+    looked_ms: int
+    silent_ms: int = 0
+    missed_ms: int = 0
+    """The time in all that did not count."""
+
+    def heard(self, now_ms: int) -> None:
+        """Note a sign of the peer."""
+        self.looked_ms, self.silent_ms = now_ms, 0
+
+    def is_over(self, now_ms: int) -> bool:
+        """Look at the clock, and return whether the peer has been silent for the limit. That lasts until ``heard``."""
+        if self.silent_ms < self.limit_ms:
+            gap_ms = max(0, now_ms - self.looked_ms)
+            counted_ms = min(gap_ms, 2 * self.turn_ms)
+            self.missed_ms += gap_ms - counted_ms
+            self.silent_ms = 0 if gap_ms > max(counted_ms, self.limit_ms) else self.silent_ms + counted_ms
+            self.looked_ms += gap_ms
+        return self.silent_ms >= self.limit_ms
