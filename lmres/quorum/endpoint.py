@@ -79,6 +79,7 @@ def join_replicas(
     if place.local_store is not None:
         life, pulses = _introduce(place, place.local_store, life, heartbeat.address)
         local = DeviceGroup(dist.PrefixStore("local", place.local_store), place.rank, place.ranks)
+        local.outlast_stops()
     me = EpochMember(slot=place.slot, life=life, pulses=pulses)
     groups = f"{root}groups/"
     membership = Membership(

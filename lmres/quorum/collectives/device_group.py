@@ -13,7 +13,6 @@ goes on meanwhile. Three things follow:
 from __future__ import annotations
 
 import functools
-import math
 import threading
 import time
 from collections import deque
@@ -27,6 +26,7 @@ from torch.utils import _pytree as pytree
 
 from lmres.quorum.collectives.device import HostCopy, aside, behind, on_host_like, overwrite
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 _POLL_S = 0.0002
 _TURN_S = 0.02
@@ -79,8 +79,8 @@ class DeviceGroup(GlooGroup):
             results = list(zip(pytree.tree_leaves(args[0]), pytree.tree_leaves(written), strict=True))
             return self._defer(Deferred(launch, device, stream.record_event(), results))
 
-    def wait(self, works: list[Any], end_s: float = math.inf, meanwhile: Callable[[], None] | None = None) -> None:
-        super().wait(works, end_s, meanwhile)
+    def wait(self, works: list[Any], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None) -> None:
+        super().wait(works, limit, meanwhile)
         for work in works:
             while isinstance(work, Deferred) and work.results:
                 overwrite(*work.results.pop(), waits=False)
@@ -122,22 +122,22 @@ class DeviceGroup(GlooGroup):
                 is_last = not self._deferred
             first.is_launched.set()
 
-    def _wait(self, work: Any, end_s: float, meanwhile: Callable[[], None] | None) -> None:
+    def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if not isinstance(work, Deferred):
-            super()._wait(work, end_s, meanwhile)
+            super()._wait(work, limit, meanwhile)
             return
         while not work.is_launched.wait(_TURN_S):
-            self._while_waiting(end_s, meanwhile)
+            self._while_waiting(limit, meanwhile)
         if isinstance(work.error, GroupBroken):
             raise RuntimeError(str(work.error))  # as gloo reports it
         if work.error is not None:
             raise work.error
-        self._wait(work.work, end_s, meanwhile)
+        self._wait(work.work, limit, meanwhile)
 
-    def _while_waiting(self, end_s: float, meanwhile: Callable[[], None] | None) -> None:
+    def _while_waiting(self, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if self._deferred:  # the own GPU is late, so this is no wait for other replicas
             self._told_s = time.monotonic()
-        super()._while_waiting(end_s, meanwhile)
+        super()._while_waiting(limit, meanwhile)
 
 
 def _copied(tensor: torch.Tensor) -> torch.Tensor:

@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
-import math
 import os
 import select
 import socket
@@ -30,6 +29,8 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+
+from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 FOREVER = timedelta(days=365)
 _POLL = timedelta(milliseconds=20)
@@ -116,6 +117,7 @@ class GlooGroup:
         self._is_left_behind = False
         self._told_s = time.monotonic()
         self._running: list[Any] = []
+        self._unconfirmed: TimeLimit | None = None
         published = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
         self._connections = _connections({_address(each) for each in published})
         self._inodes = {os.fstat(each.fileno()).st_ino for each in self._connections}
@@ -130,6 +132,21 @@ class GlooGroup:
     def is_broken(self) -> bool:
         """Whether a member has closed its connections."""
         return self._is_being_cut or bool(self._closings.poll(0))
+
+    def outlast_stops(self) -> None:
+        """Let ``wait`` find a failed link, instead of the kernel. The kernel also ends the connection to a stopped
+        process whose buffer is full. That does no harm only in a group that can be connected again."""
+        self._unconfirmed = TimeLimit(_LINK_S)
+        for each in self._connections:
+            with contextlib.suppress(OSError):  # the group is cut already
+                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+
+    def _has_lost_link(self) -> bool:
+        if self._unconfirmed is None:
+            return False
+        if not any(map(_is_unconfirmed, self._connections)):
+            self._unconfirmed.restart()
+        return self._unconfirmed.is_over()
 
     def start(self, collective: str, *args: Any) -> Any:
         """Start a collective, such as ``allreduce``. Raises GroupBroken if the group can not start any more, and gloo's
@@ -160,18 +177,18 @@ class GlooGroup:
         if not self._is_left_behind:
             self._group = None
 
-    def wait(self, works: list[Any], end_s: float = math.inf, meanwhile: Callable[[], None] | None = None) -> None:
+    def wait(self, works: list[Any], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None) -> None:
         """Wait until all works have ended, also after one has failed. Raises GroupBroken if one was interrupted.
 
         Raises gloo's RuntimeError if gloo refuses a collective, for example because of a tensor's type: it would refuse
-        it again. At ``end_s`` (``time.monotonic``) the group is cut. ``meanwhile`` is called again and again.
+        it again. At the end of ``limit`` the group is cut. ``meanwhile`` is called again and again.
         """
         problem: Exception | None = None
         refusal: Exception | None = None
         self._told_s = time.monotonic()
         for work in works:
             try:
-                self._wait(work, end_s, meanwhile)
+                self._wait(work, limit, meanwhile)
             except RuntimeError as error:
                 if self.is_broken:
                     problem = problem or error
@@ -187,7 +204,7 @@ class GlooGroup:
         finally:
             del problem, refusal  # else a cycle keeps the frames of all callers, with their tensors
 
-    def _wait(self, work: Any, end_s: float, meanwhile: Callable[[], None] | None) -> None:
+    def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         while not self._cut.is_set():
             try:
                 work.wait(_POLL)
@@ -195,16 +212,16 @@ class GlooGroup:
             except RuntimeError:
                 if work.is_completed():  # perhaps just after the time was over
                     break
-                self._while_waiting(end_s, meanwhile)
-        deadline = time.monotonic() + _GIVE_UP_S
+                self._while_waiting(limit, meanwhile)
+        resting = TimeLimit(_GIVE_UP_S)
         while not work.is_completed():
-            if self._is_at_rest() or time.monotonic() > deadline:
+            if self._is_at_rest() or resting.is_over():
                 self._leave_behind()
                 raise RuntimeError("the group was cut")
         work.wait()
 
-    def _while_waiting(self, end_s: float, meanwhile: Callable[[], None] | None) -> None:
-        if self.is_broken or time.monotonic() > end_s:
+    def _while_waiting(self, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+        if self.is_broken or limit.is_over() or self._has_lost_link():
             self.cut()
         if on_wait is not None and time.monotonic() > self._told_s + _WAIT_S:
             self._told_s = time.monotonic()
@@ -268,6 +285,16 @@ def _address(published: bytes) -> tuple[str, int]:
     if family == socket.AF_INET6:
         return socket.inet_ntop(socket.AF_INET6, published[at + 8 : at + 24]), port
     return socket.inet_ntop(socket.AF_INET, published[at + 4 : at + 8]), port
+
+
+def _is_unconfirmed(connection: socket.socket) -> bool:
+    """Return whether the kernel repeats packets that the other host does not confirm. The kernel of a stopped process
+    confirms them."""
+    try:
+        _, _, retransmits, probes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+    except OSError:  # another thread has cut the group
+        return False
+    return retransmits > 0 or probes > 1
 
 
 def _sockets() -> list[tuple[int, int]]:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import math
 import os
 import threading
 import time
@@ -31,6 +30,7 @@ from lmres.errors import LmresError
 from lmres.quorum.collectives.device import aside, behind
 from lmres.quorum.collectives.device_group import Deferred, DeviceGroup
 from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, reducing
+from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 log = logging.getLogger("lmres")
 
@@ -166,41 +166,42 @@ class NcclGroup(DeviceGroup):
                 self.cut()
                 raise GroupBroken(str(error)) from error
 
-    def wait(self, works: list[Any], end_s: float = math.inf, meanwhile: Callable[[], None] | None = None) -> None:
+    def wait(self, works: list[Any], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None) -> None:
         others = [kernel for kernel in self._kernels if kernel not in works]
         if len(others) == len(self._kernels):
-            super().wait(works, end_s, meanwhile)
+            super().wait(works, limit, meanwhile)
             return
         self._kernels = others
         try:
             self._all_launched = self.start("barrier")
         except GroupBroken:
             self.cut()  # the kernels must end nevertheless
-        super().wait(works, end_s, meanwhile)
+        super().wait(works, limit, meanwhile)
         gate = self.start("barrier")
-        super().wait([self._all_launched, gate], end_s, meanwhile)
+        super().wait([self._all_launched, gate], limit, meanwhile)
 
     def free(self) -> None:
         super().free()
         self._communicator = None
 
-    def _wait(self, work: Any, end_s: float, meanwhile: Callable[[], None] | None) -> None:
+    def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if not isinstance(work, _Kernel):
-            super()._wait(work, end_s, meanwhile)
+            super()._wait(work, limit, meanwhile)
             return
-        allowed_s, stuck_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S, math.inf
+        allowed_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S
+        stuck = TimeLimit(allowed_s)
         while not work.has_ended() and not self._cut.wait(_POLL_S):
-            if stuck_s == math.inf and self._all_launched.is_completed():
-                stuck_s = time.monotonic() + allowed_s
-            if time.monotonic() > stuck_s:
+            if not self._all_launched.is_completed():
+                stuck.restart()
+            elif stuck.is_over():
                 log.warning("an all-reduce of NCCL has not ended within %.0f s, so the replicas repeat it", allowed_s)
                 self.cut()
             if self._communicator is None or self._communicator.has_failed():
                 self.cut()
-            self._while_waiting(end_s, meanwhile)
-        deadline = time.monotonic() + ABORT_S
+            self._while_waiting(limit, meanwhile)
+        aborting = TimeLimit(ABORT_S)
         while not work.has_ended():  # it could overwrite the tensor after that is filled again
-            if time.monotonic() > deadline:
+            if aborting.is_over():
                 raise LmresError(f"NCCL still runs {ABORT_S:g} s after its abort. Check the GPU {self._device}")
             time.sleep(_POLL_S)
 
@@ -238,10 +239,10 @@ class NcclGroup(DeviceGroup):
             self._in_thread(lambda: serve(communicator), "lmres-nccl")
         except (AttributeError, RuntimeError, ValueError) as error:  # AttributeError: this torch has no NCCL
             errors.append(error)
-        end_s = time.monotonic() + START_S
+        starting = TimeLimit(START_S)
         while not errors and not (first and first[0]()) and not self._cut.wait(_POLL_S):
-            self._while_waiting(math.inf, None)
-            if time.monotonic() > end_s:
+            self._while_waiting(NO_LIMIT, None)
+            if starting.is_over():
                 errors.append(TimeoutError(f"no connection within {START_S:g} s"))
         if self._is_true_for_all(not errors):
             return communicator

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -31,6 +32,8 @@ class Reconfiguration:
     takes_part: bool = True
     """Whether this process is present. If not, the others need its connections nevertheless."""
     entry: Entry | None = None
+    refusal: str = ""
+    """Why this process gives its state to no newcomer here, once it has said so."""
 
     def cut(self) -> None:
         self.close_entry()
@@ -64,8 +67,10 @@ class ReconfigurationResult:
     place: MemberProgress | None = None
 
 
-def exchange(control: GlooGroup, mine: MemberProgress) -> tuple[MemberProgress, ...]:
-    """Return the progress of all members. Raises GroupBroken."""
+def exchange(
+    control: GlooGroup, mine: MemberProgress, meanwhile: Callable[[], None] | None = None
+) -> tuple[MemberProgress, ...]:
+    """Return the progress of all members. Raises GroupBroken. ``meanwhile``: see ``GlooGroup.wait``."""
     counts = [*mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
     row = torch.tensor(
         [mine.holds, mine.can_give, mine.step, mine.log_bytes, mine.needs_step, mine.precopy, *counts],
@@ -73,7 +78,7 @@ def exchange(control: GlooGroup, mine: MemberProgress) -> tuple[MemberProgress, 
         device="cpu",  # the program may have made a GPU the default
     )
     everyone = [torch.zeros_like(row) for _ in range(control.size)]
-    control.wait([control.start("allgather", [everyone], [row])])
+    control.wait([control.start("allgather", [everyone], [row])], meanwhile=meanwhile)
     return tuple(
         MemberProgress(
             holds=Holds(holds),

@@ -49,6 +49,7 @@ from lmres.quorum.epoch import (
 )
 from lmres.quorum.membership.heartbeat import Heartbeat, is_alive
 from lmres.system.auth import Secret
+from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
 
@@ -57,12 +58,16 @@ GROUP_S = CONNECT_S
 """How long a group of the program may take to connect."""
 POLL_S = 0.02
 RETRY_S = 0.5
+RENEW_S = 1.0
 LAST_S = 5.0
 NOT_FIT = 75
 """Exit code of a process that must not continue, because its state may differ from that of the others."""
+LEFT_OUT_S = 1.5
+"""The agents get so long to name a frozen rank, before the exit of a healthy one looks like the cause."""
 STAND_IN_S = 1.0
 """How long the program may take to enter a new epoch by itself, once the last one is over."""
 SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
+_REFUSAL = "refusal"
 _MAXIMUM = gloo.reducing(dist.ReduceOp.MAX)
 
 
@@ -159,7 +164,7 @@ class Replicas:
         self._is_last = False
         self._has_left = False
         """Whether another rank of this replica has ended the program, and the replica is no member any more."""
-        self._until_s = math.inf
+        self._finishing: TimeLimit | None = None
         self._leaving = threading.Event()
         self._threads: list[threading.Thread] = []
         self._stores: list[RunStore] = []
@@ -254,21 +259,21 @@ class Replicas:
         """Wait until the other members have ended too, at most ``LAST_S``: they may need a result from here."""
         if self._leaving.is_set():
             return
-        self._until_s = time.monotonic() + LAST_S
+        limit = self._finishing = TimeLimit(LAST_S, turn_s=RENEW_S)
         self._cut_link()
         with self.presence, contextlib.suppress(TimeoutError):
             while True:
                 try:
                     control = self._met.control
-                    control.wait([control.start("barrier")], self._until_s)
+                    control.wait([control.start("barrier")], limit)
                     break
                 except GroupBroken:  # a member has died, and others may repeat their last unit
-                    if time.monotonic() > self._until_s:
+                    if limit.is_over():
                         break
                     self.meet()
         if self.local is not None:  # this replica leaves as soon as one of its ranks does
             with contextlib.suppress(GroupBroken):
-                self.local.wait([self.local.start("barrier")], self._until_s)
+                self.local.wait([self.local.start("barrier")], limit)
 
     def stop(self) -> None:
         """Wait until no thread is in C++ code: Python's exit aborts a process in which one returns from there. One may
@@ -281,9 +286,10 @@ class Replicas:
         gloo.stop_connecting(threads)
         for store in self._stores:
             store.close()
-        end_s = time.monotonic() + CONNECT_S + LAST_S
+        limit = TimeLimit(CONNECT_S + LAST_S)
         for thread in threads:
-            thread.join(max(0.0, end_s - time.monotonic()))
+            while thread.is_alive() and not limit.is_over():
+                thread.join(limit.next_turn_s())
 
     def close(self) -> None:
         """End the groups and the heartbeat, which otherwise last as long as this process. Call ``stop`` before."""
@@ -443,7 +449,7 @@ class Replicas:
                 self._seen, self._is_last = epoch.number, epoch.is_last
                 self._changed.notify_all()
             self._cut_link(unless_in=epoch)
-            if self._leaving.is_set() or (epoch.is_last and self._until_s < math.inf):
+            if self._leaving.is_set() or (epoch.is_last and self._finishing is not None):
                 return
             if epoch.index(self.me.life) is None:
                 self._has_left = self.slot in epoch.finished
@@ -456,6 +462,8 @@ class Replicas:
 
     def _end_unfit(self) -> NoReturn:
         log.error("the other replicas continue without this one (slot %d), so this process ends", self.slot)
+        if self.local is not None:
+            time.sleep(LEFT_OUT_S)
         os._exit(NOT_FIT)
 
     def _prepare(self, epoch: Epoch) -> None:
@@ -469,13 +477,14 @@ class Replicas:
             self._stores = [*(each for each in self._stores if not each.is_closed), store, entries]
         store.set_timeout(timedelta(seconds=CONNECT_S))
         entries.set_timeout(timedelta(seconds=2 * CONNECT_S))  # the other ranks of a replica may connect later
-        try:
-            control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_S)
-        except RuntimeError as error:
-            self._try_again(epoch, store, error)
-            store.close()
-            entries.close()
-            return
+        with TimeLimit(math.inf).running() as waiting:
+            try:
+                control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_S)
+            except RuntimeError as error:  # gloo's own timeouts go on while the job is stopped
+                self._try_again(epoch, store, error, was_stopped=waiting.missed_s() > CONNECT_S / 10)
+                store.close()
+                entries.close()
+                return
         store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
         ranks = sum(len(member.pulses) for member in epoch.members)
         entry = Entry(entries, ranks, self._changed, self._training_step, self.enters_every)
@@ -518,11 +527,11 @@ class Replicas:
             for member in silent or newcomers(epoch, self._met.epoch)[:1]:
                 self._epochs.remove(member, "the others can not connect with it")
 
-    def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError) -> None:
+    def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False) -> None:
         """Ask for a new epoch, because this one could not be entered."""
         if self._leaving.is_set():
             return
-        if not isinstance(error, dist.DistNetworkError):  # else the store is to blame
+        if not (was_stopped or isinstance(error, dist.DistNetworkError)):  # else no member is to blame
             self._remove_unconnected(epoch, store)
         time.sleep(RETRY_S)
         if epoch.number == self._seen:
@@ -552,6 +561,20 @@ class Replicas:
                 self.meet()
             self.contributors.slots = self.slots
 
+    def refuse(self, why: str) -> None:
+        """Report to newcomers that this process can not give them its state. Call it in place of ``at_boundary``."""
+        newest = self._newest
+        if newest.refusal or not newcomers(newest.epoch, self._met.epoch):
+            return
+        newest.refusal = f"replica {self.slot} can not give its state to a new replica, because {why}"
+        log.warning("%s", newest.refusal)
+
+        def report() -> None:
+            with contextlib.suppress(RuntimeError):  # the epoch is over; the next one gets its own report
+                newest.store.set(_REFUSAL, newest.refusal)
+
+        self.start_thread(report, "lmres-refuse")
+
     def _leave_if_asked(self, *, have_met: bool) -> None:
         """Leave the training if this replica's agent has asked for that. The agent then stops this process.
 
@@ -569,7 +592,7 @@ class Replicas:
             self._leaving.set()
         if self.local is not None:  # the whole replica leaves as soon as one of its ranks does
             with contextlib.suppress(GroupBroken):
-                self.local.wait([self.local.start("barrier")], time.monotonic() + CONNECT_S)
+                self.local.wait([self.local.start("barrier")], TimeLimit(CONNECT_S))
         self._epochs.leave(has_finished=False)
         threading.Event().wait()
 
@@ -594,7 +617,7 @@ class Replicas:
             with self.presence.replaced() as is_absent:
                 if not is_absent or self._met is not met:  # the program has entered a newer one meanwhile
                     continue
-                takes_part = self._now is met and met.takes_part and self._until_s == math.inf
+                takes_part = self._now is met and met.takes_part and self._finishing is None
                 if self._holds < Holds.TRAINED:
                     self._stay_away()
                 elif self.local is not None and takes_part and self._is_over(met):
@@ -677,12 +700,12 @@ class Replicas:
         said_s = time.monotonic() + SAY_AFTER_S
         while True:
             with self._changed:
-                if self._changed.wait_for(lambda: self._newest.epoch.number > after, timeout=1.0):
+                if self._changed.wait_for(lambda: self._newest.epoch.number > after, timeout=RENEW_S):
                     self._met = self._newest
                     return
             if gloo.on_wait is not None:
                 gloo.on_wait()
-            if time.monotonic() > self._until_s or (self._is_last and self._until_s < math.inf):
+            if self._finishing is not None and (self._is_last or self._finishing.is_over()):
                 raise TimeoutError("the other replicas have ended")
             if self._has_left:
                 self._end_unfit()
@@ -767,7 +790,7 @@ class Replicas:
         """End this process if the others have really finished. One that has failed with an exit code looks like that
         until its agent starts it again."""
         with self._changed:
-            if self._changed.wait_for(lambda: not self._is_last, timeout=LAST_S):
+            if TimeLimit(LAST_S).wait(functools.partial(self._changed.wait_for, lambda: not self._is_last)):
                 return
         log.warning("the other replicas have finished the training, so this one ends")
         self._leaving.set()
@@ -788,4 +811,14 @@ class Replicas:
             precopy=self._offer() if holds is Holds.TRAINED else self.precopy,
             finished=tuple(units.finished for units in self.units),
         )
-        return exchange(control, mine)
+        due_s = time.monotonic() + SAY_AFTER_S
+
+        def say_why() -> None:
+            nonlocal due_s
+            if time.monotonic() > due_s:
+                due_s, why, store = time.monotonic() + SAY_EVERY_S, "they have not ended their step", self._met.store
+                with contextlib.suppress(RuntimeError):  # the store is lost, which is reported elsewhere
+                    why = store.get(_REFUSAL).decode() if store.check([_REFUSAL]) else why
+                log.warning("this new replica waits for the state of the others: %s", why)
+
+        return exchange(control, mine, say_why if holds in (Holds.NOTHING, Holds.INITIAL, Holds.STORED) else None)

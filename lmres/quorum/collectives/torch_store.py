@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
+from typing import TypeVar
 
 import torch.distributed as dist
 
 from lmres.errors import StoreError
 from lmres.store.api import MAX_TXN_OPS, Compare, Get, Put, Store, StoreEntry, Txn
 from lmres.store.limits import MAX_WAIT_PREFIXES
+from lmres.system.time_limit import TimeLimit
 
 _REQUEST_MS = 10_000
+_LEAST_WAIT_MS = 250
+_TURNS = 8
+"""A long wait has at least so many requests, to notice when this process was stopped."""
+_T = TypeVar("_T")
 
 
 class RunStore(dist.Store):  # type: ignore[misc]
@@ -59,7 +67,8 @@ class RunStore(dist.Store):  # type: ignore[misc]
             entry = next(iter(self._entries([key])), None)
             total = (int(entry.value) if entry is not None else 0) + amount
             before = Compare(key=self._prefix + key, mod_revision=entry.mod_revision if entry is not None else 0)
-            if self._transact(Txn(compares=(before,), success=(Put(key=self._prefix + key, value=str(total)),)))[0]:
+            txn = Txn(compares=(before,), success=(Put(key=self._prefix + key, value=str(total)),))
+            if _ask(partial(self._store.transact, txn), _REQUEST_MS, may_repeat=False).succeeded:  # it would add twice
                 return total
 
     def compare_set(self, key: str, expected: bytes | str, desired: bytes | str) -> bytes:
@@ -77,7 +86,7 @@ class RunStore(dist.Store):  # type: ignore[misc]
         self._await(keys, timeout.total_seconds() if timeout is not None else self._wait_s)
 
     def _await(self, keys: list[str], timeout_s: float) -> tuple[StoreEntry, ...]:
-        end = time.monotonic() + timeout_s
+        limit = TimeLimit(timeout_s, turn_s=min(max(1.0, timeout_s / _TURNS), _REQUEST_MS / 1000))
         while True:
             found: list[StoreEntry] = []
             revision = 0
@@ -86,30 +95,33 @@ class RunStore(dist.Store):  # type: ignore[misc]
                 _, now, entries = self._transact(Txn(success=reads))
                 found += entries
                 revision = revision or now
-            left_ms = round((end - time.monotonic()) * 1000)
             if len(found) == len(keys):
                 return tuple(found)
             missing = sorted({self._prefix + key for key in keys} - {entry.key for entry in found})
-            if left_ms <= 0:
+            if limit.is_over():
                 raise dist.DistStoreError(f"no process has set these keys in time: {', '.join(missing)}")
             # All keys are needed, so a change of some missing ones must come first.
-            self._wait_for_change(tuple(missing[:MAX_WAIT_PREFIXES]), revision, min(left_ms, _REQUEST_MS))
-
-    def _wait_for_change(self, keys: tuple[str, ...], revision: int, timeout_ms: int) -> None:
-        try:
-            self._store.wait(keys, after_revision=revision, timeout_ms=timeout_ms)
-        except StoreError as error:
-            raise dist.DistNetworkError(str(error)) from error
+            wait = partial(self._store.wait, tuple(missing[:MAX_WAIT_PREFIXES]), after_revision=revision)
+            _ask(wait, max(_LEAST_WAIT_MS, round(limit.next_turn_s() * 1000)))
 
     def _entries(self, keys: list[str]) -> tuple[StoreEntry, ...]:
         return self._transact(Txn(success=tuple(Get(key=self._prefix + key) for key in keys)))[2]
 
     def _transact(self, txn: Txn) -> tuple[bool, int, tuple[StoreEntry, ...]]:
-        try:
-            result = self._store.transact(txn, timeout_ms=_REQUEST_MS)
-        except StoreError as error:
-            raise dist.DistNetworkError(str(error)) from error
+        result = _ask(partial(self._store.transact, txn), _REQUEST_MS)
         return result.succeeded, result.revision, tuple(entry for read in result.reads for entry in read)
+
+
+def _ask(request: Callable[..., _T], timeout_ms: int, *, may_repeat: bool = True) -> _T:
+    """Return the store's answer. A request that has used up its time is sent once more, because this process may have
+    been stopped meanwhile, and the store with it."""
+    began_s = time.monotonic()
+    try:
+        return request(timeout_ms=timeout_ms)
+    except StoreError as error:
+        if may_repeat and time.monotonic() - began_s >= timeout_ms / 2000:
+            return _ask(request, timeout_ms, may_repeat=False)
+        raise dist.DistNetworkError(str(error)) from error
 
 
 def _text(value: bytes | str) -> str:

@@ -26,6 +26,7 @@ from lmres.adapters.capture.tensors import as_bytes, bytes_of, quiet
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.system.auth import Secret
+from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
 
@@ -155,14 +156,14 @@ def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
     return torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
-def _wait(group: GlooGroup, work: Any, end_s: float) -> None:
-    began_s = time.monotonic()
+def _wait(group: GlooGroup, work: Any, limit_s: float) -> None:
+    limit = TimeLimit(limit_s)
     try:
-        group.wait([work], end_s)
+        group.wait([work], limit)
     except GroupBroken as error:
-        if time.monotonic() < end_s:
+        if not limit.is_over():
             raise
-        raise TooSlow(f"a part of the state has not arrived within {end_s - began_s:.1f} s") from error
+        raise TooSlow(f"a part of the state has not arrived within {limit_s:g} s") from error
 
 
 def pack(payload: object) -> Packed:
@@ -179,7 +180,7 @@ def send(group: GlooGroup, receiver: int, payload: object, secret: Secret | None
     Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
 
     def transfer(direction: str, tensor: torch.Tensor) -> None:
-        _wait(group, group.start(direction, [tensor], receiver, 0), time.monotonic() + PART_S)
+        _wait(group, group.start(direction, [tensor], receiver, 0), PART_S)
 
     packed = payload if isinstance(payload, Packed) else pack(payload)
     with quiet():
@@ -196,7 +197,8 @@ def send(group: GlooGroup, receiver: int, payload: object, secret: Secret | None
 
 class IncomingObject:
     """What the member with index ``sender`` sends, while its tensors arrive. They are on the CPU, in ``memory`` if they
-    fit there. All calls raise GroupBroken, and TooSlow after ``within_s`` or if a part does not come.
+    fit there. All calls raise GroupBroken, and TooSlow if a part does not come. ``within_s``: the limit for each,
+    also the first.
 
     Raises NotTrusted if the sender does not know the secret: gloo accepts any connection, and unpickling runs what was
     sent."""
@@ -209,9 +211,9 @@ class IncomingObject:
         memory: torch.Tensor | None = None,
         within_s: float = math.inf,
     ) -> None:
-        self._group, self._sender, self._end_s = group, sender, time.monotonic() + within_s
+        self._group, self._sender, self._within_s = group, sender, within_s
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
-        _wait(group, group.start("recv", [size], sender, 0), self._end_s)
+        _wait(group, group.start("recv", [size], sender, 0), within_s)
         head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8, device="cpu")))
         digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
         if not hmac.compare_digest(digest, _digest(secret, head)):
@@ -250,7 +252,7 @@ class IncomingObject:
 
     def _wait(self, work: Any) -> None:
         """Wait longer than the sender does, so that the sender finds out whom it can not reach."""
-        _wait(self._group, work, min(self._end_s, time.monotonic() + 2 * PART_S))
+        _wait(self._group, work, min(self._within_s, 2 * PART_S))
 
 
 def receive(

@@ -61,8 +61,10 @@ class HealSender:
             self._sender.at_boundary(step)
             if self._sender.is_over:  # it may hold an update
                 self._sender = None
-        if self._engine.checkpointer is not None:  # else this process can not give its state to newcomers
+        if self._engine.checkpointer is not None:
             self._replicas.at_boundary(step)
+        else:
+            self._replicas.refuse("its protection is off (its event protection_off has the reason)")
         self._digested = None
 
     def before_change(self, optimizer: Any) -> None:

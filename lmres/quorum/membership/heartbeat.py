@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from lmres.quorum.membership.heartbeat_main import INTERVAL_S, SIGN
 from lmres.system.daemon import signals_blocked
 from lmres.system.listen import ANY, Ports, listen_on
 from lmres.system.oom_score import VITAL, set_score
+from lmres.system.time_limit import TimeLimit
 
 _BACKLOG = 64
 _OWN_ERRORS = errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM
@@ -60,7 +62,8 @@ def is_alive(address: str) -> bool:
 
 class HeartbeatWatch:
     """Watches one process and calls ``on_death`` with the reason if it ends or is silent for ``timeout_s``, or longer
-    if ``patience_s`` returns more. Errors of this host, such as too many open files, are no sign of its death."""
+    if ``patience_s`` returns more. Errors of this host, such as too many open files, are no sign of its death,
+    and time in which this process was stopped does not count."""
 
     def __init__(
         self,
@@ -84,25 +87,32 @@ class HeartbeatWatch:
 
     def _watch(self) -> None:
         host, _, port = self.address.partition(" ")
-        heard_s, reason = time.monotonic(), ""
-        while not reason:
+        silence, reason = TimeLimit(self._timeout_s), ""
+        silent_s = 0.0  # of the limits that have ended since the last sign
+        while not reason and not self._is_over:
             try:
-                with socket.create_connection((host, int(port)), self._timeout_s) as connection:
-                    self._connection = connection
-                    while connection.recv(64):
-                        heard_s = time.monotonic()
-                        if self._is_over:
-                            return
-                reason = "its process has ended"
+                with silence.running():
+                    connection = socket.create_connection((host, int(port)), self._timeout_s)
+                with connection:
+                    self._connection, signs = connection, select.poll()
+                    signs.register(connection, select.POLLIN)
+                    while not self._is_over and silence.wait(lambda turn_s: signs.poll(turn_s * 1000)):  # noqa: B023
+                        if not connection.recv(64):
+                            reason = "its process has ended"
+                            break
+                        silence.restart()
+                        silent_s = 0.0
             except ConnectionError as error:
                 reason = f"its process has ended ({error.strerror or error})"
             except OSError as error:
-                silent_s = time.monotonic() - heard_s
-                if silent_s >= max(self._timeout_s, self._patience_s()) and error.errno not in _OWN_ERRORS:
-                    reason = f"its process has not answered for {silent_s:.1f} s"
-                elif self._is_over:
-                    return
-                else:
+                if error.errno in _OWN_ERRORS:
+                    silence.restart()
+                if not isinstance(error, TimeoutError):
                     time.sleep(INTERVAL_S)
+            if not reason and silence.is_over():
+                silence.restart()
+                silent_s += self._timeout_s
+                if silent_s >= self._patience_s():
+                    reason = f"its process has not answered for {silent_s:.1f} s"
         if not self._is_over:
             self._on_death(reason)

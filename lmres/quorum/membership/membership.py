@@ -12,7 +12,6 @@ import logging
 import math
 import os
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
@@ -34,6 +33,7 @@ from lmres.quorum.epoch import (
 from lmres.quorum.membership.heartbeat import HeartbeatWatch, is_alive
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
+from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
 
@@ -288,18 +288,17 @@ class Membership:
 
     def _commit_patiently(self, change: Callable[[Epoch | None], Epoch | None]) -> Epoch | None:
         """Commit a change as soon as the store answers, and return the newest epoch. Raises StoreLost."""
-        pause, silent_since_s = threading.Event(), math.inf
+        pause, limit = threading.Event(), None
         while not self._over.is_set():
             try:
                 return self._commit(change)
             except StoreLost:
                 raise
             except StoreError as error:
-                now_s = time.monotonic()
-                if silent_since_s == math.inf:
-                    silent_since_s = now_s
+                if limit is None:
+                    limit = TimeLimit(self._lost_after_s, turn_s=_REQUEST_MS / 1000)
                     log.warning("the members can not change yet, because the store does not answer: %s", error)
-                if now_s - silent_since_s >= self._lost_after_s:
+                if limit.is_over():
                     raise StoreLost(f"the store has not answered for {self._lost_after_s:g} s: {error}") from error
                 pause.wait(_RETRY_S)
         return None

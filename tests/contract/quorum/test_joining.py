@@ -28,9 +28,10 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import Epoch, Holds, MemberProgress
 from lmres.quorum.healing.receiver import HealReceiver, LogMemory
-from lmres.quorum.healing.sender import ForNewcomer
+from lmres.quorum.healing.sender import ForNewcomer, HealSender
 from lmres.quorum.membership.membership import Membership
 from tests.contract.quorum.members import Members
+from tests.messages import mentions
 
 
 @pytest.fixture
@@ -117,6 +118,29 @@ def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_e
         join(others, newcomer)
         assert has_ended.wait(30)
         wait_until("the others go on without it", lambda: members.next(0).slots == (0,))
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_a_newcomer_says_why_it_gets_no_state(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(replicas_module, "SAY_AFTER_S", 0.0)
+    monkeypatch.setattr(replicas_module, "SAY_EVERY_S", 0.05)
+    with Members() as both:
+        (members, here), (others, newcomer) = both.create(0), both.create(1)
+        here.enter(members.join().number, Holds.ALIKE, least=1)
+        unprotected: Any = SimpleNamespace(checkpointer=None)
+        sender, steps = HealSender(unprotected, here, ()), itertools.count(1)
+        sender.at_boundary(next(steps), ((), {}))
+        assert not caplog.messages, "no newcomer is there"
+        join(others, newcomer)
+
+        def has_said() -> bool:
+            sender.at_boundary(next(steps), ((), {}))
+            return any(mentions(each, "waits", "replica 0", "protection is off") for each in caplog.messages)
+
+        wait_until("the newcomer's warning", has_said)
+        assert sum(each.startswith("replica 0") for each in caplog.messages) == 1, "the other one says so once"
 
 
 def test_the_others_do_not_wait_for_a_newcomer_that_repeats_its_loop() -> None:
