@@ -48,6 +48,7 @@ NEEDS = {
     "e2e/test_matrix.py": "matrix",
     "e2e/test_padded.py::test_a_small_llama": "frameworks",
     "e2e/test_quorum.py::test_only_one_side_of_a_divided_network_goes_on": "namespaces",
+    "e2e/test_quorum_meshes.py::test_torchtitan_goes_on_without_a_replica": "frameworks",
     "e2e/test_recipes.py": "namespaces",
     "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
     "e2e/test_saving.py::test_save_pretrained_may_work_between_its_files": "frameworks",

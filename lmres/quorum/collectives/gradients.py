@@ -37,7 +37,7 @@ class GradientGroup(ProgramGroup):
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
         self.ddp: Any = None
-        self._reductions = Reductions(self.replicas, self.units, has_all_ranks=self._local is not None)
+        self._reductions = Reductions(self.replicas, self.units, within=self._local)
         self._buckets = 0
         self._layout: list[list[torch.Tensor]] = []
         self._first_backward = -1

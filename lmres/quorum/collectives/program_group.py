@@ -15,10 +15,10 @@ gradients of DDP    the mean over the living members (``gradients.py``)
 
 Each collective is one unit (``replicas.Units``). It is complete when the call returns, also with ``async_op=True``.
 
-If replicas have several ranks, a group has either all ranks, or those with the same place in each replica. The first
-kind combines the ranks of this replica in a second collective, which needs no repetition: if one of them dies, so does
-the replica. It must come last. If another replica dies, its part may be in the result of one place and not in that of
-another, and all ranks here must get the same.
+A group has the same places of each replica: one, some or all. With more than one, it combines these ranks of this
+replica in a second collective, which needs no repetition: if one of them dies, so does the replica. It must come last.
+If another replica dies, its part may be in the result of one place and not in that of another, and all ranks here must
+get the same.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -37,6 +37,7 @@ from lmres.adapters.resume.patches.collectives import is_collective
 from lmres.adapters.runtime.any_source import may_come_from_any
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import HostCopy, overwrite, writable
+from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.reductions import LaterWork
 from lmres.quorum.collectives.replicas import Replicas
@@ -44,6 +45,8 @@ from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import players
 
 _LIVING_ONLY = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
+_CONNECT_S = 5 * dist.default_pg_timeout.total_seconds()
+"""gloo waits a fifth of this for a rank that is late in its set-up: as long as in a group of torch's own."""
 
 
 def in_backward() -> bool:
@@ -62,6 +65,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Whether any replica can take the place of a missing source."""
     keeps_own = False
     """Whether each replica keeps its own values in a broadcast."""
+    _connected_parts: ClassVar[list[GlooGroup]] = []
+    """They outlive ``destroy_process_group``: a rank that still waits would take closed connections for a death."""
 
     def __init__(
         self,
@@ -77,7 +82,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if replicas is not None:
             self.replicas = replicas
         self._slots = self.replicas.size
-        self._local = self.replicas.local if size != self._slots else None
+        self._local = self._join_places(store)
         self._ranks = self._local.size if self._local is not None else 1
         self._needs_all: str | None = None
         self.units: Units = self.replicas.new_group()
@@ -87,6 +92,15 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             self._register_backend(torch.device(device), dist.ProcessGroup.BackendType.GLOO, placeholder)
         self._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
         self.options = placeholder.options
+
+    def _join_places(self, store: dist.Store | None) -> GlooGroup | None:
+        """Return a group of the ranks that this one has in this replica, None if it has only one."""
+        local, places = self.replicas.local, self._size // self._slots
+        if local is None or places in (1, local.size):
+            return local if places > 1 else None
+        part = DeviceGroup(dist.PrefixStore(self.replicas.me.life, store), self._rank % places, places, _CONNECT_S)
+        self._connected_parts.append(part)
+        return part
 
     # Since 2.14 torch would ask the placeholder.
     def getRank(self) -> int:
@@ -145,6 +159,11 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._in_replica("allreduce", tensors, opts)
         return _done(tensors)
 
+    def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+        for tensor in tensors:
+            self.allreduce([tensor], opts and opts.reduceOp)
+        return _done(tensors)
+
     def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any = None) -> Work:
         (own,) = inputs
         of_slots = torch.empty((self._slots, *own.shape), dtype=own.dtype, device=own.device)
@@ -168,9 +187,14 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
         return self.allgather([list(output.view(self.size(), *own.shape).unbind())], [own])
 
-    def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
-        """Do the same as ``_allgather_base``. Newer versions of torch call this."""
-        return self._allgather_base(output, own)
+    def all_gather_single_coalesced(self, outputs: list[Any], inputs: list[Any], opts: Any = None) -> Work:
+        """Gather for the functional collectives, and so for DTensor."""
+        for output, own in zip(outputs, inputs, strict=True):
+            self._allgather_base(output, own)
+        return _done(outputs)
+
+    # The names differ between the versions of torch.
+    all_gather_single, allgather_into_tensor_coalesced = _allgather_base, all_gather_single_coalesced
 
     def broadcast(self, tensors: list[torch.Tensor], opts: Any) -> Work:
         slot, rank = divmod(opts.rootRank, self._ranks)
@@ -229,7 +253,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def _in_replica(self, collective: str, *args: Any) -> None:
         """Run a collective of the ranks of this replica, if the group has them."""
         if self._local is not None:
-            self.replicas.run_within(collective, args)
+            self.replicas.run_within(collective, args, group=self._local)
 
     def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
         """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all
@@ -290,4 +314,9 @@ def refuse_other_collectives(kind: type, message: str) -> None:
 
 
 # Else torch would run them in the placeholder.
-refuse_other_collectives(ProgramGroup, "mode: quorum does not support the collective {!r} yet; use mode: restart")
+refuse_other_collectives(
+    ProgramGroup,
+    "mode: quorum does not support the collective {!r} between replicas. Each replica must hold the whole model: make"
+    " replication the first dimension of the mesh, and keep shards, tensor, context, expert and pipeline parallelism"
+    " within the quorum.replica_nodes nodes of a replica. Or use mode: restart",
+)

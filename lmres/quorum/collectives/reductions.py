@@ -68,11 +68,11 @@ class Reduction:
 
 
 class Reductions:
-    """The all-reduces of one process group that are not finished yet. ``has_all_ranks``: they join the ranks of this
-    replica too."""
+    """The all-reduces of one process group that are not finished yet. ``within``: the ranks of this replica that
+    they join too."""
 
-    def __init__(self, replicas: Replicas, units: Units, *, has_all_ranks: bool = False) -> None:
-        self._replicas, self._units, self._has_all_ranks = replicas, units, has_all_ranks
+    def __init__(self, replicas: Replicas, units: Units, *, within: GlooGroup | None = None) -> None:
+        self._replicas, self._units, self._within = replicas, units, within
         self._open: list[Reduction] = []
 
     def __bool__(self) -> bool:
@@ -113,7 +113,8 @@ class Reductions:
 
         if reductions:
             self._units.finish(attempt)
-        if self._has_all_ranks:  # last, see ``program_group.py``
-            self._replicas.run_within("allreduce", *(([each.tensor], each.options) for each in reductions))
+        if self._within is not None:  # last, see ``program_group.py``
+            calls = (([each.tensor], each.options) for each in reductions)
+            self._replicas.run_within("allreduce", *calls, group=self._within)
         for each in reductions:
             each.answer.future.set_result(each.value)

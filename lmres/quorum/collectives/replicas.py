@@ -364,14 +364,15 @@ class Replicas:
 
     # -- the ranks of this replica -------------------------------------------------------------------------------------
 
-    def run_within(self, collective: str, *calls: tuple[Any, ...]) -> None:
-        """Run collectives of the ranks of this replica, one for each of ``calls``, which are the arguments. Another
-        rank may come late because it needs a result from its partner in another replica, whose own ranks wait for a
-        result from here. So meet the others meanwhile."""
-        assert self.local is not None
+    def run_within(self, collective: str, *calls: tuple[Any, ...], group: GlooGroup | None = None) -> None:
+        """Run collectives of the ranks of this replica, or those in ``group``, one for each of ``calls``, which are the
+        arguments. Another rank may come late because it needs a result from its partner in another replica, whose own
+        ranks wait for a result from here. So meet the others meanwhile."""
+        group = group or self.local
+        assert group is not None
         with self.presence:
-            works = [self.local.start(collective, *arguments) for arguments in calls]
-            self.local.wait(works, meanwhile=lambda: self.meet_within_step() if self._is_over(self._now) else None)
+            works = [group.start(collective, *arguments) for arguments in calls]
+            group.wait(works, meanwhile=lambda: self.meet_within_step() if self._is_over(self._now) else None)
 
     def max_of_ranks(self, *values: int, meets: bool = True, waits: bool = True) -> list[int]:
         """Return the maximum of each value over the ranks of this replica. All must call this.

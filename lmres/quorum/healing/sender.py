@@ -13,6 +13,7 @@ from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.adapters.resume.journal import JournalReader, Mark
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.client.mapped import Restored
+from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.gradients import ddp_modules
 from lmres.quorum.collectives.replicas import Replicas
@@ -69,6 +70,8 @@ class HealSender:
 
     def before_change(self, optimizer: Any) -> None:
         self._replicas.can_give, self._replicas.first_results, self._digested = False, None, None
+        if self._replicas.local is not None and optimizer is not None:  # first, because a pre-copy sends them
+            equalize_copies(each.grad for group in optimizer.param_groups for each in group["params"])
         if self._sender is not None and optimizer is not None:
             self._sender.before_step(optimizer)
 

@@ -110,7 +110,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
     def create_fitting(
         size: int, rank: int, ranks: list[int], backend: Any, store: Any, *args: Any, **more: Any
     ) -> Any:
-        if is_within_replica(ranks, replicas):
+        if backend == "fake" or is_within_replica(ranks, replicas):  # a fake group sends nothing
             return create_group(size, rank, ranks, backend, dist.PrefixStore(replicas.me.life, store), *args, **more)
         with _as_backends(elastic):
             return create_group(size, rank, ranks, backend, store, *args, **more)
@@ -154,16 +154,19 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
 def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
     """Return whether a process group joins only ranks of one replica, given the program's ranks; none means all.
 
-    Raises RuntimeError if it joins some ranks of several replicas, and not those with the same place in each.
+    Raises ProgramError if it joins several replicas, but not the same places of each.
     """
     size = replicas.local.size if replicas.local is not None else 1
-    if not ranks or len(ranks) == size * replicas.size:
+    if not ranks or list(ranks) == list(range(size * replicas.size)):
         return False
     if len({rank // size for rank in ranks}) == 1:
         return True
-    if len(ranks) == replicas.size and len({rank % size for rank in ranks}) == 1:
+    places = [rank for rank in ranks if rank < size]
+    if list(ranks) == [slot * size + place for slot in range(replicas.size) for place in places]:
         return False
     raise ProgramError(
-        f"mode: quorum does not support a process group of the ranks {ranks}: groups have all ranks, or ranks of one"
-        f" node, or those with the same place on each node ({size} ranks a node)"
+        f"mode: quorum does not support a process group of the ranks {ranks}. There are {replicas.size} replicas with"
+        f" {size} consecutive ranks each, and a group must have ranks of one replica, or the same places of every"
+        " replica in order. Make replication the first dimension of the mesh, and set quorum.replica_nodes to the"
+        " number of nodes that hold one copy of the model"
     )

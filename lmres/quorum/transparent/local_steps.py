@@ -11,7 +11,7 @@ Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions, local_part
@@ -111,7 +112,7 @@ class LocalSteps:
             )
         self._reductions.finish()
 
-    def _join_ranks(self, models: Iterable[torch.nn.Module]) -> None:
+    def _join_ranks(self, models: Collection[torch.nn.Module]) -> None:
         """Give the ranks of this replica the same parameters, if they had the same before. A replica that has died
         meanwhile may be in the mean of one rank and not in that of another."""
         if self._replicas.local is not None:
@@ -119,6 +120,7 @@ class LocalSteps:
             parameters = _tensors("parameters", dict(enumerate(copies))).values()
             options = dist.BroadcastOptions()  # from rank 0
             self._replicas.run_within("broadcast", *(([local_part(each)], options) for each in parameters))
+            equalize_copies(each for model in models for each in model.parameters())
 
     def _move(self, parameters: Iterable[torch.Tensor]) -> None:
         """Step with Nesterov's momentum from the last common parameters towards the mean, which the parameters have. A

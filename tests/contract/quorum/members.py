@@ -55,7 +55,7 @@ def replicas_in(lane: Any, local: GlooGroup | None = None) -> Any:
     replicas.new_group = lambda: Units(replicas, 0)
     replicas.max_of_ranks = functools.partial(Replicas.max_of_ranks, replicas)
     if local is not None:
-        replicas.run_within = lambda name, *calls: local.wait([local.start(name, *each) for each in calls])
+        replicas.run_within = lambda name, *calls, group=None: local.wait([local.start(name, *each) for each in calls])
     return replicas
 
 

@@ -43,7 +43,7 @@ def test_all_ranks_of_a_replica_get_the_same_if_another_one_dies_between_their_c
         if kind == "program":
             ProgramGroup(None, local.rank, 6, replicas=replicas).allreduce([tensor])
             return float(tensor)
-        reductions = Reductions(replicas, replicas.new_group(), has_all_ranks=True)
+        reductions = Reductions(replicas, replicas.new_group(), within=local)
         reductions.start(
             Reduction(
                 tensor=tensor,

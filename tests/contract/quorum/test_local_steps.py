@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+import torch._dynamo  # DDP would import it, and that keeps the default group of that moment alive
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 

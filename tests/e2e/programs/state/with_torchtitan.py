@@ -16,7 +16,7 @@ from torchtitan_on_cpu import IS_0_3
 version = importlib.import_module("torchtitan_0_3" if IS_0_3 else "torchtitan_0_4")
 
 
-def main():
+def parse(words=None):
     options = argparse.ArgumentParser()
     options.add_argument("--tensor", type=int, default=1)
     options.add_argument("--replicas", type=int, default=1)
@@ -26,7 +26,11 @@ def main():
     options.add_argument("--count", action="store_true")
     options.add_argument("--data", choices=["whole", "forgetful"])
     options.add_argument("--workers", type=int, default=0)
-    trainer = version.build(options.parse_args())
+    return options.parse_args(words)
+
+
+def main():
+    trainer = version.build(parse())
     trainer.train()
     owner, optimizers, step = version.results(trainer)
     held = [*owner.model_parts[0].parameters(), *tree_leaves([list(each.state.values()) for each in optimizers])]
