@@ -164,7 +164,11 @@ class Holdings:
     - ``unreadable``: names a file of this run that this version cannot read, and why (a manifest of an unknown version,
       no permission). Waiting does not help. A damaged file counts only if no step is complete in files.
     - ``is_partial``: the vault has looked only at the files of its own ranks, as it does in a large run.
+
+    ``group``: in ``mode: quorum``, the replica whose states the vault keeps.
     """
+
+    OPTIONAL = ("group",)
 
     node_id: str
     incarnation: str
@@ -177,6 +181,7 @@ class Holdings:
     unlisted: str = ""
     unreadable: str = ""
     is_partial: bool = False
+    group: int | None = None
 
     def __post_init__(self) -> None:
         if not self.node_id or not self.incarnation:

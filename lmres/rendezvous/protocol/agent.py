@@ -6,34 +6,43 @@ and every write is a compare-and-set or harmless when repeated. So an interrupte
 
 The round itself changes nothing on the host. Its ``Outcome`` says which plan this agent follows, whether the group has
 formed, and which orders the host must carry out (``rounds``). ``README.md`` has a diagram of an agent's states.
+
+``view`` has the records of the whole run, ``own`` those of this agent's group. In ``mode: restart`` they are the same.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.calls import merged_call, must_look, standing_call
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.events import EventDeriver
+from lmres.rendezvous.protocol.groups import asked_to_leave, cleared, group_of, group_view
 from lmres.rendezvous.protocol.joining import Joining, run_is_over
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
-from lmres.rendezvous.protocol.planner.preemption import told_to_leave
+from lmres.rendezvous.protocol.planner.preemption import Phase, told_to_leave
+from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (
+    ALL_OBSERVE_UP_TO,
     PLACES,
+    Begun,
     Call,
     Declined,
     Done,
+    Epoch,
     Finished,
     Formed,
+    GroupFormed,
     Keys,
     Member,
     Paused,
@@ -45,6 +54,7 @@ from lmres.rendezvous.protocol.records import (
 from lmres.rendezvous.protocol.removal import Removal
 from lmres.rendezvous.protocol.rounds import (
     AgentSettings,
+    Asked,
     End,
     Freeze,
     Inputs,
@@ -93,8 +103,11 @@ class Agent:
     _alert: bool = False
     _due_ms: int | None = None
     _left: bool = False
-    _steady: dict[object, Decision] = field(default_factory=dict)
-    """The last decision by the version of the view, if only a change of the records can change it."""
+    _steady: dict[object, Decisions] = field(default_factory=dict)
+    """The last decisions by the version of the view, if only a change of the records can change them."""
+    _timings: dict[int, Timing] = field(default_factory=dict)
+    _kept_group: int | None = None
+    """The group whose states this node's vault keeps."""
     _charged_in: int = 0
     """The newest generation whose plan has charged this node. That plan may be removed before the node trains again."""
 
@@ -107,7 +120,7 @@ class Agent:
         self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
         self.preemption = PreemptionState(cache=self.cache, ends_store=self.settings.ends_store)
         self.timing = Timing(settings=self.settings, cache=self.cache)
-        self.removal = Removal(cache=self.cache, is_replica=self.settings.checkpointing.is_replica)
+        self.removal = Removal(cache=self.cache)
         self.event_deriver = EventDeriver(watched=self.settings.watched)
         self.joining = Joining(
             cache=self.cache,
@@ -127,6 +140,39 @@ class Agent:
     @property
     def me(self) -> Member:
         return self.cache.me
+
+    @property
+    def group(self) -> int | None:
+        """In ``mode: quorum``, the group of this node. One without a slot stays with its last group, or else with the
+        first, until another group takes it."""
+        head = self.view.head()
+        if head is None or not head.generations:
+            return self._kept_group
+        held = group_of(self.view, self.me.node_id)
+        return held if held is not None else (self._kept_group or 0) % len(head.generations)
+
+    @property
+    def own(self) -> View:
+        return group_view(self.view, self.group)
+
+    @property
+    def generation(self) -> int:
+        """The newest generation of this node's group. Any thread may read it."""
+        head, group = self.view.head(), self._kept_group
+        if head is None or group is None or group >= len(head.generations):
+            return head.generation if head is not None else 0
+        return head.generations[group]
+
+    def _timing_of(self, group: int | None) -> Timing:
+        if group is not None and group not in self._timings:
+            self._timings[group] = Timing(settings=self.settings, cache=self.cache, group=group)
+        return self.timing if group is None else self._timings[group]
+
+    def _all_timings(self) -> list[Timing]:
+        """Return the timing of the run, and that of each group if this agent decides."""
+        head = self.view.head()
+        groups = len(head.generations) if head is not None and self.cache.observer_index() is not None else 0
+        return [self.timing, *map(self._timing_of, range(groups))]
 
     # -- the round ----------------------------------------------------------------------------------------------------
 
@@ -152,7 +198,8 @@ class Agent:
         cache = self.cache
         yield from cache.refresh(inputs)
         yield from self.removal.follow()
-        self.timing.mark_evidence(inputs.now_ms)
+        for timing in self._all_timings():
+            timing.mark_evidence(inputs.now_ms)
         if cache.registered and self.view.gone(self.me.node_id) is not None:
             cache.registered = False
         if not cache.registered and inputs.notice is not None:
@@ -160,7 +207,7 @@ class Agent:
         elif not cache.registered:
             yield from self._join(inputs)
         if self.end is None and cache.registered:
-            yield from self.preemption.tell(inputs, self._slot())
+            yield from self.preemption.tell(inputs, self._slot(), self.own.head())
             yield from self._report(inputs)
             yield from self._take_back_pause(inputs)
             yield from self.cache.restore_lasting()
@@ -198,12 +245,14 @@ class Agent:
 
     def _report(self, inputs: Inputs) -> Requests:
         """Publish the facts of this host that the store does not have yet, in their order."""
-        newest = self.view.generation
+        newest = self.own.generation
         for fact in inputs.facts:
             generation = getattr(fact, "generation", newest)
             is_void = generation != newest
             if PLACES[type(fact)].is_lasting:
-                is_void = generation <= self.view.removed_generation
+                is_void = generation <= self.view.removed_generation and (
+                    not generation or generation not in self.view.in_force
+                )
             if isinstance(fact, PeerLoss):
                 has_report = self.view.get(PeerLoss, fact.node_id, self.me.node_id) is not None
                 is_void = not self.view.is_live(fact.node_id, fact.incarnation) or (fact.back and not has_report)
@@ -215,7 +264,7 @@ class Agent:
 
         A report that they can not pause stays, because that holds for the whole generation.
         """
-        known = self.view.get(Paused, self.view.generation, self.me.node_id)
+        known = self.view.get(Paused, self.own.generation, self.me.node_id)
         if known is None or known.problem or known.incarnation != self.me.incarnation:
             return
         if not any(isinstance(fact, Paused) for fact in inputs.facts):
@@ -228,16 +277,20 @@ class Agent:
         for what the new workers have captured. While a generation runs, an agent that joins reports only the address of
         its vault, so that other nodes can store copies there. An agent whose vault was restarted does the same.
         """
-        generation, held = self.view.generation, inputs.holdings
+        generation, held = self.own.generation, inputs.holdings
         if not self.settings.checkpointing.enabled:
             return
-        if held is None:
+        if held is None or held.group != self.group:
             yield from self._take_back_holdings(inputs, generation)
             return
         record = self.cache.signed(held)
         if self.keys.is_large and held.port:
             at = VaultAddress(
-                node_id=record.node_id, incarnation=record.incarnation, address=held.address, port=held.port
+                node_id=record.node_id,
+                incarnation=record.incarnation,
+                address=held.address,
+                port=held.port,
+                group=held.group,
             )
             yield from self.cache.publish(at)
         if held.generation != generation:
@@ -245,19 +298,19 @@ class Agent:
             if held.port and not self._is_known_to_be(where):
                 yield from self.cache.publish(where)
             return
-        formed = self.view.revision_of(Formed, generation)
+        formed = self.own.revision_of(Formed, generation)
         if self.view.holds(record) and self.view.revision_of(Holdings, self.me.node_id) > formed:
             return
         if formed and self._asked_freeze != generation:
             return
-        unformed = self.cache.unchanged(self.keys.of(Formed, generation))
+        unformed = self.cache.unchanged(self.keys.of_record(_formed(self.group, generation)))
         yield from self.cache.write(self.cache.put(record), compares=(unformed,))
 
     def _is_known_to_be(self, where: Holdings) -> bool:
         """Return whether the store already has this address of the node's vault."""
         known = self.view.get(Holdings, self.me.node_id)
-        places = None if known is None else (known.incarnation, known.address, known.port)
-        return places == (where.incarnation, where.address, where.port)
+        places = None if known is None else (known.incarnation, known.address, known.port, known.group)
+        return places == (where.incarnation, where.address, where.port, where.group)
 
     def _take_back_holdings(self, inputs: Inputs, generation: int) -> Requests:
         """Withdraw a report of this generation that was made before its workers started here."""
@@ -283,19 +336,22 @@ class Agent:
     # -- moving on ----------------------------------------------------------------------------------------------------
 
     def _slot(self) -> int | None:
-        head = self.view.head()
+        """Return this node's slot within its group."""
+        own, me = self.own, self.me
+        head = own.head()
         if head is None or head.action == "stop" or not self.cache.registered:
             return None
-        me = self.me
-        return self.view.derived(("slot", me.incarnation), lambda: head.slot_of(me.node_id, me.incarnation))
+        return own.derived(("slot", me.incarnation), lambda: head.slot_of(me.node_id, me.incarnation))
 
     def _advance(self, inputs: Inputs) -> Requests:
         """Publish that this node is ready, that the group has formed, or that the local workers succeeded."""
-        head, slot, me = self.view.head(), self._slot(), self.me
+        head, slot, me = self.own.head(), self._slot(), self.me
         if head is None or slot is None:
             return
         generation = head.generation
         if inputs.waiting and not inputs.workers_alive and inputs.workers_generation < generation:
+            if head.group is not None and not (yield from self._clear_epoch(head)):
+                return
             ready = Ready(
                 generation=generation,
                 node_id=me.node_id,
@@ -305,88 +361,137 @@ class Agent:
                 restarts_left=inputs.restarts_left,
             )
             yield from self.cache.publish(ready)
-        if slot == 0 and self.view.formed(generation) is None:
+        if slot == 0 and group_view(self.view, head.group).formed(generation) is None:
             yield from self._say_formed(head)
         if inputs.succeeded == generation:
             yield from self.cache.publish(Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation))
+
+    def _clear_epoch(self, head: Plan) -> Asked:
+        """Remove what the last workers of the groups that this plan starts have left. Return whether that is done."""
+        view, plan = self.view, self.view.get(Plan, head.generation)
+        parts = plan.parts if plan is not None else ()
+        views = [group_view(view, part.group) for part in parts]
+        groups = [own.group for own in views if own.generation == head.generation and not own.formed(head.generation)]
+        epoch, changes = view.get(Epoch), list[object]()
+        if epoch is not None and (without := cleared(epoch, groups)) is not None:
+            changes.append(without)
+        if len(parts) > 1 and head.group in groups and view.get(Begun) == Begun(has_begun=True):
+            changes.append(Begun(has_begun=False))  # all begin the program together
+        return not changes or (yield from self.cache.replace(*changes))
 
     def _say_formed(self, head: Plan) -> Requests:
         ready = self.view.by_node(Ready, head.generation)
         if any(n.node_id not in ready or ready[n.node_id].incarnation != n.incarnation for n in head.active):
             return
         first = ready[head.active[0].node_id]
-        formed = Formed(generation=head.generation, master_address=first.address, master_port=first.master_port)
+        formed = _formed(head.group, head.generation, first.address, first.master_port)
         yield from self.cache.create(self.keys.of_record(formed), encode(formed))
 
     # -- deciding -----------------------------------------------------------------------------------------------------
 
     def _decide(self, inputs: Inputs) -> Requests:
-        """Compute the decision and act on it. An agent that is no observer does what the observers ask for."""
-        now_ms, settings = inputs.now_ms, self.settings
-        self.timing.mark_plan(now_ms)
+        """Compute the decisions and act on them. An agent that is no observer does what the observers ask for."""
+        now_ms, settings, version = inputs.now_ms, self.settings, self.view.version
+        for timing in self._all_timings():
+            timing.mark_plan(now_ms)
         if self.cache.observer_index() is None:
             self._obey(now_ms)
             return
-        decision = self._steady.get(self.view.version) or decide(
-            self.view, settings.recovery, self._observed(inputs), settings.checkpointing, watched=settings.watched
+        decisions = self._steady.get(version) or decide_run(
+            self.view,
+            settings.quorum,
+            settings.recovery,
+            partial(self._observed, now_ms, self.preemption.notices.phase(self.view, self.view.head(), now_ms)),
+            settings.checkpointing,
+            watched=settings.watched,
         )
-        self._steady = {self.view.version: decision} if isinstance(decision, Wait) and decision.is_steady else {}
-        self._order(decision, now_ms)
-        if isinstance(decision, Wait) and decision.abandoned:
-            self.timing.note_abandoned(decision.abandoned, now_ms)
-        yield from self._carry_out(decision, now_ms)
+        of_run = decisions[None]
+        self._steady = {version: decisions} if isinstance(of_run, Wait) and of_run.is_steady else {}
+        self._order(decisions, now_ms)
+        self._show(decisions)
+        for group, decision in decisions.items():
+            if self.view.version is version:  # a write has brought news, which the other decisions do not know
+                yield from self._carry_out(self._timing_of(group), decision, now_ms)
         has_followers = len(self.view.live_members()) > len(self.cache.observers())
         is_current = self._call.generation == self.view.generation and not run_is_over(self.view)
         if has_followers and is_current and self._call != standing_call(self.view, self.me.node_id):
             yield from self.cache.publish(self._call)
 
-    def _carry_out(self, decision: Decision, now_ms: int) -> Requests:
+    def _show(self, decisions: Decisions) -> None:
+        """Note what a person must know first: that training has stopped, else that a group has trouble."""
+        alerts = [d for d in decisions.values() if isinstance(d, Wait) and (d.for_standby or d.for_state)]
+        of_run, mine = decisions[None], decisions.get(self.group)
+        has_news = isinstance(mine, Commit) or (isinstance(mine, Wait) and not mine.is_steady and mine.reason)
+        match alerts[0] if alerts else mine if has_news and isinstance(of_run, Wait) else of_run:
+            case Wait(reason=reason):
+                self.reason, self._alert = reason, bool(alerts)
+            case Commit(plan=plan):
+                self.reason = f"deciding: {plan.reason}"
+
+    def _carry_out(self, timing: Timing, decision: Decision, now_ms: int) -> Requests:
+        next_plan = (self.keys.of(Plan, self.view.generation + 1),)
         match decision:
             case Wait():
-                self.reason = decision.reason
-                self._alert = decision.for_standby or decision.for_state
+                if decision.abandoned:
+                    timing.note_abandoned(decision.abandoned, now_ms)
                 if decision.declined is not None:
-                    next_plan = (self.keys.of(Plan, self.view.generation + 1),)
                     key = self.keys.of_record(decision.declined)
                     yield from self.cache.create(key, encode(decision.declined), unless_changed=next_plan)
-                if self.timing.note_wait(decision, now_ms):
+                if decision.leave is not None and (epoch := self.view.get(Epoch)) is not None:
+                    asked = asked_to_leave(epoch, decision.leave.group)
+                    yield from self.cache.replace(asked, decision.leave, unless_changed=next_plan)
+                if timing.note_wait(decision, now_ms) and timing.group is None:
                     self._finish(ExitCode.INFRASTRUCTURE_LOST, f"no group within join_timeout: {decision.reason}")
             case Commit():
-                self.reason = f"deciding: {decision.plan.reason}"
-                if self._schedule_commit(decision, now_ms):
+                if self._schedule_commit(timing, decision, now_ms):
                     key = self.keys.of_record(decision.plan)
                     over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
                     yield from self.cache.create(key, self.cache.text(decision.plan), unless_changed=over)
             case Finish():
-                next_plan = (self.keys.of(Plan, self.view.generation + 1),)
                 key = self.keys.of_record(decision.record)
                 yield from self.cache.create(key, encode(decision.record), unless_changed=next_plan)
 
-    def _observed(self, inputs: Inputs) -> Observed:
-        leaving = self.preemption.notices.phase(self.view, self.view.head(), inputs.now_ms)
-        return self.timing.observed(inputs.now_ms, leaving)
+    def _observed(self, now_ms: int, leaving: Phase, group: int | None) -> Observed:
+        return self._timing_of(group).observed(now_ms, leaving)
 
-    def _order(self, decision: Decision, now_ms: int) -> None:
-        """Order what the decision needs from this host, also if another agent commits the plan."""
-        view, head = self.view, self.view.head()
-        wait = decision if isinstance(decision, Wait) else Wait(reason="")
-        must_inspect = self.timing.note_asked(wait.unseen, now_ms)
-        is_paused = head is not None and not isinstance(decision, Finish) and decision.pause
-        if head is not None:
-            self.timing.note_pause(now_ms, wanted=is_paused)
-        self._call = Call(
+    def _order(self, decisions: Decisions, now_ms: int) -> None:
+        """Order what the decisions need from this host, also if another agent commits the plan."""
+        view, head, of_run = self.view, self.view.head(), decisions[None]
+        wait = of_run if isinstance(of_run, Wait) else Wait(reason="")
+        is_paused = head is not None and not isinstance(of_run, Finish) and of_run.pause
+        for timing in self._all_timings() if head is not None else ():
+            timing.note_pause(now_ms, wanted=is_paused)
+        calls = {group: self._call_for(group, decision, now_ms) for group, decision in decisions.items()}
+        self._call = replace(
+            calls[None][0],
             node_id=self.me.node_id,
             incarnation=self.me.incarnation,
-            generation=view.generation,
-            freeze=wants_freeze(decision) and self.settings.checkpointing.enabled,
-            look_since=wanted_since(view, head) if head is not None and self.timing.awaits_reports else 0,
             pause=is_paused,
             target=target(view, head) if head is not None and (is_paused or wait.going) else 0,
             pause_at=wait.pause_at,
             going=wait.going,
+            parts=tuple(call for n, (call, _) in calls.items() if n is not None and (call.freeze or call.look_since)),
         )
         is_lister = self.cache.observer_index() == 0 and (head is None or wait.for_state)
-        self._answer_call(inspect=must_inspect, lists_all=is_lister or not self.keys.is_large)
+        self._answer_call(
+            inspect=any(must for _, must in calls.values()), lists_all=is_lister or not self.keys.is_large
+        )
+
+    def _call_for(self, group: int | None, decision: Decision, now_ms: int) -> tuple[Call, bool]:
+        """Return what a decision asks of the hosts of its group, and whether this one must report on its workers."""
+        timing, wait = self._timing_of(group), decision if isinstance(decision, Wait) else Wait(reason="")
+        must_inspect, view = timing.note_asked(wait.unseen, now_ms), timing.view
+        head = view.head()
+        call = Call(
+            node_id="",
+            incarnation="",
+            generation=view.generation,
+            freeze=wants_freeze(decision) and self.settings.checkpointing.enabled,
+            look_since=wanted_since(view, head) if head is not None and timing.awaits_reports else 0,
+            group=group,
+            takes=wait.takes,
+        )
+        return call, must_inspect
 
     def _obey(self, now_ms: int) -> None:
         """Order what the observers ask for."""
@@ -395,26 +500,40 @@ class Agent:
         self.timing.note_pause(now_ms, wanted=self._call.pause)
         if head is not None and (view.stop_request() or view.derived("leaving", lambda: told_to_leave(view, head))):
             self.preemption.notices.phase(view, head, now_ms)  # the grace runs already if the observers go first
-        is_running = head is not None and not self._call.freeze
-        state = f"generation {view.generation} is running" if is_running else "waiting for a plan"
+        call, part = self._own_call(), self.own.head()
+        state = f"generation {call.generation} is running" if part and not call.freeze else "waiting for a plan"
         self.reason = self._quarantine() or state
-        is_asked = head is not None and self._slot() is not None and must_look(view, head, self.me, self._call)
+        is_asked = part is not None and self._slot() is not None and must_look(self.own, part, self.me, call)
         self._answer_call(inspect=is_asked, lists_all=False)
 
+    def _own_call(self) -> Call:
+        """Return what is asked of this node's group. A node without a slot turns to the group that takes it."""
+        if self.settings.quorum is None:
+            return self._call
+        takers = [call.group for call in self._call.parts if self.me.node_id in call.takes]
+        self._kept_group = takers[0] if takers and self._kept_group not in takers else self.group
+        wanted = (self.group, self.own.generation)
+        nothing = Call(node_id="", incarnation="", generation=self.own.generation)
+        return next((call for call in self._call.parts if (call.group, call.generation) == wanted), nothing)
+
     def _answer_call(self, *, inspect: bool, lists_all: bool) -> None:
-        call, generation = self._call, self._call.generation
-        self._asked_freeze = generation if call.freeze else None
-        self._orders.append(Freeze(generation=generation, lists_all=lists_all) if call.freeze else Thaw())
+        call, own, quorum = self._call, self._own_call(), self.settings.quorum
+        generation = own.generation
+        if quorum is not None:  # each replica has files of its own
+            first = (*own.takes, *self.own.deciding_order(), "")[0]
+            lists_all = quorum.replica_nodes <= ALL_OBSERVE_UP_TO or first == self.me.node_id
+        self._asked_freeze = generation if own.freeze else None
+        self._orders.append(Freeze(generation=generation, lists_all=lists_all) if own.freeze else Thaw())
         if inspect:
             self._orders.append(InspectWorkers(generation=generation))
         if generation:
             step = call.target if call.pause else call.pause_at
             self._orders.append(Pause(generation=generation, step=step, ahead=not call.pause and step is not None))
 
-    def _schedule_commit(self, decision: Commit, now_ms: int) -> bool:
+    def _schedule_commit(self, timing: Timing, decision: Commit, now_ms: int) -> bool:
         """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""
-        left_ms = self.timing.left_ms(decision, now_ms)
-        self._due_ms = max(1, left_ms)
+        left_ms = timing.left_ms(decision, now_ms)
+        self._due_ms = max(1, min(left_ms, self._due_ms or left_ms))
         return left_ms <= 0
 
     # -- following ----------------------------------------------------------------------------------------------------
@@ -428,21 +547,24 @@ class Agent:
         me, quarantine, dismissed = self.me.node_id, self._quarantine(), None
         if self._slot() is None:
             dismissed = next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None)
-        self.end = self.end or self.preemption.follow(inputs, self._slot(), self._call)
+        self.end = self.end or self.preemption.follow(inputs, self._slot(), self._call, self.own.head())
         self.reason = self.preemption.reason or self.reason
         if self.end is not None or run_is_over(self.view):
             return
         if dismissed is not None:
-            self._end_alone(ExitCode.TRAINING_FAILED, dismissed.dismissed[me], cause=dismissed.cause)
+            self._end_alone(
+                dismissed.exit_code or ExitCode.TRAINING_FAILED, dismissed.dismissed[me], cause=dismissed.cause
+            )
         elif quarantine and self.settings.recovery.quarantined == "exit":
             self._end_alone(ExitCode.QUARANTINED, f"this node was quarantined: {quarantine}")
 
     def _end_alone(self, code: int, reason: str, *, cause: Cause | None = None) -> None:
-        """End this agent while the run continues. If the store would end too, the run must save its state first."""
-        if self.settings.ends_store:
-            self.preemption.dismissal = self.preemption.dismissal or reason
-        else:
+        """End this agent while the run continues. If the store would end too, the run must save its state first.
+        In ``mode: quorum`` the agent stays instead, because the other replicas train."""
+        if not self.settings.ends_store:
             self._finish(code, reason, cause=cause)
+        elif self.settings.quorum is None:
+            self.preemption.dismissal = self.preemption.dismissal or reason
 
     def _unseen_plans(self, inputs: Inputs) -> tuple[Plan, ...]:
         """Return the plans since the local workers started, because a round may have missed one. A new process has
@@ -466,7 +588,8 @@ class Agent:
     # -- the outcome --------------------------------------------------------------------------------------------------
 
     def _outcome(self, inputs: Inputs) -> Outcome:
-        head, slot = self.view.head(), self._slot()
+        self._kept_group = self.group
+        head, slot = self.own.head(), self._slot()
         charges = [p.generation for p in self._unseen_plans(inputs) if self.me.node_id in p.charged]
         self._charged_in = max([self._charged_in, *charges])
         return Outcome(
@@ -474,8 +597,9 @@ class Agent:
             waiting_for=self.end.reason if self.end is not None else self.reason,
             next_ms=self._next_ms(inputs.now_ms),
             plan=head if self.cache.registered else None,
-            formed=self.view.formed(head.generation) if head is not None and slot is not None else None,
+            formed=self.own.formed(head.generation) if head is not None and slot is not None else None,
             slot=slot,
+            group=self.group,
             charged=slot is not None and self._charged_in > inputs.workers_generation,
             alert=self._alert,
             end=self.end,
@@ -492,7 +616,7 @@ class Agent:
     def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
         if self.end is not None and self.end.run_over and self.end.exit_code == 0:
             return (ShowSuccess(),)
-        is_behind = inputs.workers_generation < self.view.generation
+        is_behind = inputs.workers_generation < (self.view if self._slot() is None else self.own).generation
         is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:
             return (StopWorkers(generation=inputs.workers_generation, at_once=is_replaced),)
@@ -519,3 +643,9 @@ class Agent:
         if self._due_ms is not None:
             due.append(self._due_ms)
         return max(1, min(due))
+
+
+def _formed(group: int | None, generation: int, address: str = "", port: int = 0) -> Formed:
+    if group is None:
+        return Formed(generation=generation, master_address=address, master_port=port)
+    return GroupFormed(generation=generation, group=group, master_address=address, master_port=port)

@@ -8,7 +8,7 @@ is an observer.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Call, Done, Member
@@ -27,11 +27,20 @@ def standing_call(view: View, node_id: str) -> Call:
 
 def merged_call(view: View, observers: Iterable[str]) -> Call:
     """Return all that these observers ask for."""
-    calls = [standing_call(view, node_id) for node_id in observers]
+    return _merged([standing_call(view, node_id) for node_id in observers], view.generation)
+
+
+def _merged(calls: Sequence[Call], generation: int, group: int | None = None) -> Call:
+    parts: dict[tuple[int, int | None], list[Call]] = {}
+    for part in (part for call in calls for part in call.parts):
+        parts.setdefault((part.generation, part.group), []).append(part)
     return Call(
         node_id="",
         incarnation="",
-        generation=view.generation,
+        generation=generation,
+        group=group,
+        parts=tuple(_merged(found, *key) for key, found in parts.items()),
+        takes=tuple(sorted({node_id for call in calls for node_id in call.takes})),
         freeze=any(call.freeze for call in calls),
         look_since=max((call.look_since for call in calls), default=0),
         pause=any(call.pause for call in calls),

@@ -75,8 +75,11 @@ def decode(cls: type[T], text: str) -> T:
 
 
 def to_plain(record: object) -> dict[str, Any]:
-    """Return the record as plain JSON values, for display and events."""
+    """Return the record as plain JSON values. Fields that its class calls ``OPTIONAL`` are left out unless set."""
     plain: dict[str, Any] = msgspec.to_builtins(record)
+    for name in getattr(record, "OPTIONAL", ()):
+        if plain[name] is None or plain[name] == ():
+            del plain[name]
     return plain
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from lmres.rendezvous.protocol.codec import to_plain
+from lmres.rendezvous.protocol.groups import group_view, group_views
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
 from lmres.rendezvous.protocol.planner.hang_reports import (
     ABORTED,
@@ -17,7 +18,7 @@ from lmres.rendezvous.protocol.planner.hang_reports import (
     unseen,
     witness,
 )
-from lmres.rendezvous.protocol.records import Done
+from lmres.rendezvous.protocol.records import Done, Epoch
 from lmres.rendezvous.protocol.rounds import Note
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.localize import Localized
@@ -77,7 +78,8 @@ def fault_note(
 
 
 def plan_note(plan: Plan) -> Note:
-    """Return a ``plan_committed`` event."""
+    """Return a ``plan_committed`` event. A plan for one replica follows the last plan for that replica."""
+    parts = [{"replica": p.group, "from_generation": p.from_generation, "starts": p.starts} for p in plan.parts]
     return Note(
         event="plan_committed",
         fields={
@@ -101,6 +103,8 @@ def plan_note(plan: Plan) -> Note:
             "exit_code": plan.exit_code,
             "verdict": plan.verdict,
             "reason": plan.reason,
+            **({"replicas": parts} if parts else {}),
+            **(parts[0] if len(parts) == 1 else {}),
         },
     )
 
@@ -123,9 +127,12 @@ class EventDeriver:
     watched: bool
     _notes: list[Note] = field(default_factory=list)
     _told_generation: int = 0
-    _joined_generation: int = 0
+    _joined: dict[int | None, int] = field(default_factory=dict)
+    """The generation of the run, and of each group, when this agent joined."""
+    _epoch: Epoch = field(default_factory=lambda: Epoch(number=0, members=()))
     _told: set[str] = field(default_factory=set)
     _version: object = None
+    _group_versions: dict[int | None, object] = field(default_factory=dict)
 
     def add(self, note: Note) -> None:
         self._notes.append(note)
@@ -144,20 +151,27 @@ class EventDeriver:
         head = view.head()
         if head is None:
             return
-        self._joined_generation = self._joined_generation or head.generation
+        self._joined = self._joined or {None: head.generation, **dict(enumerate(head.generations))}
         for plan in view.plans_after(self._told_generation or view.removed_generation):
-            if has_reports:
-                self._read_faults(view, plan.from_generation)
-                self._read_gone(view, plan)
-            elif plan.cause is not None:
-                note = fault_note(
-                    plan.cause, "primary", "", plan.from_generation, attributed=plan.verdict == "attributed"
-                )
-                self._once(f"cause {plan.generation}", note)
+            for part in plan.parts or (plan,):
+                self._read_causes(group_view(view, part.group), part, has_reports=has_reports)
             self._notes.append(plan_note(plan))
             self._told_generation = plan.generation
-        if not has_reports:
-            return
+        self._read_epoch(view)
+        for own in group_views(view) if has_reports else ():
+            if self._group_versions.get(own.group) is not own.version and (newest := own.head()) is not None:
+                self._group_versions[own.group] = own.version
+                self._read_present(own, newest)
+
+    def _read_causes(self, view: View, plan: Plan, *, has_reports: bool) -> None:
+        if has_reports:
+            self._read_faults(view, plan.from_generation)
+            self._read_gone(view, plan)
+        elif plan.cause is not None:
+            note = fault_note(plan.cause, "primary", "", plan.from_generation, attributed=plan.verdict == "attributed")
+            self._once(view, f"cause {plan.generation}", note)
+
+    def _read_present(self, view: View, head: Plan) -> None:
         self._read_faults(view, head.generation)
         self._read_unfit(view, head)
         done = view.by_node(Done, head.generation)
@@ -166,14 +180,25 @@ class EventDeriver:
             left = gone is not None and gone.incarnation == node.incarnation and node.node_id not in done
             if gone is not None and left and head.action != "stop":
                 note = fault_note(view.gone_cause(gone), "primary", gone.by, head.generation)
-                self._once(f"gone {node.incarnation}", note)
+                self._once(view, f"gone {node.incarnation}", note)
+
+    def _read_epoch(self, view: View) -> None:
+        """Report which replicas take part."""
+        before, epoch = self._epoch, view.get(Epoch)
+        if epoch is None or epoch.number <= before.number:
+            return
+        self._epoch, now = epoch, set(epoch.slots)
+        changes = (("joined", now - set(before.slots)), ("left", set(before.slots) - now))
+        reason = "; ".join(f"replica {', '.join(map(str, sorted(slots)))} {what}" for what, slots in changes if slots)
+        fields = {"quorum_id": epoch.number, "members": sorted(now), "reason": reason or "the members connect again"}
+        self._notes.append(Note(event="quorum_changed", fields=fields))
 
     def _read_refused(self, view: View) -> None:
         for refused in view.refused():
             texts = {"refused": refused.node_id, "host": refused.host, "reason": refused.reason}
             fields = {name: plain_text(text[:MAX_REASON]) for name, text in texts.items()}
             note = Note(event="agent_refused", fields={"generation": view.generation, **fields})
-            self._once(f"refused {refused.node_id} {refused.reason}", note)
+            self._once(view, f"refused {refused.node_id} {refused.reason}", note)
 
     def _read_gone(self, view: View, plan: Plan) -> None:
         """Report the lost or drained node that led to the plan, unless there is evidence of it, which is reported by
@@ -183,7 +208,7 @@ class EventDeriver:
             return
         if all(e.cause != cause for e in view.evidence(plan.from_generation)):
             note = fault_note(cause, "primary", "", plan.from_generation)
-            self._once(f"gone {cause.incarnation}", note)
+            self._once(view, f"gone {cause.incarnation}", note)
 
     def _read_faults(self, view: View, generation: int) -> None:
         """Report the evidence, and what the reports on the workers show.
@@ -201,7 +226,7 @@ class EventDeriver:
                 continue
             key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
             attributed = e.attributed and (timeout is None or e.reaction != "recover")
-            self._once(key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed))
+            self._once(view, key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed))
         if head is not None and not is_early:
             self._read_hang_reports(view, head, timeout)
 
@@ -215,16 +240,19 @@ class EventDeriver:
             return
         blamed, seen = witness(view, head, found), reported_workers(view, head).values()
         note = fault_note(blamed.cause, "primary", "", head.generation, attributed=blamed.attributed, seen=seen)
-        self._once(f"seen {head.generation}", note)
+        self._once(view, f"seen {head.generation}", note)
 
     def _read_unfit(self, view: View, head: Plan) -> None:
         for node in head.active:
             reason = view.unfit_reason(node.node_id)
             if reason is not None and head.action != "stop":
                 note = fault_note(view.cause(node, "node_unhealthy", reason), "primary", node.node_id, head.generation)
-                self._once(f"unfit {node.incarnation} {reason}", note)
+                self._once(view, f"unfit {node.incarnation} {reason}", note)
 
-    def _once(self, key: str, note: Note) -> None:
-        if key not in self._told and note.fields["generation"] >= self._joined_generation:
+    def _once(self, view: View, key: str, note: Note) -> None:
+        key = key if view.group is None else f"{view.group} {key}"
+        if key not in self._told and note.fields["generation"] >= self._joined.get(view.group, 0):
             self._told.add(key)
-            self._notes.append(note)
+            self._notes.append(
+                note if view.group is None else replace(note, fields={**note.fields, "replica": view.group})
+            )

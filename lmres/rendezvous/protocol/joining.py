@@ -7,7 +7,6 @@ Each round makes one attempt.
 - If there are more live agents than the maximum, the latest is refused, but only after the earlier ones have sent a
   heartbeat. Until then it may still be needed.
 - Records of a run that is over, or that has another configuration, are deleted if none of its agents is alive.
-- No run begins while a job in ``mode: quorum`` has its id (``lmres/quorum/agent/earlier_job.py``).
 - An agent that was declared lost joins again under a new incarnation, but only the run that it was in.
 """
 
@@ -49,11 +48,6 @@ class Joining:
     def is_admitted(self) -> bool:
         """Whether there is room in the run for this agent, as far as it knows."""
         return self._admitted
-
-    @property
-    def is_shut_out(self) -> bool:
-        """Whether this agent has tried in vain to begin the run, because a job in ``mode: quorum`` has its id."""
-        return self.tried and not self.run and not self._run_of_records()
 
     def attempt(self, inputs: Inputs) -> Requests:
         """Try once to register."""
@@ -183,7 +177,7 @@ class Joining:
             puts.append(cache.put(self.config))
         self.tried, cache.wants_all_leases = True, False
         unchanged = (cache.unchanged(keys.of(Member, me.node_id)), cache.unchanged(keys.of(RunConfig)))
-        yield from cache.write(*puts, compares=(*unchanged, *cache.no_other_mode()))
+        yield from cache.write(*puts, compares=unchanged)
         registered = cache.view.member(me.node_id)
         if registered is not None and registered.incarnation == me.incarnation and cache.view.gone(me.node_id) is None:
             cache.registered = True

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from lmres.gemini.protocol.limits import round_limit_s
+from lmres.rendezvous.protocol.groups import group_of, training
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Done, Paused, VaultSummary
 from lmres.rendezvous.protocol.view import View
@@ -79,7 +80,10 @@ def moving(view: View, head: Plan) -> tuple[str, ...]:
 
 
 def _training(view: View, head: Plan) -> tuple[str, ...]:
-    """Return the live nodes whose workers have not finished."""
+    """Return the live nodes whose workers have not finished. Of replicas only those that train count."""
+    if head.parts:
+        groups = set(training(view))
+        return tuple(n.node_id for n in head.active if group_of(view, n.node_id) in groups)
     done = view.by_node(Done, head.generation)
     return tuple(
         n.node_id
@@ -90,7 +94,9 @@ def _training(view: View, head: Plan) -> tuple[str, ...]:
 
 
 def _report_of(view: View, head: Plan, node_id: str) -> Paused | None:
-    report, member = view.get(Paused, head.generation, node_id), view.member(node_id)
+    group = group_of(view, node_id)
+    generation = head.generation if group is None else head.generations[group]
+    report, member = view.get(Paused, generation, node_id), view.member(node_id)
     if report is None or member is None or report.incarnation != member.incarnation:
         return None
     return report if report.reach or report.problem else None

@@ -84,6 +84,8 @@ class Cause:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActiveNode:
+    """The holder of a slot. In ``mode: quorum`` a slot may be empty, and has no names then."""
+
     slot: int
     node_id: str
     incarnation: str
@@ -164,7 +166,15 @@ class Plan:
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank.
     - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore.
+
+    In ``mode: quorum`` a plan concerns only some groups (``groups.py``):
+
+    - ``parts``: a plan for each of them, in which slots and ranks count from 0. It has the ``group``, the number of its
+      ``starts`` so far, and as ``from_generation`` the last plan that concerned it.
+    - ``generations``: for each group of the run, the newest plan that concerns it.
     """
+
+    OPTIONAL = ("parts", "generations", "group", "starts")
 
     plan_id: str
     generation: int
@@ -197,6 +207,10 @@ class Plan:
     writers: dict[str, str] = field(default_factory=dict)
     sharing: tuple[int, ...] = ()
     holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    parts: tuple[Plan, ...] = ()
+    generations: tuple[int, ...] = ()
+    group: int | None = None
+    starts: int | None = None
 
     def __post_init__(self) -> None:
         slots = [s.slot for s in self.active]
@@ -204,10 +218,20 @@ class Plan:
             raise ValueError(f"plan {self.generation}: has no active node")
         if slots != list(range(len(slots))):
             raise ValueError(f"plan {self.generation}: slots must be 0 to {len(slots) - 1} in order, found {slots}")
-        if len({s.node_id for s in self.active}) != len(slots):
+        held = [s.node_id for s in self.active if s.node_id]
+        if len(set(held)) != len(held):
             raise ValueError(f"plan {self.generation}: a node holds two slots")
-        if self.generation != self.from_generation + 1:
+        if self.generation != self.from_generation + 1 and self.group is None:
             raise ValueError(f"plan {self.generation}: must follow generation {self.generation - 1}")
+        sizes = {len(part.active) * len(self.generations) for part in self.parts if part.generation == self.generation}
+        is_known = all(part.group in range(len(self.generations)) for part in self.parts)
+        if (self.parts or self.generations) and (sizes != {len(slots)} or not is_known):
+            raise ValueError(f"plan {self.generation}: its parts do not fit its groups")
+
+    @property
+    def first_slot(self) -> int:
+        """The number that slot 0 of this plan has in the whole run."""
+        return (self.group or 0) * len(self.active)
 
     def slot_of(self, node_id: str, incarnation: str) -> int | None:
         for node in self.active:
@@ -216,4 +240,4 @@ class Plan:
         return None
 
     def active_map(self) -> dict[str, str]:
-        return {str(n.slot): n.node_id for n in self.active}
+        return {str(n.slot): n.node_id for n in self.active if n.node_id}

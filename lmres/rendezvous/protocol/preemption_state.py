@@ -35,8 +35,8 @@ class PreemptionState:
     reason: str = ""
     _over_ms: int | None = None
 
-    def tell(self, inputs: Inputs, slot: int | None) -> Requests:
-        """Publish the signal's notice and the result of saving.
+    def tell(self, inputs: Inputs, slot: int | None, head: Plan | None) -> Requests:
+        """Publish the signal's notice and the result of saving. ``head``: the newest plan of this node's group.
 
         The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
         """
@@ -49,7 +49,6 @@ class PreemptionState:
             )
         if self.ends_store and (notice is not None or self.dismissal):
             yield from self._ask_to_stop(inputs)
-        head = cache.view.head()
         if head is None or saved is None or me.node_id not in head.writers.values():
             return
         if (saved.step, saved.origin) == (head.recovery_step, head.recovery_origin):
@@ -63,16 +62,16 @@ class PreemptionState:
         if not run_is_over(cache.view) and (known is None or (known.store_host == me and known != wanted)):
             yield from cache.create(cache.keys.of(StopRequest), encode(wanted))
 
-    def follow(self, inputs: Inputs, slot: int | None, call: Call) -> End | None:
+    def follow(self, inputs: Inputs, slot: int | None, call: Call, head: Plan | None) -> End | None:
         """Return how this agent ends, or None if it must stay.
 
         ``call`` names the nodes that may leave although the run continues.
         """
         view, notice = self.cache.view, inputs.notice
-        head, self.save, self.reason = view.head(), None, ""
+        self.save, self.reason = None, ""
         is_late = notice is not None and notice.is_over(inputs.now_ms)
         if run_is_over(view):
-            return self._after_the_run(head, inputs, is_late=is_late)
+            return self._after_the_run(view.head(), head, inputs, is_late=is_late)
         if self.ends_store and not is_late:
             return None
         if notice is None or head is None or slot is None:
@@ -89,7 +88,7 @@ class PreemptionState:
         )
         return None
 
-    def _after_the_run(self, head: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
+    def _after_the_run(self, head: Plan | None, part: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
         view, me = self.cache.view, self.cache.me.node_id
         left = unsaved(view, head) if head is not None and view.finished is None else ()
         if self._over_ms is None:
@@ -100,10 +99,10 @@ class PreemptionState:
         limit_ms = max(UNHURRIED_MS, 1000 * write_limit_s(size))
         if head is None or not left or is_late or inputs.now_ms - self._over_ms >= limit_ms:
             return end_of_run(view)
-        ranks = tuple(sorted(int(rank) for rank, node in head.writers.items() if node == me))
-        if me in left:
-            sharing = tuple(rank for rank in ranks if rank in head.sharing)
-            self.save = Save(step=head.recovery_step, origin=head.recovery_origin, ranks=ranks, sharing=sharing)
+        if me in left and part is not None:
+            ranks = tuple(sorted(int(rank) for rank, node in part.writers.items() if node == me))
+            sharing = tuple(rank for rank in ranks if rank in part.sharing)
+            self.save = Save(step=part.recovery_step, origin=part.recovery_origin, ranks=ranks, sharing=sharing)
         self.reason = f"{head.reason}; still writing: {some_names(left)}"
         return None
 

@@ -31,6 +31,8 @@ T = TypeVar("T")
 
 ALL_OBSERVE_UP_TO = 32
 """A run that takes more agents than this is *large*."""
+MAX_SLOT = 1 << 16
+"""A higher number in a record is damage: readers make lists of the slots."""
 
 
 # -- where records are ------------------------------------------------------------------------------------------------
@@ -131,10 +133,9 @@ class Keys:
         """The folder in which the replicas of ``mode: quorum`` meet."""
         return f"{self.base}quorum/"
 
-    @property
-    def quorum_agents(self) -> str:
-        """The list of the agents in ``mode: quorum``. No other run has it."""
-        return f"{self.quorum}agents"
+    def starts(self, generation: int) -> str:
+        """Return the folder in which the ranks of each replica that this plan starts find each other."""
+        return f"{self.quorum}starts/{generation}/"
 
     def lease(self, node_id: str) -> str:
         return f"{self.leases}{node_id}"
@@ -186,6 +187,14 @@ class Formed:
     master_port: int
 
 
+@stored("ctl/group/{generation}/{group}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupFormed(Formed):
+    """The same for one group of ``mode: quorum``."""
+
+    group: int
+
+
 @stored("ctl/call/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
@@ -195,7 +204,11 @@ class Call:
     - ``look_since``: active nodes must report on their workers, unless they have since this revision. 0: they need not.
     - ``pause``: workers must pause at the step ``target``. ``pause_at``: they must pause when they come to this step.
     - ``going``: nodes that were told to end, and may end when they have saved the step ``target``.
+    - ``parts``: in ``mode: quorum``, what it asks of single groups. Each names its ``group``, and the nodes without a
+      slot that it ``takes``: their vaults must turn to that group.
     """
+
+    OPTIONAL = ("parts", "group", "takes")
 
     node_id: str
     incarnation: str
@@ -206,6 +219,9 @@ class Call:
     target: int = 0
     pause_at: int | None = None
     going: tuple[str, ...] = ()
+    parts: tuple[Call, ...] = ()
+    group: int | None = None
+    takes: tuple[str, ...] = ()
 
 
 @stored("ctl/finished")
@@ -623,10 +639,13 @@ stored("reg/holdings/{node_id}", is_report=True)(Holdings)
 class VaultAddress:
     """Where the vault of a node listens. Only a large run has it, because most agents there read no ``Holdings``."""
 
+    OPTIONAL = ("group",)
+
     node_id: str
     incarnation: str
     address: str
     port: int
+    group: int | None = None
 
 
 @stored("reg/saved/{generation}/{node_id}")
@@ -650,6 +669,88 @@ class Banned:
     step: int
     origin: int
     reason: str
+
+
+# -- replicas ---------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EpochMember:
+    """A replica. ``slot``: the number of its group. ``life``: unique to one start of its processes. ``pulses``: for
+    each of its ranks, the address (``host port``) at which the rank shows that it is alive. ``leaves``: it must leave
+    between two steps.
+    """
+
+    slot: int
+    life: str
+    pulses: tuple[str, ...]
+    leaves: bool = False
+
+    def __post_init__(self) -> None:
+        if not -1 <= self.slot <= MAX_SLOT:
+            raise ValueError(f"a slot must be a number from 0 to {MAX_SLOT}, found {self.slot}")
+
+    def heartbeat(self, rank: int) -> str:
+        """Return the address of the process with this rank. A replica that has died may have had fewer."""
+        return self.pulses[rank % len(self.pulses)]
+
+
+@stored("reg/epoch")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Epoch:
+    """The living replicas, as their workers have committed them (``lmres.quorum.epoch``). ``finished``: the slots whose
+    replicas have completed the training."""
+
+    number: int
+    members: tuple[EpochMember, ...]
+    finished: tuple[int, ...] = ()
+
+    def __post_init__(self) -> None:
+        slots = self.slots
+        if list(slots) != sorted(set(slots)):
+            raise ValueError(f"epoch {self.number}: the members must be in the order of their slots, found {slots}")
+
+    @property
+    def slots(self) -> tuple[int, ...]:
+        return tuple(member.slot for member in self.members)
+
+    @property
+    def is_last(self) -> bool:
+        """Whether a replica has completed the training, so that newcomers have nothing to do."""
+        return bool(self.finished)
+
+    def index(self, life: str) -> int | None:
+        """Return the place of a replica among the members, None if it is not one."""
+        return next((i for i, member in enumerate(self.members) if member.life == life), None)
+
+
+@stored("reg/begun")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Begun:
+    """Whether the training has begun, so that a new worker needs the state of another. Until then all replicas wait for
+    each other, to begin the program together. Workers write it."""
+
+    has_begun: bool
+
+
+@stored("reg/stepped/{generation}/{node_id}", is_report=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stepped:
+    """In ``mode: quorum``, all workers of the node have the training state, and have made ``step`` with it."""
+
+    generation: int
+    node_id: str
+    incarnation: str
+    step: int
+
+
+@stored("reg/asked/{generation}/{group}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaveRequest:
+    """The workers of this group were asked to leave the training. It is written together with the epoch that asks."""
+
+    generation: int
+    group: int
 
 
 DETAILS = tuple(kind for kind, place in PLACES.items() if place.path.startswith("reg/") and place.is_of_generation)

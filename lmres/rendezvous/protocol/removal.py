@@ -16,8 +16,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from lmres.rendezvous.protocol.groups import group_views
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import DETAILS, PLACES, Formed, Gone, Hold, Member, RegistrationFence, Removed
+from lmres.rendezvous.protocol.records import (
+    DETAILS,
+    PLACES,
+    Formed,
+    Gone,
+    GroupFormed,
+    Hold,
+    Member,
+    RegistrationFence,
+    Removed,
+)
 from lmres.rendezvous.protocol.rounds import Requests
 from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache
 from lmres.rendezvous.protocol.view import View
@@ -36,13 +47,9 @@ MAX_UNANSWERED = 4
 
 @dataclass(slots=True)
 class Removal:
-    """One agent's part: ``follow`` keeps its view in step with the store, ``remove`` deletes.
-
-    ``is_replica``: the run is one replica of ``mode: quorum``.
-    """
+    """One agent's part: ``follow`` keeps its view in step with the store, ``remove`` deletes."""
 
     cache: StoreCache
-    is_replica: bool = False
     _view: View | None = None
     _revision: int = 0
     _number: int = 0
@@ -73,18 +80,21 @@ class Removal:
             created = {entry.key: entry.create_revision for entries in result.reads for entry in entries}
             known = (key for key in view.stored if key.startswith((keys.ctl, keys.reg)))
             deleted = {key for key in known if created.get(key) != view.stored[key].created}
-            deleted |= {key for key, each in view.stored.items() if _is_old_detail(each.record, removed.generation)}
+            deleted |= {
+                key for key, each in view.stored.items() if _is_old_detail(view, each.record, removed.generation)
+            }
         if self.cache.registered and keys.of(Member, self.cache.me.node_id) in deleted:
             raise Displaced
         # The answer may be newer than the view, whose newest generation must stay complete until it has the next plan.
-        view.drop(key for key in deleted if _generation_of(view.stored[key].record) != view.generation)
+        view.drop(key for key in deleted if _generation_of(view.stored[key].record) not in view.in_force)
         self._view, self._revision, self._number = view, stored.revision, removed.number
 
     def remove(self) -> Requests:
         """Delete old records, once in each generation, if this agent is the first observer."""
         cache, view = self.cache, self.cache.view
         newest = view.generation
-        if self._tidied == newest or view.formed(newest) is None or cache.observer_index() != 0:
+        is_formed = any(own.formed(newest) for own in group_views(view)) if self._tidied != newest else False
+        if not is_formed or cache.observer_index() != 0:
             return
         yield from self.follow()
         generation = _newest_old(view)
@@ -106,7 +116,7 @@ class Removal:
     def _old_paths(self, generation: int) -> list[str]:
         """Return the old keys and folders that fit into one transaction. ``generation``: the newest old one."""
         view, paths = self.cache.view, list[str]()
-        needed = _needed_plans(view, is_replica=self.is_replica)
+        needed = _needed_plans(view)
         for group in (*_old_generations(view, generation, needed), *_old_nodes(self.cache, generation)):
             if len(paths) + len(group) <= MAX_PATHS:
                 paths += group
@@ -129,33 +139,33 @@ def _generation_of(record: object) -> int | None:
     return getattr(record, "generation", None) if record and PLACES[type(record)].is_of_generation else None
 
 
-def _is_old_detail(record: object, generation: int) -> bool:
-    return isinstance(record, DETAILS) and (_generation_of(record) or 0) <= generation
+def _is_old_detail(view: View, record: object, generation: int) -> bool:
+    number = _generation_of(record) or 0
+    return isinstance(record, (*DETAILS, GroupFormed)) and number <= generation and number not in view.in_force
 
 
 def _old_generations(view: View, generation: int, needed: set[int]) -> Iterator[list[str]]:
     """Yield the keys and folders of old generations. The plan of ``generation`` stays: the next one starts from it."""
     keys = view.keys
-    old = (stored.record for stored in view.stored.values() if _is_old_detail(stored.record, generation))
+    old = (stored.record for stored in view.stored.values() if _is_old_detail(view, stored.record, generation))
     yield from ([folder] for folder in sorted({keys.of(type(record), record.generation) for record in old}))
     for kind in (Plan, Formed):
         for _, record in view.under(kind):
             number = _generation_of(record) or 0
             if number < generation and not (kind is Plan and number in needed):
-                yield [keys.of_record(record)]
+                yield [keys.of_record(record), *([keys.starts(number)] if getattr(record, "parts", ()) else [])]
 
 
-def _needed_plans(view: View, *, is_replica: bool) -> set[int]:
+def _needed_plans(view: View) -> set[int]:
     """Return the generations whose plans the rules read at any age.
 
     The first shows whether the job began from files. The one with the most steps shows whether the policy's rehearsal
-    is past. A replica looks up the causes of its strikes in their plans.
+    is past. A replica may still run by an old plan.
     """
     if not (plans := view.plans_after(0)):
         return set()
     furthest = max(reversed(plans), key=lambda plan: max(plan.steps_made, plan.recovery_step))
-    strikes = {strike.at_run_ms for strike in plans[-1].strikes if is_replica}
-    return {1, furthest.generation, *(plan.generation for plan in plans if plan.cause and plan.run_ms in strikes)}
+    return {1, furthest.generation, *view.in_force}
 
 
 def _old_nodes(cache: StoreCache, generation: int) -> Iterator[list[str]]:

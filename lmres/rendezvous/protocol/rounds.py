@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias, TypeVar
 
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.policy.schema import Recovery
+from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
@@ -31,7 +31,7 @@ class AgentSettings:
 
     ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a job waits to learn
     what is in the durable directory. ``ends_store``: the store ends with this agent. ``order_wait_ms``: how long the
-    first start waits for nodes that may come first in the scheduler's order.
+    first start waits for nodes that may come first in the scheduler's order. ``quorum``: None in ``mode: restart``.
     """
 
     keys: Keys
@@ -45,6 +45,7 @@ class AgentSettings:
     watched: bool = False
     ends_store: bool = False
     order_wait_ms: int = 0
+    quorum: Quorum | None = None
 
 
 # -- in ---------------------------------------------------------------------------------------------------------------
@@ -185,6 +186,9 @@ class Outcome:
 
     ``orders`` are repeated in each round as long as they apply. ``next_ms``: the longest time until the next round.
     ``charged``: torch's agent here spends a restart. ``alert``: tell a person about ``waiting_for``.
+
+    In ``mode: quorum`` all is about one ``group``: that of this node, or else the one whose states its vault keeps.
+    ``plan`` is then the group's part, and ``slot`` counts within it.
     """
 
     standing: MemberProgress
@@ -193,6 +197,7 @@ class Outcome:
     plan: Plan | None = None
     formed: Formed | None = None
     slot: int | None = None
+    group: int | None = None
     charged: bool = False
     alert: bool = False
     end: End | None = None

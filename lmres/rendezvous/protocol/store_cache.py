@@ -183,6 +183,11 @@ class StoreCache:
         compares = tuple(self.unchanged(k) for k in (key, *unless_changed, *removed))
         return (yield from self.write(Put(key=key, value=value), compares=compares))
 
+    def replace(self, *records: object, unless_changed: tuple[str, ...] = ()) -> Asked:
+        """Write these records together, if none of them nor of ``unless_changed`` was written since the last read."""
+        keys = (*map(self.keys.of_record, records), *unless_changed)
+        return (yield from self.write(*map(self.put, records), compares=tuple(map(self.unchanged, keys))))
+
     def unchanged(self, key: str) -> Compare:
         return Compare(key=key, mod_revision=self.view.mod_revision(key))
 
@@ -331,14 +336,9 @@ class StoreCache:
 
     def clear(self) -> Requests:
         """Delete the run's records, unless an agent has registered since they were read."""
-        compares = (self.unchanged(self.keys.of(RegistrationFence)), *self.no_other_mode())
+        compares = (self.unchanged(self.keys.of(RegistrationFence)),)
         yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
         self.view = View(keys=self.keys)
-
-    def no_other_mode(self) -> tuple[Compare, ...]:
-        """Return the condition that no job in ``mode: quorum`` has this run id. A run that has begun needs none."""
-        has_begun = self.keys.of(RunConfig) in self.view.stored
-        return () if has_begun else (Compare(key=self.keys.quorum_agents, mod_revision=0),)
 
     # -- observers ----------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import allowed_ms
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS, is_wanted, unseen
@@ -17,6 +18,7 @@ from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
 from lmres.rendezvous.protocol.records import Done, Member, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.protocol.store_cache import StoreCache
+from lmres.rendezvous.protocol.view import View
 
 BRIEF_MS = 20
 """The wait after a clear cause. It is usually enough to see failures that belong together, so that one plan covers
@@ -31,7 +33,7 @@ MAX_STAGGER = 10
 
 @dataclass(slots=True)
 class Timing:
-    """One agent's memory of when it saw what.
+    """One agent's memory of when it saw what, for one ``group`` or for the whole run.
 
     - ``_head_seen``, ``_formed_seen``, ``_evidence_seen``, ``_proposed``: a generation, and when the agent first saw
       its plan, its formation, its first evidence of a failure, and the first proposal for it.
@@ -42,6 +44,7 @@ class Timing:
 
     settings: AgentSettings
     cache: StoreCache
+    group: int | None = None
     _started_ms: int | None = None
     _head_seen: tuple[int, int] = (0, 0)
     _formed_seen: tuple[int, int] = (0, 0)
@@ -56,6 +59,10 @@ class Timing:
     _holdings_awaited_ms: dict[str, int] = field(default_factory=dict)
     _reports_awaited_ms: dict[str, int] = field(default_factory=dict)
 
+    @property
+    def view(self) -> View:
+        return group_view(self.cache.view, self.group)
+
     def begin(self, now_ms: int) -> None:
         """Remember when the first round began."""
         if self._started_ms is None:
@@ -66,37 +73,38 @@ class Timing:
 
         Evidence that is read later in a round may be newer than the heartbeats that the next round reads.
         """
-        view, generation = self.cache.view, self.cache.view.generation
+        view, generation = self.view, self.view.generation
         failed = any(e.reaction == "recover" for e in view.evidence(generation))
         if self._evidence_seen[0] != generation and failed:
             self._evidence_seen = (generation, now_ms)
 
     def mark_plan(self, now_ms: int) -> None:
         """Remember when the newest plan and its formation were first seen. A new plan ends every wait."""
-        generation = self.cache.view.generation
+        generation = self.view.generation
         if self._head_seen[0] != generation:
             self._head_seen = (generation, self.cache.leases.attended_ms(now_ms))
             self._waiting_ms = self._pausing_ms = self._unknown_ms = self._files_ms = None
             self._abandoned = ("", 0)
             self._holdings_awaited_ms.clear()
             self._reports_awaited_ms.clear()
-        if self._formed_seen[0] != generation and self.cache.view.formed(generation) is not None:
+        if self._formed_seen[0] != generation and self.view.formed(generation) is not None:
             self._formed_seen = (generation, now_ms)
 
     # -- before a decision --------------------------------------------------------------------------------------------
 
     def observed(self, now_ms: int, leaving: Phase) -> Observed:
         cache, leases, settings = self.cache, self.cache.leases, self.settings
-        generation, attended_ms = self.cache.view.generation, self.cache.leases.attended_ms(now_ms)
+        generation, attended_ms = self.view.generation, self.cache.leases.attended_ms(now_ms)
         formed = self._formed_seen[0] == generation and generation > 0
         generation_ms = now_ms - self._formed_seen[1] if formed else 0
         waited_ms = attended_ms - self._waiting_ms if self._waiting_ms is not None else 0
+        watched = cache.watched() if self.group is None else self.view.live_members()
         self._note_enough_nodes(attended_ms)
         return Observed(
             unconfirmed=self._unconfirmed(),
             late=self._late(attended_ms),
-            silent=frozenset(m.node_id for m in cache.watched() if leases.is_silent(m.node_id, now_ms)),
-            unreadable=frozenset(n for n in cache.view.unreadable_members() if leases.may_be_alive(n, now_ms)),
+            silent=frozenset(m.node_id for m in watched if leases.is_silent(m.node_id, now_ms)),
+            unreadable=frozenset(n for n in self.view.unreadable_members() if leases.may_be_alive(n, now_ms)),
             generation_ms=generation_ms,
             wait_over=waited_ms >= settings.join_timeout_ms,
             pause_overdue=self._pause_overdue(attended_ms, generation_ms),
@@ -105,7 +113,7 @@ class Timing:
             leaving=leaving,
             sightings_overdue=frozenset(n for n, ms in self._reports_awaited_ms.items() if attended_ms - ms >= LOOK_MS),
             holdings_overdue=frozenset(
-                m.node_id for m in cache.view.live_members() if self._holdings_overdue(m, attended_ms)
+                m.node_id for m in self.view.live_members() if self._holdings_overdue(m, attended_ms)
             ),
             state_overdue=self._is_state_overdue(attended_ms),
             files_overdue=self._files_ms is not None and attended_ms - self._files_ms >= settings.files_timeout_ms,
@@ -118,13 +126,13 @@ class Timing:
 
         A run that has trained waits longer than a new job, because its end would lose what is in memory.
         """
-        settings, is_new = self.settings, self.cache.view.head() is None
+        settings, is_new = self.settings, self.view.head() is None
         limit_ms = settings.files_timeout_ms if is_new else settings.join_timeout_ms
         return self._unknown_ms is not None and attended_ms - self._unknown_ms >= limit_ms
 
     def _note_enough_nodes(self, attended_ms: int) -> None:
         """Remember since when there are enough nodes for the first start, whatever their health."""
-        view = self.cache.view
+        view = self.view
         if view.head() is not None:
             return
         there = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
@@ -135,7 +143,7 @@ class Timing:
 
     def _is_healthy_overdue(self, attended_ms: int) -> bool:
         """Return whether enough nodes for a start have been there for a while, whatever their health."""
-        if self.cache.view.head() is not None or self._enough_ms is None:
+        if self.view.head() is not None or self._enough_ms is None:
             return False
         return attended_ms - self._enough_ms >= min(HEALTHY_MS, self.settings.join_timeout_ms // 2)
 
@@ -151,16 +159,16 @@ class Timing:
 
     def _unconfirmed(self) -> frozenset[str]:
         """Return the active nodes that have sent no heartbeat since the evidence arrived."""
-        head, leases, seen = self.cache.view.head(), self.cache.leases, self._evidence_seen
+        head, leases, seen = self.view.head(), self.cache.leases, self._evidence_seen
         if head is None:
             return frozenset()
-        others = [n.node_id for n in head.active if n.node_id != self.cache.me.node_id]
+        others = [n.node_id for n in head.active if n.node_id not in (self.cache.me.node_id, "")]
         return frozenset(n for n in others if seen[0] != head.generation or leases.seen(n).heard_ms <= seen[1])
 
     def _late(self, attended_ms: int) -> frozenset[str]:
         """Return nodes that are alive but do not become ready, for example because their old workers can not be
         killed."""
-        view = self.cache.view
+        view = self.view
         head = view.head()
         if head is None or head.action == "stop" or view.formed(head.generation) is not None:
             return frozenset()
@@ -171,7 +179,7 @@ class Timing:
 
     def _pause_overdue(self, attended_ms: int, generation_ms: int) -> bool:
         """Return whether the time limit for pausing the workers is over."""
-        head = self.cache.view.head()
+        head = self.view.head()
         if head is None or self._pausing_ms is None:
             return False
         steps, kept = self._newest_step() - head.recovery_step, self.cache.leases.kept(n.node_id for n in head.active)
@@ -179,7 +187,7 @@ class Timing:
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
-        head, leases = self.cache.view.head(), self.cache.leases
+        head, leases = self.view.head(), self.cache.leases
         active = head.active if head is not None else ()
         return max((leases.seen(n.node_id).lease.step or 0 for n in active), default=0)
 
@@ -205,7 +213,7 @@ class Timing:
 
         An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
         """
-        view = self.cache.view
+        view = self.view
         head = view.head()
         if head is not None and self._reports_awaited_ms:
             left = unseen(view, head, frozenset(view.by_node(Done, head.generation))) if is_wanted(view, head) else ()
@@ -222,7 +230,7 @@ class Timing:
     def note_wait(self, wait: Wait, now_ms: int) -> bool:
         """Remember since when the decision waits, and for which nodes. Return whether the first start has taken too
         long."""
-        view, attended_ms = self.cache.view, self.cache.leases.attended_ms(now_ms)
+        view, attended_ms = self.view, self.cache.leases.attended_ms(now_ms)
         self._proposed = None
         if not wait.for_standby and not wait.untold:
             self._waiting_ms = None
@@ -236,7 +244,7 @@ class Timing:
             self._files_ms = attended_ms
         # Without a freeze no node has to report.
         left, asked = set(untold(view, view.head(), frozenset()) if wait.freeze else ()), set(wait.untold)
-        live = {m.incarnation for m in view.live_members() if m.node_id in left}
+        live = {m.incarnation for m in view.live_members() if m.node_id in left or m.node_id in wait.takes}
         self._holdings_awaited_ms = {i: ms for i, ms in self._holdings_awaited_ms.items() if i in live}
         for member in view.live_members():
             if member.node_id in asked:
@@ -251,13 +259,13 @@ class Timing:
         After a clear cause it starts with the first evidence, because the wait for the vaults' reports counts too.
         Observers that are earlier in the order commit first.
         """
-        generation = decision.plan.generation
+        generation = self.view.generation
         if self._proposed is None or self._proposed[0] != generation:
             self._proposed = (generation, now_ms)
         window_ms = round(self.settings.recovery.evidence_window_s * 1000)
         listen_ms = {"now": 0, "brief": min(BRIEF_MS, window_ms), "window": window_ms}[decision.settle]
         since_ms = self._proposed[1]
-        if decision.settle == "brief" and self._evidence_seen[0] == decision.plan.from_generation:
+        if decision.settle == "brief" and self._evidence_seen[0] == generation:
             listen_ms = max(0, listen_ms - max(0, since_ms - self._evidence_seen[1]))
         index = self.cache.observer_index() or 0
         return listen_ms + STAGGER_MS * min(index, MAX_STAGGER) - (now_ms - since_ms)

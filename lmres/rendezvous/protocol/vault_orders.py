@@ -10,6 +10,7 @@ from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare, SetAside, VaultPeer
 from lmres.gemini.protocol.placement import PlacedHost, placement
 from lmres.gemini.protocol.restore import copies_of
+from lmres.rendezvous.protocol.groups import group_of, group_view
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.preemption import sharing_of, writers_of
 from lmres.rendezvous.protocol.records import Member, VaultAddress
@@ -154,6 +155,7 @@ def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
 
     To set a state aside, these are the nodes for which it holds copies, and slot 0, with which replicas share files.
     """
+    view = group_view(view, group_of(view, me.node_id))
     plan, config, own = view.head(), view.config, view.get(Holdings, me.node_id)
     if plan is None or config is None:
         return ()
@@ -161,7 +163,7 @@ def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
     if plan.set_aside is not None:
         slots = {0} | {copy.rank // config.local_world_size for copy in (own.copies if own is not None else ())}
         nodes += [plan.active[slot].node_id for slot in sorted(slots) if slot < len(plan.active)]
-    return tuple(dict.fromkeys(nodes))[:_MAX_NEEDED]
+    return tuple(dict.fromkeys(filter(None, nodes)))[:_MAX_NEEDED]
 
 
 def _is_from(holdings: Holdings | None, member: Member) -> bool:

@@ -56,12 +56,18 @@ class Stored:
 
 @dataclass(slots=True)
 class View:
-    """The records read so far. ``apply`` adds changes; ``revision`` is the newest revision read."""
+    """The records read so far. ``apply`` adds changes; ``revision`` is the newest revision read.
+
+    ``group``: set in the view of one group. ``parts``: these views, each with what it was made from (``groups.py``).
+    """
 
     keys: Keys
     revision: int = 0
     stored: dict[str, Stored] = field(default_factory=dict)
     problems: dict[str, str] = field(default_factory=dict)
+    group: int | None = None
+    parts: dict[int, tuple[object, View]] = field(default_factory=dict)
+    _more_keepers: tuple[str, ...] = ()
     _sections: dict[type, dict[str, Stored]] = field(default_factory=dict)
     _head: Plan | None = None
     _live: tuple[Member, ...] | None = None
@@ -111,6 +117,11 @@ class View:
             problem=problem,
             length=len(entry.value),
         )
+        self.keep(kind, key, stored)
+
+    def keep(self, kind: type, key: str, stored: Stored) -> None:
+        """Add a record that has been read."""
+        record = stored.record
         self.stored[key] = stored
         self._derived.clear()
         self._sections.setdefault(kind, {})[key] = stored
@@ -202,6 +213,13 @@ class View:
         return self._head.generation if self._head is not None else 0
 
     @property
+    def in_force(self) -> frozenset[int]:
+        """Return the generations whose workers may still run: the newest one of each group."""
+        return self.derived(
+            "in force", lambda: frozenset((self._head and self._head.generations) or (self.generation,))
+        )
+
+    @property
     def removed_generation(self) -> int:
         """Return the newest generation whose details were removed, 0 for none. Few plans before it are left."""
         removed = self.get(Removed)
@@ -255,6 +273,17 @@ class View:
             self._live = tuple(m for _, m in sorted(members, key=lambda pair: pair[0].revision))
             self._live_lives = frozenset((m.node_id, m.incarnation) for m in self._live)
         return self._live
+
+    def keepers(self) -> tuple[Member, ...]:
+        """Return the live members whose vaults keep the states of this group, and so must report before its plan."""
+        if self.group is None:
+            return self.live_members()
+        names = {*self._more_keepers, *(n.node_id for n in (self._head.active if self._head is not None else ()))}
+        names |= {h.node_id for _, h in self.under(Holdings) if self.is_live(h.node_id, h.incarnation)}
+        return tuple(m for m in self.live_members() if m.node_id in names)
+
+    def with_keepers(self, node_ids: tuple[str, ...]) -> View:
+        return replace(self, _more_keepers=node_ids, _derived={})
 
     def deciding_order(self) -> tuple[str, ...]:
         """Return the node ids of the live members: active nodes in slot order, then standbys."""

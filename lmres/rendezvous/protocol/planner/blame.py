@@ -16,6 +16,7 @@ import re
 import signal
 from dataclasses import dataclass, replace
 
+from lmres.errors import ExitCode
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
 from lmres.rendezvous.protocol.records import Evidence, Gone, Member
@@ -85,7 +86,7 @@ def witnesses(view: View, head: Plan, done: frozenset[str]) -> list[FaultWitness
 
 def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
     """Return a witness if this node's agent has left, was declared lost or was restarted."""
-    if view.is_live(node.node_id, node.incarnation):
+    if not node.node_id or view.is_live(node.node_id, node.incarnation):
         return None
     gone = view.gone(node.node_id)
     if gone is not None and gone.incarnation == node.incarnation:
@@ -249,6 +250,8 @@ def _is_striking(cause: Cause, head: Plan, streak: Streak) -> bool:
     """Return whether this failure may come from the node on which it happened."""
     if follows_the_step(cause, head, streak):
         return False
+    if head.group is not None and cause.exit_status == ExitCode.INFRASTRUCTURE_LOST:
+        return False  # the worker must start again because of another replica
     origin, before = device_origin(cause), head.cause
     if origin == "unclear" and before is not None and device_origin(before) == "unclear":
         return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in head.active)

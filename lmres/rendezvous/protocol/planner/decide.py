@@ -12,6 +12,8 @@ Which standbys take the vacant slots? If nothing is wrong: Is a rehearsal due (`
 
 A node is blamed only on primary evidence, or on ambiguous evidence after every other active node has sent a heartbeat.
 A broken connection alone blames no node.
+
+These are the rules for one group of workers. In ``mode: quorum`` they apply to each replica (``replicas.py``).
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from lmres.rendezvous.protocol.planner.planning import (
     Settle,
     active_nodes,
     aside_notice,
+    calm_case,
     named,
     recovery_plan,
     resumed,
@@ -65,7 +68,7 @@ from lmres.rendezvous.protocol.planner.vacancies import (
     struck,
     without_cleared,
 )
-from lmres.rendezvous.protocol.records import Declined, Done, Finished, Rehearsal, RunConfig
+from lmres.rendezvous.protocol.records import Declined, Done, Finished, LeaveRequest, Member, Rehearsal, RunConfig
 from lmres.rendezvous.protocol.view import View
 
 _OFF = Checkpointing()
@@ -127,6 +130,7 @@ class Wait:
     - ``declined``: a rehearsal can not take place; this record is to be written.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
     - ``going``: nodes that were told to end, and may end now.
+    - ``takes``: the nodes without a slot that this group will get. ``leave``: this record is to be written.
     - ``is_steady``: the decision holds until a record changes, whatever the clocks and leases say.
     """
 
@@ -141,6 +145,8 @@ class Wait:
     declined: Declined | None = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
+    takes: tuple[str, ...] = ()
+    leave: LeaveRequest | None = None
     is_steady: bool = field(default=False, compare=False)
 
 
@@ -184,7 +190,7 @@ def decide(
     stop = view.stop_request()
     if head is None and stop is not None:
         return _never_started(*preemption.before_start(stop))
-    rules = _Rules(
+    rules = Rules(
         view=view,
         config=config,
         policy=policy,
@@ -207,11 +213,11 @@ def decide(
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in head.active):
         reason = f"all {len(head.active)} nodes of generation {head.generation} ended with exit code 0"
         return Finish(record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=head.generation))
-    return _recover(rules, head, frozenset(done))
+    return recover(rules, head, frozenset(done))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Rules:
+class Rules:
     """The input of a decision."""
 
     view: View
@@ -285,6 +291,14 @@ class _Rules:
         trusted = newest_trusted(self.view, head) if head is not None else None
         return resume(self.view, self.config, head, active, self.known(head), trusted=(0, 0) if by_itself else trusted)
 
+    def made(self, head: Plan, first: blame.FaultWitness | None) -> int:
+        """Return the number of steps that the run has completed."""
+        return max(self.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
+
+    def fill(self, head: Plan, case: Case) -> Decision:
+        """Decide what happens to the vacant slots, and wait for what the plan needs."""
+        return _fill(self, head, case)
+
     def known(self, head: Plan | None) -> Known:
         """Return the reports of the vaults, counted only once for each decision."""
         if not self._known:
@@ -296,18 +310,18 @@ def _never_started(reason: str, code: ExitCode) -> Finish:
     return Finish(record=Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0))
 
 
-def _anew(rules: _Rules) -> str:
+def _anew(rules: Rules) -> str:
     directory = rules.checkpointing.directory
     ways = f"use another --rdzv-id or checkpoint.durable.directory, or move the run's folder out of {directory}"
     return f"to start anew, {ways}"
 
 
-def _refusal(rules: _Rules, why: str) -> str:
+def _refusal(rules: Rules, why: str) -> str:
     """Return the last message of a new job that can not continue from the files under its id."""
     return f"the job can not continue from the files under its id, which are untouched; {_anew(rules)}. Cause: {why}"
 
 
-def _check_files(rules: _Rules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:
+def _check_files(rules: Rules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:
     """Return why a new job does not start yet, or not at all. Only files can hold the state of an earlier job."""
     unreadable = rules.known(None).stock.unreadable
     if unreadable:
@@ -317,7 +331,16 @@ def _check_files(rules: _Rules, active: tuple[ActiveNode, ...], state: Resume) -
     return rules.wait_for_state(None, {n.node_id for n in active} if state.step else None)
 
 
-def _start(rules: _Rules) -> Decision:
+def _start(rules: Rules) -> Decision:
+    found, size = first_nodes(rules), rules.config.min_nodes
+    if isinstance(found, Wait):
+        return found
+    ready, reason = found
+    return first_plan(rules, active_nodes(ready[:size]), tuple(m.node_id for m in ready[size:]), reason)
+
+
+def first_nodes(rules: Rules) -> Wait | tuple[list[Member], str]:
+    """Return the nodes in the order in which they get the slots of the first plan, and its reason."""
     view, min_nodes = rules.view, rules.config.min_nodes
     usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
     ready = [m for m in usable if view.unfit_reason(m.node_id) is None]
@@ -337,8 +360,12 @@ def _start(rules: _Rules) -> Decision:
     if rules.observed.awaits_order and ordering.may_change(view.live_members(), rules.config):
         return Wait(reason=f"{reason}; waiting a moment for nodes that may come before them", freeze=True)
     needed = max(0, min_nodes - len(ready))
-    ready = ordering.first_slots(ready + unhealthy[:needed], rules.config) + (unhealthy[needed:] if needed else [])
-    active = active_nodes(ready[:min_nodes])
+    first = ordering.first_slots(ready + unhealthy[:needed], rules.config)
+    return first + (unhealthy[needed:] if needed else []), reason
+
+
+def first_plan(rules: Rules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
+    """Start these nodes, from the files of an earlier job if there are any."""
     state, fallback = rules.resume(None, active), Fallback()
     has_files = rules.checkpointing.directory is not None
     hindrance = _check_files(rules, active, state) if state is not None and has_files else None
@@ -357,10 +384,10 @@ def _start(rules: _Rules) -> Decision:
         action="start",
         failure_class="none",
         active=active,
-        standby=tuple(m.node_id for m in ready[min_nodes:]),
+        standby=standby,
         quarantined=(),
         reason=reason,
-        recovery_source={str(i): "none" for i in range(min_nodes)},
+        recovery_source={str(n.slot): "none" for n in active},
         dismissed={},
         origin=1,
         fallback=fallback,
@@ -369,7 +396,7 @@ def _start(rules: _Rules) -> Decision:
     return Commit(plan=named(resumed(plan, state)), settle="now")
 
 
-def _shut_down(rules: _Rules, head: Plan, shutdown: preemption.Shutdown) -> Decision:
+def _shut_down(rules: Rules, head: Plan, shutdown: preemption.Shutdown) -> Decision:
     """Decide for nodes that leave without a replacement.
 
     No step is lost if all workers first pause at the same step and its state is kept.
@@ -388,6 +415,12 @@ def _shut_down(rules: _Rules, head: Plan, shutdown: preemption.Shutdown) -> Deci
         return Wait(
             reason=f"{shutdown.reason}; not enough standbys are there to take over", pause=pause, going=shutdown.nodes
         )
+    return last_plan(rules, head, shutdown, pause=pause)
+
+
+def last_plan(rules: Rules, head: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
+    """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
+    observed, kept, made = rules.observed, rules.checkpointing, rules.made(head, None)
     plan = stop_plan(head, shutdown.reason, shutdown.exit_code, None, head.streak)
     if kept.directory is None:
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
@@ -398,7 +431,7 @@ def _shut_down(rules: _Rules, head: Plan, shutdown: preemption.Shutdown) -> Deci
     return Commit(plan=plan, settle="now", pause=pause)
 
 
-def _keeping(rules: _Rules, head: Plan, plan: Plan, state: Resume | None, made: int, *, is_asked: bool = False) -> Plan:
+def _keeping(rules: Rules, head: Plan, plan: Plan, state: Resume | None, made: int, *, is_asked: bool = False) -> Plan:
     """Return the stop plan with the orders that keep the newest state. ``is_asked``: say so even if there is none.
 
     The state from which the next run continues goes to the directory. Without a directory it is set aside. So is a
@@ -422,7 +455,7 @@ def _unless_kept(newest: tuple[int, int] | None, kept: Resume | None) -> tuple[i
     return None if kept is not None and newest == (kept.step, kept.from_origin) else newest
 
 
-def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume, made: int) -> Plan:
+def _with_files(rules: Rules, head: Plan, plan: Plan, state: Resume, made: int) -> Plan:
     """Return the stop plan with the order to write this state to files, from which the next run continues."""
     directory, size = rules.checkpointing.directory, rules.config.local_world_size
     assert directory is not None
@@ -438,7 +471,7 @@ def _with_files(rules: _Rules, head: Plan, plan: Plan, state: Resume, made: int)
     )
 
 
-def _run_on(rules: _Rules, head: Plan) -> Decision:
+def _run_on(rules: Rules, head: Plan) -> Decision:
     """Decide for a generation in which nothing is wrong."""
     at_step = rehearsal.appointment(rules.view, head, rules.policy.rehearse_at_step)
     request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
@@ -451,7 +484,7 @@ def _run_on(rules: _Rules, head: Plan) -> Decision:
     return Wait(reason=reason, pause_at=at_step if can_pause else None, is_steady=is_steady)
 
 
-def _rehearse(rules: _Rules, head: Plan, request: Rehearsal) -> Decision:
+def _rehearse(rules: Rules, head: Plan, request: Rehearsal) -> Decision:
     """Restart the workers at the step at which all of them are paused, or decline."""
     view, why = rules.view, f"a rehearsal of the way back ({request.reason})"
 
@@ -472,24 +505,13 @@ def _rehearse(rules: _Rules, head: Plan, request: Rehearsal) -> Decision:
     step, state = pausing.target(view, head), rules.resume(head, head.active)
     if state is None or state.step != step:
         return decline(f"the state is not protected: step {step} could not be restored by all ranks")
-    case = Case(
-        first=None,
-        final=True,
-        clear=True,
-        charged=None,
-        strikes=head.strikes,
-        streak=Streak(),
-        run_ms=head.run_ms + rules.observed.generation_ms,
-        vacancies=[],
-        state=state,
-        fallback=Fallback(own_failure=head.fallback.own_failure),
-    )
+    case = calm_case(head, rules.observed.generation_ms, state, [])
     plan = recovery_plan(view, head, case, head.active, assign(view, head, (), ()))
     plan = replace(plan, reason=why, rehearsal=True, steps_made=step)
     return Commit(plan=named(resumed(plan, state)), settle="now", pause=True, rehearsals=(request.number,))
 
 
-def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
+def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
     view, policy, observed = rules.view, rules.policy, rules.observed
     found = blame.witnesses(view, head, done) + blame.late_witnesses(view, head, observed.late)
     vacancies = missing(view, head, found)
@@ -537,15 +559,14 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         code = fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
         plan = stop_plan(head, reason, code, first.cause, streak, clear=clear)
-        made = _made(rules, head, first)
+        made = rules.made(head, first)
         undecided = rules.wait_if_lost(head, state, made, has_failed=True)  # an unknown state may be progress
         return undecided or Commit(plan=_keeping(rules, head, plan, state, made), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
     charged = blame.charged_node(first, head, lost) if choice.is_counted else None
     strikes = blame.next_strikes(head, first, charged if clear else None, streak, run_ms, policy)
     vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
-    return _fill(
-        rules,
+    return rules.fill(
         head,
         Case(
             first=first,
@@ -563,7 +584,7 @@ def _recover(rules: _Rules, head: Plan, done: frozenset[str]) -> Decision:
 
 
 def _next_fallback(
-    rules: _Rules, head: Plan, first: blame.FaultWitness | None, streak: Streak, state: Resume | None
+    rules: Rules, head: Plan, first: blame.FaultWitness | None, streak: Streak, state: Resume | None
 ) -> fallback.FallbackChoice:
     cause = first.cause if first is not None else None
     if fallback.is_consequence(head, cause):
@@ -574,12 +595,7 @@ def _next_fallback(
     return fallback.next_fallback(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
 
 
-def _made(rules: _Rules, head: Plan, first: blame.FaultWitness | None) -> int:
-    """Return the number of steps that the run has completed."""
-    return max(rules.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
-
-
-def _look(rules: _Rules, head: Plan, done: frozenset[str], *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
+def _look(rules: Rules, head: Plan, done: frozenset[str], *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
     """Find the cause in the workers' own progress marks, if there is an alarm or the evidence is vague (``is_vague``).
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
@@ -598,11 +614,10 @@ def _look(rules: _Rules, head: Plan, done: frozenset[str], *, is_vague: bool) ->
     return [hang_reports.witness(rules.view, head, found)]
 
 
-def _fill(rules: _Rules, head: Plan, case: Case) -> Decision:
-    """Decide what happens to the vacant slots, and wait for what the plan needs."""
+def _fill(rules: Rules, head: Plan, case: Case) -> Decision:
     view, observed = rules.view, rules.observed
     slots = assign(view, head, case.vacancies, observed.silent)
-    made = _made(rules, head, case.first)
+    made = rules.made(head, case.first)
     pause = False
     if case.first is None:
         waits = _put_off(rules, slots, made)
@@ -612,15 +627,15 @@ def _fill(rules: _Rules, head: Plan, case: Case) -> Decision:
         if waits is not None:
             return waits
     elif slots.empty and not _can_shrink(rules, head, slots):
-        return _no_standby(head, rules, case, slots.empty, made)
+        return no_standby(head, rules, case, slots.empty, made)
     used = {n.node_id for n in head.active} | {m.node_id for m in slots.chosen.values()}
     waits = rules.wait_for_holdings(head, observed.silent - used)
     if waits is not None:
         return replace(waits, pause=pause)
-    return _restart(rules, head, case, slots, made, pause=pause)
+    return restart(rules, head, case, slots, made, pause=pause)
 
 
-def _put_off(rules: _Rules, slots: SlotChanges, made: int) -> Wait | None:
+def _put_off(rules: Rules, slots: SlotChanges, made: int) -> Wait | None:
     """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
     if slots.empty or not slots.filled:
         wanted = (slots.kept or slots.empty)[0]
@@ -633,13 +648,13 @@ def _put_off(rules: _Rules, slots: SlotChanges, made: int) -> Wait | None:
     return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}") if why else None
 
 
-def _can_shrink(rules: _Rules, head: Plan, slots: SlotChanges) -> bool:
+def _can_shrink(rules: Rules, head: Plan, slots: SlotChanges) -> bool:
     """Return whether the other nodes go on without the empty slots."""
     is_allowed = rules.policy.on_no_standby == "shrink" and not any(v.dismissed for v in slots.empty)
     return is_allowed and len(slots.empty) < len(head.active)
 
 
-def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
+def restart(rules: Rules, head: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
     active, has_failed = slots.nodes_after(head), bool(case.fallback.reason)
     if slots.empty and not has_failed:
@@ -650,8 +665,9 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
     waits = rules.wait_if_lost(head, state, made, has_failed=case.first is not None)
     if waits is not None:
         return waits
+    is_optional = case.first is None and head.group is None  # a replica leaves only if others have the state
     if state is not None and state.lost and not case.fallback.reason:
-        if case.first is None:
+        if is_optional:
             reason = f"{slots.filled[0].reason}; training goes on, because {state.words}"
             return Wait(reason=reason, abandoned=slots.wish)
         case = replace(case, fallback=replace(case.fallback, reason=state.words))
@@ -661,7 +677,7 @@ def _restart(rules: _Rules, head: Plan, case: Case, slots: SlotChanges, made: in
             return end
         state = rules.resume(head, active, by_itself=True)
     if state is None or not state.step:
-        if case.first is None and not slots.is_wanted and made:
+        if is_optional and not slots.is_wanted and made:
             reason = f"{slots.filled[0].reason}; training goes on, because {_all_lost(made)}"
             return Wait(reason=reason, abandoned=slots.wish)
         if state is not None:
@@ -677,7 +693,7 @@ def _all_lost(made: int) -> str:
     return f"no state is kept: all {made} steps would be made again"
 
 
-def _end_instead(rules: _Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
+def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
     """Return the last plan of a run that may not go on without its state. ``has_failed``: the way back has."""
     cause = case.first.cause if case.first is not None else None
     is_new_job = (has_failed or not shrinks) and is_inherited(rules.view, head, made)
@@ -694,7 +710,7 @@ def _end_instead(rules: _Rules, head: Plan, case: Case, made: int, *, has_failed
     return Commit(plan=_keeping(rules, head, plan, case.state, made), settle="window")
 
 
-def _no_standby(head: Plan, rules: _Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
+def no_standby(head: Plan, rules: Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
     """Wait for a standby, or end the run. The newest state is then written to files."""
     what = "; ".join(v.reason for v in empty)
     cause = case.first.cause if case.first is not None else None

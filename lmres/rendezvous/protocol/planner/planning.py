@@ -6,11 +6,13 @@ What a recovery is about was found by ``decide``; nothing is decided here but ho
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import Action, ActiveNode, Cause, Fallback, Plan, Quarantined, Streak, Strike
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.planner.resume import Resume
@@ -39,6 +41,22 @@ class Case:
     vacancies: list[Vacancy]
     state: Resume | None
     fallback: Fallback
+
+
+def calm_case(head: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
+    """Return the facts of a new start without a failure."""
+    return Case(
+        first=None,
+        final=True,
+        clear=True,
+        charged=None,
+        strikes=head.strikes,
+        streak=Streak(),
+        run_ms=head.run_ms + generation_ms,
+        vacancies=vacancies,
+        state=state,
+        fallback=Fallback(own_failure=head.fallback.own_failure),
+    )
 
 
 def recovery_plan(
@@ -76,7 +94,7 @@ def recovery_plan(
     is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
     is_told = case.fallback.reason and first is not None and first.cause.headline() in case.fallback.reason
     action: Action = "shrink" if slots.empty else "replace" if slots.filled else "restart"
-    wish = slots.filled[0] if slots.filled else None  # without a failure and without this, it is a rehearsal
+    wish = emptied[0] if emptied else None  # without a failure and without this, it is a rehearsal
     return Plan(
         plan_id="",
         generation=generation,
@@ -86,7 +104,7 @@ def recovery_plan(
         active=active,
         standby=standby,
         quarantined=tuple(quarantined),
-        reason=_reason(None if is_told else first, slots),
+        reason=_reason(None if is_told else first, slots, head.first_slot),
         recovery_source={str(n.slot): "none" for n in active},
         verdict="attributed" if case.clear else "inconclusive",
         cause=first.cause if first is not None else wish.cause if wish else None,
@@ -100,14 +118,14 @@ def recovery_plan(
     )
 
 
-def _reason(first: FaultWitness | None, slots: SlotChanges) -> str:
+def _reason(first: FaultWitness | None, slots: SlotChanges, first_slot: int) -> str:
     parts = [first.cause.headline()] if first is not None else []
     for v in slots.filled:
-        parts.append(
-            f"slot {v.node.slot} goes from {v.node.node_id} to {slots.chosen[v.node.slot].node_id}: {v.reason}"
-        )
+        slot, heir = first_slot + v.node.slot, slots.chosen[v.node.slot].node_id
+        move = f"slot {slot} goes from {v.node.node_id} to {heir}: {v.reason}"
+        parts.append(move if v.node.node_id else f"{heir} takes slot {slot}, which was empty")
     for v in slots.kept:
-        parts.append(f"{v.node.node_id} keeps slot {v.node.slot} because there is no standby: {v.reason}")
+        parts.append(f"{v.node.node_id} keeps slot {first_slot + v.node.slot} because there is no standby: {v.reason}")
     for v in slots.empty:
         parts.append(f"the others go on without {v.node.node_id}, because there is no standby: {v.reason}")
     return "; ".join(dict.fromkeys(parts))
@@ -165,6 +183,50 @@ def stop_plan(
             exit_code=int(code),
         )
     )
+
+
+def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int | None = None) -> Plan:
+    """Return the plan of the whole run that has these plans of its groups as parts.
+
+    It has the cause and the reason of the group ``lead``. ``joins_at``: the step of the replicas that train meanwhile.
+    """
+    head, main, generation = view.head(), parts[lead], view.generation + 1
+    size, groups = len(main.active), len(head.generations) if head is not None else len(parts)
+    nodes = dict(enumerate(head.active if head is not None else ()))
+    kept, sources, writers = [], {}, {}
+    for group, part in sorted(parts.items()):
+        before, first = group_view(view, group).head(), group * size
+        does_start = part.action != "stop" and all(n.node_id for n in part.active)
+        starts = ((before.starts or 0) if before is not None else 0) + does_start
+        kept.append(replace(part, generation=generation, group=group, starts=starts, standby=(), quarantined=()))
+        nodes |= {first + n.slot: replace(n, slot=first + n.slot) for n in part.active}
+        sources |= {str(first + int(slot)): "replica" if joins_at else to for slot, to in part.recovery_source.items()}
+        writers |= {f"{group}.{rank}": node_id for rank, node_id in part.writers.items()}
+    held = head.quarantined if head is not None else ()
+    plan = Plan(
+        plan_id="",
+        generation=generation,
+        from_generation=view.generation,
+        action=main.action,
+        failure_class=main.failure_class,
+        active=tuple(nodes[slot] for slot in range(groups * size)),
+        standby=main.standby,
+        quarantined=tuple(q if q in held else replace(q, generation=generation) for q in main.quarantined),
+        reason=f"replica {lead}: {main.reason}" if len(parts) == 1 and head is not None else main.reason,
+        recovery_step=joins_at or main.recovery_step,
+        recovery_source=sources,
+        trust=main.trust,
+        verdict=main.verdict,
+        cause=main.cause,
+        charged=main.charged,
+        dismissed=main.dismissed,
+        exit_code=main.exit_code,
+        steps_made=joins_at or main.steps_made,
+        writers=writers,
+        parts=tuple(kept),
+        generations=tuple(generation if head is None or n in parts else head.generations[n] for n in range(groups)),
+    )
+    return named(plan)
 
 
 def named(plan: Plan) -> Plan:

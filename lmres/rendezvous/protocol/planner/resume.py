@@ -38,7 +38,7 @@ class Checkpointing:
     """Whether and how states are kept. ``replicas``: as in the policy.
 
     ``exact``: end the run if it can not continue from its exact step. ``directory``: for files, None if there are none.
-    ``is_replica``: the run is one replica of ``mode: quorum``.
+    ``is_replica``: each group of the run is a replica of ``mode: quorum``.
     """
 
     enabled: bool = False
@@ -53,6 +53,7 @@ class Checkpointing:
         if policy is None:
             return Checkpointing()
         wanted = policy.checkpoint.enabled and policy.workers.resume != "none"
+        wanted = wanted and (policy.mode, policy.quorum.world) != ("quorum", "dynamic")
         return Checkpointing(
             enabled=wanted,
             replicas=policy.checkpoint.replicas,
@@ -112,7 +113,7 @@ def _is_fresh(member: Member, revision: int, holdings: Holdings, *, generation: 
 def untold(view: View, head: Plan | None, but: frozenset[str]) -> tuple[str, ...]:
     """Return the live members, except those in ``but``, that have not reported yet what they hold."""
     heard = {h.node_id for h in valid_holdings(view, head.generation if head is not None else 0)} | but
-    return tuple(sorted(m.node_id for m in view.live_members() if m.node_id not in heard))
+    return tuple(sorted(m.node_id for m in view.keepers() if m.node_id not in heard))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,7 +138,7 @@ class Known:
 def unknown(view: View, known: Known) -> dict[str, str]:
     """Return the live members that may have a state that is not in the reports, each with the reason."""
     heard = {h.node_id for h in known.held}
-    silent = {m.node_id: "has not reported its saved state" for m in view.live_members() if m.node_id not in heard}
+    silent = {m.node_id: "has not reported its saved state" for m in view.keepers() if m.node_id not in heard}
     found = silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
     if not found and known.is_partial:
         return {view.deciding_order()[0]: "has not read the files of all ranks"}
@@ -327,5 +328,5 @@ def _from_nothing(
 
 
 def _without(view: View, held: tuple[Holdings, ...]) -> str:
-    missing = sorted({m.node_id for m in view.live_members()} - {h.node_id for h in held})
+    missing = sorted({m.node_id for m in view.keepers()} - {h.node_id for h in held})
     return f"; without a report from {some_names(missing)}" if missing else ""

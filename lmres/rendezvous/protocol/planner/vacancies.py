@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
-from lmres.errors import ExitCode
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
 from lmres.rendezvous.protocol.planner import blame, ordering
@@ -59,15 +58,20 @@ class SlotChanges:
         return ", ".join(f"{v.failure_class} {v.node.node_id}" for v in self.filled)
 
     def nodes_after(self, head: Plan) -> tuple[ActiveNode, ...]:
-        """Return the active nodes of the next plan. If a slot stays empty, the slots are numbered again."""
+        """Return the active nodes of the next plan. If a slot stays empty, only a replica keeps its numbers."""
         empty = {v.node.slot for v in self.empty}
-        nodes = [n for n in head.active if n.slot not in empty]
+        nodes = [empty_slot(n.slot) if n.slot in empty else n for n in head.active]
+        nodes = [n for n in nodes if n.slot not in empty or head.group is not None]
         nodes = [active_node(n.slot, self.chosen[n.slot]) if n.slot in self.chosen else n for n in nodes]
         return tuple(replace(node, slot=slot) for slot, node in enumerate(nodes))
 
 
 def active_node(slot: int, member: Member) -> ActiveNode:
     return ActiveNode(slot=slot, node_id=member.node_id, incarnation=member.incarnation)
+
+
+def empty_slot(slot: int) -> ActiveNode:
+    return ActiveNode(slot=slot, node_id="", incarnation="")
 
 
 def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
@@ -101,7 +105,10 @@ def missing(view: View, head: Plan, witnesses: list[blame.FaultWitness]) -> list
     for node in head.active:
         hold = view.hold(node.node_id)
         lost = blame.gone_witness(view, node)
-        if lost is not None:
+        if not node.node_id:
+            reason = f"slot {head.first_slot + node.slot} is empty"
+            found.append(Vacancy(node=node, reason=reason, hard=True, failure_class=head.failure_class))
+        elif lost is not None:
             found.append(
                 Vacancy(
                     node=node,
@@ -183,7 +190,7 @@ def struck(
         return [Vacancy(node=charged, reason=reason, hard=True, dismissed=True)]
     count = sum(s.node_id == charged.node_id for s in strikes)
     if count >= policy.node_strikes:
-        reason = _too_many_faults(charged.node_id, count, policy)
+        reason = f"{charged.node_id} has had {count} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
         return [Vacancy(node=charged, reason=reason, hard=False, quarantine=True)]
     return []
 
@@ -197,28 +204,12 @@ def without_cleared(head: Plan, cause: Cause, streak: Streak) -> Plan:
     return replace(head, quarantined=held)
 
 
-def sickness(view: View, me: Member, policy: Recovery) -> str:
-    """Return why a standby should replace this node in ``mode: quorum``, "" if it should not.
-
-    A worker there ends with code 75 if it must start again because of another replica. That is no strike.
-    """
-    if (why := view.unfit_reason(me.node_id)) is not None:
-        return f"{me.node_id} is unhealthy ({why})"
-    head = view.head()
-    strikes = {s.at_run_ms for s in head.strikes if s.node_id == me.node_id} if head is not None else set()
-    causes = [p.cause for p in view.plans_after(0) if p.cause and p.run_ms in strikes] if strikes else []
-    count = sum(c.incarnation == me.incarnation and c.exit_status != ExitCode.INFRASTRUCTURE_LOST for c in causes)
-    return _too_many_faults(me.node_id, count, policy) if count >= policy.node_strikes else ""
-
-
-def _too_many_faults(node_id: str, count: int, policy: Recovery) -> str:
-    return f"{node_id} has had {count} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
-
-
-def assign(view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str]) -> SlotChanges:
-    """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late."""
+def assign(
+    view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str], taken: Collection[str] = ()
+) -> SlotChanges:
+    """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late. ``taken``: by other groups."""
     ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
-    chosen = _choose(view, head, ordered, silent)
+    chosen = _choose(view, head, ordered, silent, [m for m in candidates(view) if m.node_id not in taken])
     unfilled = [v for v in ordered if v.node.slot not in chosen]
     return SlotChanges(
         chosen=chosen,
@@ -236,14 +227,16 @@ def candidates(view: View) -> list[Member]:
     return [m for m in fit if view.leaving(m.node_id) is None]
 
 
-def _choose(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> dict[int, Member]:
+def _choose(
+    view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str], free: list[Member]
+) -> dict[int, Member]:
     """Return the member that takes each slot, as far as there are any. Hard vacancies are served first.
 
     The node that held the slot comes first if it has returned. Then comes a standby of its failure domain, which keeps
     the ranks close to their neighbours, unless that domain has failed. The other slots get the other standbys in the
     scheduler's order; those in failed domains and those with late heartbeats come last.
     """
-    fit = {m.node_id: m for m in candidates(view)}
+    fit = {m.node_id: m for m in free}
     chosen = {v.node.slot: fit[v.node.node_id] for v in vacancies if v.node.node_id in fit and not v.quarantine}
     failed, taken = _failed_domains(view, head, vacancies, silent), {n.node_id for n in head.active}
     pool = ordering.in_order([m for m in fit.values() if m.node_id not in taken])
@@ -260,7 +253,7 @@ def _choose(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection
 
 def _failed_domains(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> set[str]:
     """Return the domains in which several nodes are vacated, silent, or were quarantined by the newest plan."""
-    nodes = {*silent, *(v.node.node_id for v in vacancies)}
+    nodes = {*silent, *(v.node.node_id for v in vacancies if v.node.node_id)}
     nodes |= {q.node_id for q in head.quarantined if q.generation == head.generation}
     return {domain for domain, count in Counter(_domain(view, n) for n in nodes).items() if count > 1}
 

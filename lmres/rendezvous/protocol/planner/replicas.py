@@ -1,0 +1,375 @@
+"""Decide for all groups of a run. ``decide.py`` has the rules for one group; here are those between groups.
+
+- A group starts again by itself, and no other is stopped for that. A standby goes to one group, a broken one first.
+- A group whose node is only to be replaced leaves between two steps, and only while another has the training state.
+  If a person or a scheduler asked for it, it also leaves without a standby, as long as ``min_replicas`` others train.
+- A slot may stay empty. The wait for a standby has a limit only while the training needs that slot.
+- A group that fails for good gives up its node. That ends the run only if too few others train.
+- The run succeeds with one result. A group that comes after the others have finished does not train. If it had work to
+  do at the end, because it has rank 0 or has failed by its own fault, all groups start again together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TypeAlias
+
+from lmres.errors import ExitCode
+from lmres.policy.schema import Quorum, Recovery
+from lmres.rendezvous.protocol import pausing
+from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
+from lmres.rendezvous.protocol.planner import blame, fallback, preemption
+from lmres.rendezvous.protocol.planner.decide import (
+    Commit,
+    Decision,
+    Finish,
+    Observed,
+    Rules,
+    Wait,
+    decide,
+    first_nodes,
+    first_plan,
+    last_plan,
+    no_standby,
+    recover,
+    restart,
+)
+from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
+from lmres.rendezvous.protocol.records import Begun, Done, Epoch, Finished, LeaveRequest, Stepped
+from lmres.rendezvous.protocol.view import View
+
+Decisions: TypeAlias = dict[int | None, Decision]
+"""The decision for the whole run under None, and what each group needs under its number."""
+
+
+def decide_run(
+    view: View,
+    quorum: Quorum | None,
+    policy: Recovery,
+    observed: Callable[[int | None], Observed],
+    checkpointing: Checkpointing,
+    *,
+    watched: bool = False,
+) -> Decisions:
+    """Return the next steps for these records. ``quorum``: None in ``mode: restart``, whose run is one group.
+
+    ``observed`` returns what this agent's clock knows of a group, or of the run. Each ``Commit`` has a plan of the
+    whole run, so at most one of them can be committed.
+    """
+    config, head, seen = view.config, view.head(), observed(None)
+    is_over = view.finished is not None or (view.stop_request() is not None if head is None else head.action == "stop")
+    if quorum is None or config is None or is_over:
+        return {None: decide(view, policy, seen, checkpointing, watched=watched)}
+    whole = Rules(view=view, config=config, policy=policy, observed=seen, checkpointing=checkpointing, watched=watched)
+    run = _Run(whole=whole, quorum=quorum, observed=observed)
+    if head is None:
+        return _start(run)
+    if not all(own.head() for own in group_views(view)) or any(n.node_id in seen.unreadable for n in head.active):
+        return {None: Wait(reason="a plan or a registration can not be read; waiting for an agent to repair it")}
+    return _shut_down(run, head) or _finish(run, head) or _recover(run, head)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Run:
+    """The input of the decisions. ``whole``: the rules with the records of the whole run."""
+
+    whole: Rules
+    quorum: Quorum
+    observed: Callable[[int | None], Observed]
+
+    @property
+    def view(self) -> View:
+        return self.whole.view
+
+    def of(self, group: int) -> _GroupRules:
+        whole = self.whole
+        return _GroupRules(
+            view=group_view(self.view, group),
+            config=whole.config,
+            policy=whole.policy,
+            observed=self.observed(group),
+            checkpointing=whole.checkpointing,
+            watched=whole.watched,
+            run=self,
+            group=group,
+        )
+
+    def staying(self) -> tuple[int, ...]:
+        """Return the groups that train, and were neither asked to leave nor told to end."""
+
+        def stays(own: View) -> bool:
+            return not _was_asked(own) and not preemption.told_to_leave(own, _head(own))
+
+        view = self.view
+        return view.derived("staying", lambda: tuple(n for n in training(view) if stays(group_view(view, n))))
+
+    def needs_all_slots(self) -> bool:
+        """Return whether no training is possible until empty slots are filled."""
+        complete = self.view.derived("complete", lambda: sum(map(is_complete, group_views(self.view))))
+        begins_together = self.quorum.world == "fixed" and self.view.get(Begun) != Begun(has_begun=True)
+        return begins_together or complete < self.quorum.min_replicas
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _GroupRules(Rules):
+    """``taken``: the standbys that other groups get. ``has_twin``: in a new job, another group has found a state."""
+
+    run: _Run
+    group: int
+    taken: frozenset[str] = field(default_factory=frozenset)
+    has_twin: bool = False
+
+    @property
+    def donors(self) -> tuple[int, ...]:
+        """The other groups that can give this one the training state."""
+        return tuple(n for n in self.run.staying() if n != self.group)
+
+    @property
+    def is_member(self) -> bool:
+        epoch = self.run.view.get(Epoch)
+        return epoch is not None and self.group in epoch.slots
+
+    def resume(self, head: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
+        """Return what the group's own vaults offer. That is used only if no replica has a newer state."""
+        state = Rules.resume(self, head, active, by_itself=by_itself)
+        if state is None or (len(group_views(self.run.view)) == 1 and head is not None):
+            return state
+        if head is None:
+            return replace(state, lost=state.lost and (state.refused or not self.has_twin))
+        own = f"its own is of step {state.step}" if state.step else "it has none of its own"
+        words = f"gets the state from a replica that trains ({some_names(self.donors)})"
+        return replace(state, lost=False, words=words if self.donors else f"the newest stored state counts, and {own}")
+
+    def wait_if_lost(self, head: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
+        return None if self.donors else Rules.wait_if_lost(self, head, state, made, has_failed=has_failed)
+
+    def wait_for_files(self, head: Plan, state: Resume | None) -> Wait | None:
+        return None if self.donors else Rules.wait_for_files(self, head, state)
+
+    def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
+        """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
+        return replace(self, view=self.view.with_keepers(nodes), _known=[])
+
+    def fill(self, head: Plan, case: Case, *, has_ended: bool = False) -> Decision:
+        """``has_ended``: the workers do not train any more, although nothing has failed."""
+        slots = assign(self.view, head, case.vacancies, self.observed.silent, self.taken)
+        is_whole = all(n.node_id for n in head.active)
+        is_calm = case.first is None and not has_ended
+        may_go = self.policy.on_no_standby != "fail" and (case.first is None or not is_whole)
+        going = tuple(v for v in slots.kept if v.wanted and may_go)
+        takes = () if going or slots.empty else tuple(m.node_id for m in slots.chosen.values())
+        decision = self._let_leave(head, slots, going) if is_calm and is_whole else None
+        if decision is None and going:
+            decision = Commit(plan=_vacated(self.view, head, case, going), settle="now")
+        elif decision is None and slots.empty:
+            decision = self._do_without(head, case, slots)
+        elif decision is None:
+            rules, used = self.taking(takes), {*takes, *(n.node_id for n in head.active)}
+            waits = rules.wait_for_holdings(head, self.observed.silent - used)
+            decision = waits or restart(rules, head, case, slots, self.made(head, case.first), pause=False)
+        return replace(decision, takes=takes) if isinstance(decision, Wait) and decision.freeze else decision
+
+    def _let_leave(self, head: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
+        """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
+        why = (*going, *slots.filled, *slots.kept, *slots.empty)[0].reason
+        if _was_asked(self.view):
+            return Wait(reason=f"{why}; its replica leaves after a step") if self.is_member else None
+        least = self.run.quorum.min_replicas if going else 1
+        if not (going or slots.filled) or self.view.by_node(Done, head.generation):
+            return Wait(reason=f"{why}; training goes on until a standby joins")
+        if len(self.donors) < least:
+            others = "another replica has" if least == 1 else f"a standby joins or {least} other replicas have"
+            return Wait(reason=f"{why}; training goes on until {others} the training state")
+        request = LeaveRequest(generation=head.generation, group=self.group)
+        return Wait(reason=f"{why}; its replica leaves after a step", leave=request) if self.is_member else None
+
+    def _do_without(self, head: Plan, case: Case, slots: SlotChanges) -> Decision:
+        """Wait for a standby. A slot that a plan has left empty is no failure."""
+        policy = self.policy if any(v.node.node_id for v in slots.empty) else replace(self.policy, on_no_standby="wait")
+        decision = no_standby(head, replace(self, policy=policy), case, slots.empty, self.made(head, case.first))
+        if isinstance(decision, Wait) and decision.for_standby and not self.run.needs_all_slots():
+            return replace(decision, reason=f"{decision.reason}, while the other replicas go on", for_standby=False)
+        return decision
+
+    def start_again(self, why: str) -> Decision:
+        """Decide for workers that have ended or left without a failure."""
+        head = _head(self.view)
+        if blame.witnesses(self.view, head, frozenset()):
+            return recover(self, head, frozenset())
+        if (waits := self.wait_for_holdings(head, self.observed.silent)) is not None:
+            return waits
+        case = calm_case(
+            head, self.observed.generation_ms, self.resume(head, head.active), missing(self.view, head, [])
+        )
+        decision = self.fill(head, replace(case, streak=head.streak), has_ended=True)
+        if isinstance(decision, Commit) and decision.plan.action == "restart":
+            return replace(decision, plan=replace(decision.plan, reason=f"{why}; {decision.plan.reason}".strip("; ")))
+        return decision
+
+
+def _head(own: View) -> Plan:
+    head = own.head()
+    assert head is not None
+    return head
+
+
+def _was_asked(own: View) -> bool:
+    return own.group is not None and own.get(LeaveRequest, own.generation, own.group) is not None
+
+
+def _vacated(own: View, head: Plan, case: Case, vacancies: tuple[Vacancy, ...]) -> Plan:
+    """Return the part that stops the workers of a group and leaves these slots empty."""
+    slots = SlotChanges(chosen={}, filled=(), kept=(), empty=vacancies)
+    plan = recovery_plan(own, head, case, slots.nodes_after(head), slots)
+    return replace(plan, doubts=head.doubts, dismissed={v.node.node_id: v.reason for v in vacancies if v.dismissed})
+
+
+def _together(run: _Run, found: Mapping[int, Decision], *, lead: int | None = None, pause: bool = False) -> Decisions:
+    """Return one plan for all these groups, once each has decided. The vaults of the others stay frozen until then.
+
+    ``lead``: the group whose reason counts; by default one with the newest state.
+    """
+    if (end := next((d for d in found.values() if isinstance(d, Finish)), None)) is not None:
+        return {None: end}
+    commits = {n: d for n, d in found.items() if isinstance(d, Commit)}
+    waits: Decisions = {n: Wait(reason="", freeze=True) if n in commits else d for n, d in found.items()}
+    if (first := next((d for d in found.values() if isinstance(d, Wait)), None)) is not None:
+        return {None: Wait(reason=first.reason, pause=pause), **waits}
+    if lead is None:
+        lead = max(commits, key=lambda n: commits[n].plan.recovery_step)
+    plan = run_plan(run.view, {n: d.plan for n, d in commits.items()}, lead)
+    return {None: Commit(plan=plan, settle=commits[lead].settle, pause=pause), **waits}
+
+
+def _start(run: _Run) -> Decisions:
+    """Give all slots out, and let the vaults of each group look for its files."""
+    config, size = run.whole.config, run.quorum.replica_nodes
+    found = first_nodes(replace(run.whole, checkpointing=Checkpointing()))
+    if isinstance(found, Wait):
+        return {None: found}
+    ready, reason = found
+    groups = (config.min_nodes if run.quorum.world == "fixed" else config.max_nodes) // size
+    used = min(groups, len(ready) // size) * size
+    empty = tuple(map(empty_slot, range(size)))
+    active = {n: active_nodes(ready[:used][n * size : (n + 1) * size]) or empty for n in range(groups)}
+    takes = {n: tuple(node.node_id for node in nodes if node.node_id) for n, nodes in active.items()}
+    rules = {n: run.of(n).taking(takes[n]) for n in active}
+    if any(waits := {n: each.wait_for_holdings(None) for n, each in rules.items()}.values()):
+        decisions = {n: wait or Wait(reason="", freeze=True) for n, wait in zip(rules, waits, strict=True)}
+        asked: Decisions = {n: replace(wait, takes=takes[n]) for n, wait in decisions.items()}
+        return {None: Wait(reason=next(wait.reason for wait in waits if wait)), **asked}
+    has_twin = any((state := each.resume(None, active[n])) and state.step for n, each in rules.items())
+    standby = tuple(m.node_id for m in ready[used:])
+    return _together(
+        run, {n: first_plan(replace(rules[n], has_twin=has_twin), active[n], standby, reason) for n in rules}
+    )
+
+
+def _shut_down(run: _Run, head: Plan) -> Decisions | None:
+    """Decide for nodes that were told to end, unless their groups can leave while the others go on."""
+    view, seen, kept, staying = run.view, run.whole.observed, run.whole.checkpointing, run.staying()
+    spare, others_wait = len(candidates(view)) if staying else 0, run.whole.policy.on_no_standby != "fail"
+    shutdown = preemption.shutdown(view, head, spare=spare, phase=seen.leaving, others_wait=others_wait)
+    if shutdown is None or (shutdown.nodes and not shutdown.whole and len(staying) >= run.quorum.min_replicas):
+        return None
+    if shutdown.gathering:
+        return {None: Wait(reason=shutdown.reason)}
+    has_use = bool(training(view)) and (kept.directory is not None if shutdown.whole else kept.enabled)
+    pause = has_use and seen.leaving in ("gather", "pause") and not pausing.problem(view, head)
+    if pause and not all(run.observed(n).pause_overdue for n in training(view)):
+        whole = replace(run.whole, observed=replace(seen, pause_overdue=False))
+        if (moving := whole.wait_for_pause(head, shutdown.reason)) is not None:
+            return {None: moving}
+    if not shutdown.whole:
+        reason = f"{shutdown.reason}; not enough standbys are there to take over"
+        return {None: Wait(reason=reason, pause=pause, going=shutdown.nodes)}
+    return _together(run, _last_parts(run, head, shutdown), pause=pause)
+
+
+def _last_parts(run: _Run, head: Plan, shutdown: preemption.Shutdown) -> dict[int, Decision]:
+    rules = map(run.of, range(len(head.generations)))
+    return {each.group: last_plan(each, _head(each.view), shutdown, pause=False) for each in rules}
+
+
+def _finish(run: _Run, head: Plan) -> Decisions | None:
+    """Decide for a run in which the workers of each group have ended with exit code 0, or can not start."""
+    views, epoch = group_views(run.view), run.view.get(Epoch)
+    ended = [n for n, own in enumerate(views) if have_all(own, Done)]
+    absent = [n for n, own in enumerate(views) if n not in ended and not is_complete(own)]
+    late = [n for n in ended if not have_all(views[n], Stepped)]
+    has_result = len(late) < len(ended)
+    is_last = has_result or not absent or epoch is None or epoch.is_last
+    if not ended or len(ended) + len(absent) < len(views) or not is_last:
+        return None
+    is_fixed = run.quorum.world == "fixed"
+    if has_result and is_fixed and run.whole.checkpointing.enabled:
+        if absent == [0] and len(candidates(run.view)) >= run.quorum.replica_nodes:
+            return None
+        causes = {n: _head(views[n]).cause for n in late}
+        owing = [n for n, cause in causes.items() if n == 0 or (cause and not fallback.is_from_outside(cause))]
+        if owing and all(map(is_complete, views)):
+            why = f"replica {some_names(owing)} came back too late for the end of the program, so all repeat it"
+            return _together(run, {n: run.of(n).start_again(why) for n in ended})
+    reason = f"{len(ended) - len(late) * has_result} of {len(views)} replicas ended the program with exit code 0"
+    if has_result and is_fixed and (left_out := sorted((*late, *absent))):
+        reason += (
+            f"; replica {some_names(left_out)} was not there at the end, so what only its ranks do then is not done"
+        )
+    return {None: Finish(record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=head.generation))}
+
+
+def _recover(run: _Run, head: Plan) -> Decisions:
+    views, taken = group_views(run.view), frozenset(head.dismissed)
+    found: Decisions = {}
+    for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
+        decision = _of_group(run, group, taken)
+        if isinstance(decision, Commit) and decision.plan.action == "stop":
+            if run.whole.policy.on_no_standby == "fail" or len(run.of(group).donors) < run.quorum.min_replicas:
+                code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
+                end = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
+                return _together(run, {**_last_parts(run, head, end), group: decision}, lead=group)
+            decision = Commit(plan=_given_up(views[group], decision.plan), settle="window")  # others may fail alike
+        if isinstance(decision, Commit):
+            taken |= {n.node_id for n in decision.plan.active if group_of(run.view, n.node_id) is None}
+            step = run.whole.observed.step if run.of(group).donors else None
+            decision = replace(decision, plan=run_plan(run.view, {group: decision.plan}, group, joins_at=step))
+        elif isinstance(decision, Wait):
+            taken |= set(decision.takes)
+        found[group] = decision
+    is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in found.values())
+    return {
+        None: Wait(reason=f"{len(training(run.view))} of {len(views)} replicas train", is_steady=is_steady),
+        **found,
+    }
+
+
+def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
+    own, epoch = group_view(run.view, group), run.view.get(Epoch)
+    steady: list[Wait] = own.derived("steady", list)  # so a large run decides only for the groups that have news
+    if steady:
+        return steady[0]
+    rules, head = replace(run.of(group), taken=taken), _head(own)
+    if have_all(own, Done):
+        if have_all(own, Stepped) or epoch is None or epoch.is_last:
+            return Wait(reason=f"replica {group} has ended the program")
+        return rules.start_again("it took the training for complete, but the others start again")
+    if _was_asked(own) and not rules.is_member:
+        return rules.start_again("it has left the training, and its node stays after all")
+    decision = recover(rules, head, frozenset(own.by_node(Done, head.generation)))
+    if isinstance(decision, Wait) and decision.is_steady and not _was_asked(own):
+        steady.append(decision)
+    return decision
+
+
+def _given_up(own: View, stop: Plan) -> Plan:
+    """Return the part that ends the node at fault, or all of this group, with the reason and the code of ``stop``."""
+    head = _head(own)
+    named = [n for n in head.active if stop.cause is not None and n.node_id and n.node_id == stop.cause.node_id]
+    reason = stop.reason.partition("; the state of step")[0]
+    ending = tuple(Vacancy(node=n, reason=reason, hard=True, dismissed=True) for n in named or head.active if n.node_id)
+    plan = _vacated(own, head, calm_case(head, 0, None, []), ending)
+    return replace(plan, failure_class=stop.failure_class, cause=stop.cause, exit_code=stop.exit_code)
