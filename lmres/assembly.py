@@ -1,4 +1,4 @@
-"""Put an agent together: read its options and its policy, choose the handler, and give it the parts from above.
+"""Put an agent together: read its options and its policy, and give the handler the parts from above.
 
 Quorum mode, the metrics and the webhook are built on ``lmres.rendezvous``, which therefore can not import them. They
 are imported here, and only when an agent needs them.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
@@ -20,8 +20,7 @@ from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
 from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import AgentOptions, parse_options
-from lmres.rendezvous.protocol.records import Keys, RunConfig
-from lmres.store.api import Store
+from lmres.rendezvous.protocol.records import Keys
 from lmres.store.open import open_store
 from lmres.system.addresses import default_node_id
 from lmres.system.listen import Ports
@@ -60,9 +59,10 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         warn_of_idle_settings(policy)
         extensions = replace(extensions, notifier=_start_webhook(options, policy))
     if policy is not None and policy.mode == "quorum":
-        from lmres.quorum.agent.handler import QuorumHandler
+        from lmres.quorum.launch import check_nodes, replica_env
 
-        return QuorumHandler(options, policy, extensions)
+        check_nodes(options, policy.quorum)
+        extensions = replace(extensions, replica_env=partial(replica_env, options, policy))
     return LmresHandler(options, policy, extensions)
 
 
@@ -84,20 +84,12 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
     return WebhookNotifier(url, rules, store, Keys(run=options.run_key).posted)
 
 
-def _watch_other_mode(store: Store, run_id: str, config: RunConfig) -> Callable[[], bool]:
-    from lmres.quorum.agent.earlier_job import EarlierJob
-
-    return EarlierJob(store, run_id, config).look
-
-
-EXTENSIONS = Extensions(start_metrics=_start_metrics, watch_other_mode=_watch_other_mode)
-
+EXTENSIONS = Extensions(start_metrics=_start_metrics)
 
 _NOT_IN_QUORUM = (
-    "checkpoint.replicas",
     "detection.corruption.",
     "detection.straggler.action",
-    "recovery.on_no_standby",
+    "recovery.rehearse_at_step",
     "workers.resume",
 )
 

@@ -7,11 +7,11 @@ import contextlib
 
 from lmres.cli.command import Command, CommandOutput, between
 from lmres.cli.live import LiveRun
-from lmres.cli.requests import hold_in, reason_or_command
+from lmres.cli.requests import reason_or_command
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.dashboard.server import Dashboard
 from lmres.observer.client import Observer
-from lmres.observer.requests import HoldResult, Kind
+from lmres.observer.requests import HoldResult, Kind, hold_node
 
 DEFAULT_PORT = 8400
 
@@ -31,7 +31,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
     def hold(node_id: str, kind: Kind, reason: str | None) -> HoldResult:
         with Observer(run) as observer:
-            return hold_in(observer, node_id, kind, reason_or_command(reason or None, "dashboard"))
+            return hold_node(observer, node_id, kind, reason_or_command(reason or None, "dashboard"))
 
     with LiveRun(run) as live, Dashboard(arguments.host, arguments.port, live, hold) as dashboard:
         free = "Every user of this host can read the page. Only draining and readmitting nodes needs"

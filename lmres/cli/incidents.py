@@ -28,7 +28,6 @@ from lmres.observer.incidents import (
     incidents_of_run,
     removed_incidents,
 )
-from lmres.observer.replicas import find_replicas
 from lmres.observer.run import Unreadable, unreadable
 from lmres.policy.messages import listed, shown
 from lmres.rendezvous.phases import PHASES
@@ -240,14 +239,9 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     else:
         source, run = "store", select_run(arguments)
         with Observer(run) as observer:
-            run_id, group = run.run_id, find_replicas(observer)
-            if group is None:
-                snapshot = observer.read()
-                incidents, problems = incidents_of_run(snapshot.view), unreadable(snapshot)
-                removed = removed_incidents(snapshot.view)
-            else:
-                incidents, problems = group.incidents()
-                removed = sum(group.each(lambda replica: removed_incidents(replica.read().view)).values())
+            run_id, snapshot = run.run_id, observer.read()
+        incidents, problems = incidents_of_run(snapshot.view), unreadable(snapshot)
+        removed = removed_incidents(snapshot.view)
     chosen = choose(incidents, arguments.id, removed)
     value = {"run_id": run_id, "source": source, "incidents": chosen, "removed": removed, "unreadable": problems}
     if arguments.html is not None:

@@ -15,10 +15,8 @@ from types import TracebackType
 from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
 from lmres.observer.incidents import Incident, incidents_of_run
 from lmres.observer.live import Heartbeats, LiveView, Speed, live_view, without_answer
-from lmres.observer.replicas import find_replicas
 from lmres.observer.run import RunSnapshot
 from lmres.observer.status import RunStatus, status_of
-from lmres.store.limits import MAX_WAIT_PREFIXES
 
 PAUSE_S = 1.0
 LEAST_PAUSE_S = 0.05
@@ -26,10 +24,9 @@ LEAST_PAUSE_S = 0.05
 
 @dataclass(slots=True)
 class _Source:
-    """The records of one run in the store. In ``mode: quorum`` there is one for each ``slot``."""
+    """The records of one run in the store."""
 
     observer: Observer
-    slot: int | None = None
     incidents: tuple[Incident, ...] = ()
     _snapshot: RunSnapshot | None = None
     _heartbeats: Heartbeats = field(default_factory=Heartbeats)
@@ -44,7 +41,7 @@ class _Source:
         changed_at = max((stored.revision for stored in view.stored.values()), default=0)
         if changed_at != self._changed_at:
             self._changed_at = changed_at
-            self.incidents = tuple(incident.of_replica(self.slot) for incident in incidents_of_run(view))
+            self.incidents = tuple(incidents_of_run(view))
         now_s = time.monotonic()
         self._heartbeats.observe(snapshot.leases, now_s)
         return status_of(snapshot, self._heartbeats.ages([m.node_id for m in view.live_members()], now_s))
@@ -64,8 +61,7 @@ class LiveRun:
         self.incidents: tuple[Incident, ...] = ()
         self._open = ExitStack()
         self._observer = self._open.enter_context(Observer(run))
-        self._sources: dict[int, _Source] = {}
-        self._is_quorum = False
+        self._source = _Source(self._observer)
         self._speed = Speed()
         self._version = 0
         self._answered_s = 0.0
@@ -74,7 +70,6 @@ class LiveRun:
         self._thread = threading.Thread(target=self._follow, name="lmres-live", daemon=True)
 
     def __enter__(self) -> LiveRun:
-        self._is_quorum = find_replicas(self._observer) is not None
         self.view = self._read(all_records=True)
         self._thread.start()
         return self
@@ -89,7 +84,7 @@ class LiveRun:
     def _follow(self) -> None:
         while not self.view.ended and not self._closed.wait(LEAST_PAUSE_S):
             try:
-                has_new_plan = self._observer.wait(self._plans(), round(PAUSE_S * 1000))
+                has_new_plan = self._observer.wait((self._observer.keys.ctl,), round(PAUSE_S * 1000))
                 self.view = self._read(all_records=has_new_plan)
             except NoSuchRun as error:
                 self.view = self._missed(error)
@@ -98,38 +93,14 @@ class LiveRun:
                 self.view = replace(self.view, problem=f"lmres can not follow the run: {error!r}", ended=True)
                 raise  # the traceback is printed
 
-    def _plans(self) -> tuple[str, ...]:
-        """Return the prefixes of the records that say how the run continues, or that it has ended."""
-        plans = (source.observer.keys.ctl for source in self._sources.values())
-        return (self._observer.keys.quorum_agents, *plans)[:MAX_WAIT_PREFIXES]
-
     def _read(self, *, all_records: bool) -> LiveView:
-        status = self._status(all_records=all_records)
-        incidents = tuple(i for _, source in sorted(self._sources.items()) for i in source.incidents)
+        status = self._source.read(all_records=all_records)
+        incidents = self._source.incidents
         if incidents != self.incidents:
             self.incidents, self._version = incidents, self._version + 1
         self._answered_s, self._gone_s = time.monotonic(), None
         speed = self._speed.observe(status.generation, status.step, self._answered_s)
         return live_view(self.run.run_id, self.run.endpoint, status, speed, self._version)
-
-    def _status(self, *, all_records: bool) -> RunStatus:
-        if not self._is_quorum:
-            source = self._sources.setdefault(0, _Source(self._observer))
-            return source.read(all_records=all_records)
-        group = find_replicas(self._observer)
-        if group is None:
-            raise NoSuchRun(f"the run {self.run.run_id!r} has ended")
-        found = {}
-        for slot in group.slots:
-            if slot not in self._sources:
-                self._sources[slot] = _Source(self._open.enter_context(Observer(group.address(slot))), slot)
-            try:
-                found[slot] = self._sources[slot].read(all_records=all_records)
-            except NoAnswer:
-                raise
-            except NoSuchRun:
-                continue  # this slot is empty now
-        return group.combined(found)
 
     def _missed(self, error: NoSuchRun) -> LiveView:
         now_s = time.monotonic()

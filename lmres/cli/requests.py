@@ -14,8 +14,8 @@ from lmres.cli.text import columns, wrap
 from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.rehearsal import RehearsalResult, refused, rehearse
-from lmres.observer.replicas import find_replicas
 from lmres.observer.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
+from lmres.observer.run import run_policy
 from lmres.policy.messages import shown
 from lmres.rendezvous.protocol.planner.rehearsal import NOT_IN_QUORUM
 
@@ -61,14 +61,8 @@ def _configure_hold(parser: argparse.ArgumentParser) -> None:
 def _hold(kind: Kind, arguments: argparse.Namespace, output: CommandOutput) -> int:
     run, reason = select_run(arguments), reason_or_command(arguments.reason, kind)
     with Observer(run) as observer:
-        _emit(hold_in(observer, arguments.node, kind, reason), output)
+        _emit(hold_node(observer, arguments.node, kind, reason), output)
     return 0
-
-
-def hold_in(observer: Observer, node_id: str, kind: Kind, reason: str) -> HoldResult:
-    """Drain or readmit a node, in any mode. Raises ConfigError (no such node) or NoSuchRun (run over)."""
-    replicas = find_replicas(observer)
-    return hold_node(observer, node_id, kind, reason) if replicas is None else replicas.hold(node_id, kind, reason)
 
 
 def _configure_stop(parser: argparse.ArgumentParser) -> None:
@@ -86,11 +80,9 @@ def _configure_stop(parser: argparse.ArgumentParser) -> None:
 def _stop(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run, reason = select_run(arguments), reason_or_command(arguments.reason, "stop")
     with Observer(run) as observer:
-        replicas = find_replicas(observer)
-        result = stop_run(observer, reason) if replicas is None else replicas.stop(reason)
+        result = stop_run(observer, reason)
         if arguments.wait is not None:
-            wait = partial(wait_for_end, observer) if replicas is None else replicas.wait_for_end
-            waited_s = wait(arguments.wait)
+            waited_s = wait_for_end(observer, arguments.wait)
             message = f"{result.message}; all agents have left the run after {waited_s:.1f} s"
             result = replace(result, ended=True, waited_s=round(waited_s, 3), message=message)
     _emit(result, output)
@@ -111,7 +103,8 @@ def _configure_rehearse(parser: argparse.ArgumentParser) -> None:
 def _rehearse(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run, reason = select_run(arguments), reason_or_command(arguments.reason, "rehearse")
     with Observer(run) as observer:
-        if find_replicas(observer) is None:
+        policy = run_policy(observer.read().view.config)
+        if policy is None or policy.mode == "restart":
             result = rehearse(observer, reason, arguments.wait)
         else:
             result = refused(run.run_id, f"{NOT_IN_QUORUM}; lmres drain lets a standby show how a replica comes back")

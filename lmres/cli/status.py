@@ -13,7 +13,6 @@ from lmres.cli.text import columns, size_text, table, wrap
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
-from lmres.observer.replicas import find_replicas
 from lmres.observer.run import Unreadable
 from lmres.observer.status import NodeStatus, RunStatus
 from lmres.observer.way_back import WayBack
@@ -250,8 +249,7 @@ def unreadable_lines(records: Sequence[Unreadable], width: int) -> list[str]:
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run = select_run(arguments)
     with Observer(run) as observer:
-        group = find_replicas(observer)
-        status = observer.status() if group is None else group.status()
+        status = observer.status()
     value = {
         "run_id": run.run_id,
         "endpoint": run.endpoint,

@@ -11,6 +11,8 @@ import msgspec
 from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.replicas import decide_run
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Gone, Lease, Member, Ready, Recovered, RunConfig
 from lmres.rendezvous.protocol.view import View
 
@@ -77,7 +79,8 @@ def next_decision(view: View) -> Decision:
     policy = run_policy(view.config)
     if policy is None:
         return decide(view, Recovery(), Observed())
-    return decide(view, policy.recovery, Observed(), watched=policy.detection.enabled)
+    quorum, watched = policy.quorum if policy.mode == "quorum" else None, policy.detection.enabled
+    return decide_run(view, quorum, policy.recovery, lambda _: Observed(), Checkpointing(), watched=watched)[None]
 
 
 def run_state(view: View) -> RunState:

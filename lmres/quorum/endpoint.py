@@ -18,13 +18,12 @@ from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import EpochMember
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.rendezvous.protocol.records import Keys
+from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys
 from lmres.store.api import Store
 from lmres.system.auth import read_secret
 from lmres.system.listen import ANY, Ports
@@ -55,7 +54,7 @@ class RankPlace:
 def join_replicas(
     place: RankPlace,
     store: Store,
-    root: str,
+    keys: Keys,
     address: str,
     *,
     size: int,
@@ -68,7 +67,7 @@ def join_replicas(
 ) -> tuple[Membership, Replicas]:
     """Return this process's view of the members, and its place among them. It has not joined yet.
 
-    ``root``: the folder of the records. ``address``: this host's, for the other replicas. ``size``: the number of
+    ``keys``: those of the run. ``address``: this host's, for the other replicas. ``size``: the number of
     slots. ``timeout_s``: how long a replica may be silent before the others continue without it. ``takes_over``: a
     replica that still runs in this slot is replaced. ``deletes``: the last replica deletes the records when it leaves.
     ``lost_after_s``: see ``Membership``.
@@ -81,15 +80,15 @@ def join_replicas(
         local = DeviceGroup(dist.PrefixStore("local", place.local_store), place.rank, place.ranks)
         local.outlast_stops()
     me = EpochMember(slot=place.slot, life=life, pulses=pulses)
-    groups = f"{root}groups/"
+    groups = f"{keys.quorum}groups/"
     membership = Membership(
         store.clone(),
-        f"{root}workers",
+        keys.of(Epoch),
         me,
         rank=place.rank,
         timeout_s=timeout_s,
         takes_over=takes_over,
-        deletes=root if deletes else "",
+        deletes=keys.base if deletes else "",
         groups=groups,
         lost_after_s=lost_after_s,
     )
@@ -136,7 +135,7 @@ def connect_replica(place: RankPlace, *, timeout_s: float) -> tuple[Membership, 
     membership, replicas = join_replicas(
         place,
         found.store,
-        Keys(run=options.run_key).quorum,
+        Keys(run=options.run_key),
         found.address,
         size=1,
         timeout_s=timeout_s,
@@ -153,6 +152,7 @@ def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = Fals
     error = sys.exc_info()[1]
     is_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
     has_finished = not has_failed and (error is None or is_exit) and not hasattr(sys, "last_type")
+    has_finished = has_finished and not membership.is_new  # it came too late
     if has_finished:
         replicas.finish()
     membership.leave(has_finished=has_finished)

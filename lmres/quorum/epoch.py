@@ -15,73 +15,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from itertools import count
 
-from lmres.errors import ExitCode
-from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.records import RunConfig
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
 NEAR_STEPS = 100
 """Repeating so many steps takes well below a tenth of a second."""
-MAX_SLOT = 1 << 16
-"""A higher number in a record is damage: readers make lists of the slots."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EpochMember:
-    """A replica, or an agent in the list of agents. ``life``: unique to one start of its processes. ``pulses``: for
-    each of its ranks, the address (``host port``) at which the rank shows that it is alive. ``node_id``: that of an
-    agent. ``leaves``: it must leave between two steps.
-    """
-
-    slot: int
-    life: str
-    pulses: tuple[str, ...]
-    node_id: str = ""
-    leaves: bool = False
-
-    def __post_init__(self) -> None:
-        if not -1 <= self.slot <= MAX_SLOT:
-            raise ValueError(f"a slot must be a number from 0 to {MAX_SLOT}, found {self.slot}")
-
-    def heartbeat(self, rank: int) -> str:
-        """Return the address of the process with this rank. A replica that has died may have had fewer."""
-        return self.pulses[rank % len(self.pulses)]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Epoch:
-    """``finished``: the slots whose replicas have completed the training. ``drained``: the nodes that the operator has
-    taken out of use, with the reason. ``config``: the settings that all agents share. ``stopped``: why the operator has
-    stopped the run. ``store_ends``: not the operator has stopped it, but the host of its store. All agents then end
-    with ``exit_code``."""
-
-    number: int
-    members: tuple[EpochMember, ...]
-    finished: tuple[int, ...] = ()
-    drained: dict[str, str] = field(default_factory=dict)
-    config: RunConfig | None = None
-    stopped: str = ""
-    store_ends: bool = False
-    exit_code: ExitCode = ExitCode.INFRASTRUCTURE_LOST
-
-    def __post_init__(self) -> None:
-        slots = self.slots
-        if list(slots) != sorted(set(slots)):
-            raise ValueError(f"epoch {self.number}: the members must be in the order of their slots, found {slots}")
-
-    @property
-    def slots(self) -> tuple[int, ...]:
-        return tuple(member.slot for member in self.members)
-
-    @property
-    def is_last(self) -> bool:
-        """Whether a replica has completed the training, so that newcomers have nothing to do."""
-        return bool(self.finished)
-
-    def index(self, life: str) -> int | None:
-        """Return the place of a replica among the members, None if it is not one."""
-        return next((i for i, member in enumerate(self.members) if member.life == life), None)
 
 
 # -- the next epoch ----------------------------------------------------------------------------------------------------
@@ -92,80 +30,13 @@ def joined(epoch: Epoch | None, newcomer: EpochMember) -> Epoch:
     the lowest free one."""
     if epoch is None:
         epoch = Epoch(number=0, members=())
-    epoch = reopened(epoch, newcomer.slot) or epoch
     if newcomer.slot < 0:
         free = next(slot for slot in range(len(epoch.members) + 1) if slot not in epoch.slots)
         newcomer = replace(newcomer, slot=free)
     others = [member for member in epoch.members if member.slot != newcomer.slot]
     members = tuple(sorted((*others, newcomer), key=lambda m: m.slot))
-    return replace(epoch, number=epoch.number + 1, members=members)
-
-
-def reopened(epoch: Epoch, slot: int) -> Epoch | None:
-    """Return the epoch after a program runs again in this slot, None if nothing changes. So the last one there has
-    failed, even if it seemed to have completed the training: a process can not see its own exit code."""
-    if slot not in epoch.finished:
-        return None
-    return replace(epoch, number=epoch.number + 1, finished=tuple(each for each in epoch.finished if each != slot))
-
-
-def moved(epoch: Epoch, life: str, size: int) -> Epoch | None:
-    """Return the epoch in which this member has a free slot below ``size``. None: there is none, or another member is
-    first."""
-    free = [slot for slot in range(size) if slot not in epoch.slots]
-    waiting = standbys(epoch, size)
-    if not free or not waiting or waiting[0].life != life:
-        return None
-    return _with_slot(epoch, life, free[0])
-
-
-def set_aside(epoch: Epoch, life: str, size: int) -> Epoch | None:
-    """Return the epoch in which this member has given up its slot below ``size``, None if it has none."""
-    index = epoch.index(life)
-    if index is None or epoch.slots[index] >= size:
-        return None
-    return _with_slot(epoch, life, next(slot for slot in count(size) if slot not in epoch.slots))
-
-
-def _with_slot(epoch: Epoch, life: str, slot: int) -> Epoch:
-    members = [replace(member, slot=slot) if member.life == life else member for member in epoch.members]
-    return replace(epoch, number=epoch.number + 1, members=tuple(sorted(members, key=lambda m: m.slot)))
-
-
-def standbys(epoch: Epoch, size: int) -> tuple[EpochMember, ...]:
-    """Return the members that wait for a slot below ``size``. Drained nodes get none."""
-    return tuple(member for member in epoch.members if member.slot >= size and member.node_id not in epoch.drained)
-
-
-def held(epoch: Epoch, node_id: str, reason: str | None) -> Epoch | None:
-    """Return the epoch in which a node is drained for this reason, or with None is readmitted. None: it is already."""
-    if (node_id in epoch.drained) == (reason is not None):
-        return None
-    drained = {node: why for node, why in epoch.drained.items() if node != node_id}
-    if reason is not None:
-        drained[node_id] = reason
-    return replace(epoch, number=epoch.number + 1, drained=drained)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaLoss:
-    """A replica has lost its only node in this generation, and has started again on the node ``heir``."""
-
-    cause: Cause
-    generation: int
-    reporter: str
-    heir: str
-
-
-def loss_key(root: str, slot: int) -> str:
-    """Return the key of a replica's newest ``ReplicaLoss``."""
-    return f"{root}lost/{slot}"
-
-
-def relieved(epoch: Epoch, node_id: str, reason: str, size: int) -> Epoch | None:
-    """Return the epoch in which a sick node is drained. None: no standby is left for its slot below ``size``."""
-    usable = sum(member.node_id not in epoch.drained for member in epoch.members)
-    return held(epoch, node_id, reason) if usable > size else None
+    finished = tuple(slot for slot in epoch.finished if slot != newcomer.slot)  # the last one there has failed
+    return Epoch(number=epoch.number + 1, members=members, finished=finished)
 
 
 def without(epoch: Epoch, life: str, *, has_finished: bool) -> Epoch | None:
@@ -177,20 +48,6 @@ def without(epoch: Epoch, life: str, *, has_finished: bool) -> Epoch | None:
     finished = (*epoch.finished, epoch.slots[index]) if has_finished else epoch.finished
     left = tuple(member for member in epoch.members if member.life != life)
     return replace(epoch, number=epoch.number + 1, members=left, finished=finished)
-
-
-def may_leave(epoch: Epoch, slot: int, least: int) -> bool:
-    """Return whether ``least`` other replicas stay if the one in this slot leaves."""
-    return sum(member.slot != slot and not member.leaves for member in epoch.members) >= least
-
-
-def asked_to_leave(epoch: Epoch, slot: int, least: int) -> Epoch | None:
-    """Return the epoch in which all members meet once more, and then the one in this slot leaves. None: it has been
-    asked already, or too few would stay."""
-    asked = tuple(replace(member, leaves=member.leaves or member.slot == slot) for member in epoch.members)
-    if asked == epoch.members or not may_leave(epoch, slot, least):
-        return None
-    return replace(epoch, number=epoch.number + 1, members=asked)
 
 
 def leavers(epoch: Epoch, present: Sequence[int]) -> tuple[int, ...]:

@@ -52,7 +52,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         self._extensions = extensions
         self._node: AgentNode | None = None
         self._agent: Any | None = None
-        self._pending: AgentNode | None = AgentNode(options, policy, extensions)
+        self._pending = AgentNode(options, policy, extensions)
         when_dropped(self._lines_dropped)
         torch_agent.install_signal_handlers(self._on_signal)
 
@@ -86,7 +86,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
         return RendezvousInfo(
             torch_agent.passed_barrier_store(group.world_size),
-            group.slot,
+            group.rank,
             group.world_size,
             RendezvousStoreInfo(group.master_address, group.master_port),
         )
@@ -102,7 +102,9 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return int(verdict)
 
     def shutdown(self) -> bool:
-        self._leave_run()
+        report_dropped()
+        if self._node is not None:
+            self._node.close(torch_agent.group_state(self._agent))
         if self._extensions.notifier is not None:
             self._extensions.notifier.close()
         return True
@@ -122,11 +124,6 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
                 log.exception("an error of lmres in this agent")
             self._leave_with(int(ours.exit_code), str(ours))
 
-    def _leave_run(self) -> None:
-        report_dropped()
-        if self._node is not None:
-            self._node.close(torch_agent.group_state(self._agent))
-
     def _started_unless_told_to_end(self) -> AgentNode:
         try:
             return self._started()
@@ -137,7 +134,6 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         if self._node is None:
             self._agent = torch_agent.calling_agent()
             local_world_size, role, event_handler = torch_agent.worker_settings(self._agent)
-            assert self._pending is not None
             if torch_agent.restarts_left(self._agent) == 0:
                 log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
             if self._policy is None:
@@ -155,9 +151,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return self._node
 
     def _lines_dropped(self, stream: str, lines: int) -> None:
-        node = self._node or self._pending
-        if node is not None:
-            node.events.emit("output_dropped", node.generation, stream=stream, lines=lines)
+        self._pending.events.emit("output_dropped", self._pending.generation, stream=stream, lines=lines)
 
     def _on_signal(self, name: str) -> bool:
         return self._node is not None and self._node.leave_on_signal(name)
@@ -165,7 +159,8 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def _end(self, end: End) -> NoReturn:
         node = self._node
         assert node is not None
-        if end.exit_code == ExitCode.TRAINING_FAILED != self._leave_code and self._can_continue(end):
+        can_continue = not end.run_over or end.by_signal  # another agent can, in this job or in the next
+        if end.exit_code == ExitCode.TRAINING_FAILED != self._leave_code and can_continue:
             self._leave_with(self._leave_code, end.reason)
         if end.cause is not None and end.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
             error = torch_agent.child_failed(self._name(), end.cause, node.state_dir)
@@ -175,10 +170,6 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             print(error.format_msg(), file=sys.stderr, flush=True)
             raise SystemExit(end.exit_code)
         self._leave_with(end.exit_code, end.reason)
-
-    def _can_continue(self, end: End) -> bool:
-        """Return whether another agent can continue the training, in this job or in the next."""
-        return not end.run_over or end.by_signal
 
     def _leave_with(self, code: int, reason: str) -> NoReturn:
         level = logging.INFO if code == 0 else logging.ERROR

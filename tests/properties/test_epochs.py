@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from lmres.quorum.epoch import Epoch, EpochMember, Holds, MemberProgress, agree, joined, without
+from lmres.quorum.epoch import Holds, MemberProgress, agree, joined, without
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
 SEEDS = 300
 UNITS = 40

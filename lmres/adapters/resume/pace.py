@@ -24,6 +24,8 @@ REPLAY_SHARE = 0.25
 RECENT = 5
 SHORTER_BELOW = 0.75
 FADES = 0.9
+FIRST_OF_REPLICA = 64
+"""The first interval in ``mode: quorum``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

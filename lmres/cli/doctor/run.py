@@ -16,7 +16,6 @@ from lmres.errors import ConfigError
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.vault.replication.announcer import UNREACHABLE
 from lmres.observer.client import NoSuchRun, Observer, RunAddress
-from lmres.observer.replicas import find_replicas
 from lmres.observer.run import run_policy
 from lmres.observer.status import NodeStatus
 from lmres.policy.load import load_policy
@@ -42,9 +41,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
         return {"run": CheckResult("skip", found)}
     try:
         with Observer(run) as observer:
-            group = find_replicas(observer)
-            status = observer.status() if group is None else group.status()
-            policy = run_policy(observer.read().view.config if group is None else group.agents.config)
+            status, policy = observer.status(), run_policy(observer.read().view.config)
     except NoSuchRun as error:
         return {"run": CheckResult("warn", clean(error), "start the run, or correct --rdzv-endpoint and --rdzv-id")}
     nodes = [node for node in status.nodes if node.role != "gone"]

@@ -12,7 +12,8 @@ import torch.distributed as dist
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Epoch, Holds, MemberProgress, PreCopy
+from lmres.quorum.epoch import Holds, MemberProgress, PreCopy
+from lmres.rendezvous.protocol.records import Epoch
 
 MAX_GROUPS = 64
 """Process groups of the program."""

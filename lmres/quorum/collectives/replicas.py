@@ -35,8 +35,6 @@ from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, Presence, Units
 from lmres.quorum.epoch import (
     Agreement,
-    Epoch,
-    EpochMember,
     Holds,
     MemberProgress,
     PreCopy,
@@ -48,6 +46,7 @@ from lmres.quorum.epoch import (
     newcomers,
 )
 from lmres.quorum.membership.heartbeat import Heartbeat, is_alive
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
 
@@ -588,7 +587,7 @@ class Replicas:
             self._epochs.renew(met.epoch.number)
             return
         self._cut_link()
-        log.info("this replica leaves the training between two steps, because its node is drained")
+        log.info("this replica leaves the training between two steps, because the agents have asked for that")
         with self._changed:
             self._leaving.set()
         if self.local is not None:  # the whole replica leaves as soon as one of its ranks does
@@ -710,7 +709,7 @@ class Replicas:
                 raise TimeoutError("the other replicas have ended")
             if self._has_left:
                 self._end_unfit()
-            if self._is_last and self._holds < Holds.STORED:
+            if self._is_last and self._holds < Holds.TRAINED:
                 self._end_with_others()
             if self._seen <= after:
                 self._epochs.renew(after)
@@ -727,7 +726,7 @@ class Replicas:
         ):  # of a reconfiguration that another rank has missed
             self.end_link(self.link)
         progress = self._exchange_progress(control, self._holds)
-        if now.epoch.is_last and all(each.holds < Holds.STORED for each in progress):
+        if now.epoch.is_last and all(each.holds < Holds.TRAINED for each in progress):
             self._end_with_others()
             raise GroupBroken("the other replicas have not finished")
         if is_divided(progress):

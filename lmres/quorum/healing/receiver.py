@@ -39,6 +39,9 @@ from lmres.quorum.healing.loop_start import LoopStart
 from lmres.quorum.healing.precopy import PreCopyReceiver
 from lmres.quorum.healing.sender import ForNewcomer, stored_state
 from lmres.quorum.membership.membership import Membership
+from lmres.rendezvous.protocol import records
+from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.store.api import Store
 
 log = logging.getLogger("lmres")
 
@@ -47,8 +50,6 @@ LOG_ROOM = 1 << 20
 PAUSE_S = 0.05
 BUSY_S = 0.5
 """How long a newcomer waits if all replicas send their state to other ones."""
-BEGUN = "begun"
-"""The key of ``Begun``."""
 REAL_BATCHES = 4
 """The program may fetch so many batches ahead."""
 
@@ -96,17 +97,17 @@ def _as_restored(step: int, image: tuple[torch.Tensor, ...], log_length: int) ->
 
 
 class Begun:
-    """Whether the training of this run has begun, so that a new worker needs the state of another one."""
+    """Reads and writes the record of this name."""
 
-    def __init__(self, program: RunStore) -> None:
-        """``program``: the store for what concerns the program of all replicas."""
-        self._store = program
+    def __init__(self, store: Store, keys: records.Keys) -> None:
+        self._store, self._key = RunStore(store, ""), keys.of(records.Begun)
 
     def __bool__(self) -> bool:
-        return self._store.check([BEGUN]) and self._store.get(BEGUN) == b"1"
+        return self._store.check([self._key]) and decode(records.Begun, self._store.get(self._key).decode()).has_begun
 
     def note(self, *, has_begun: bool) -> None:
-        self._store.set(BEGUN, str(int(has_begun)))
+        if has_begun != bool(self):  # each write wakes agents
+            self._store.set(self._key, encode(records.Begun(has_begun=has_begun)))
 
 
 class OwnLog:

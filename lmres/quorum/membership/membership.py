@@ -18,20 +18,15 @@ from typing import NoReturn
 
 from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
 from lmres.quorum.epoch import (
-    Epoch,
-    EpochMember,
-    asked_to_leave,
     is_outdated,
     joined,
-    moved,
     renewed,
-    reopened,
-    set_aside,
     watched_by,
     without,
 )
 from lmres.quorum.membership.heartbeat import HeartbeatWatch, is_alive
 from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
 from lmres.system.time_limit import TimeLimit
 
@@ -117,17 +112,6 @@ class Membership:
         assert epoch is not None
         return epoch
 
-    def move(self, size: int) -> Epoch | None:
-        """Take a free slot below ``size``, if this is the first member without one. Return the new epoch, None if there
-        is no slot. Raises StoreLost."""
-        epoch = self._commit_patiently(lambda newest: newest and moved(newest, self._me.life, size))
-        index = epoch.index(self._me.life) if epoch is not None else None
-        return epoch if epoch is not None and index is not None and epoch.slots[index] < size else None
-
-    def set_aside(self, size: int) -> Epoch | None:
-        """Give up a slot below ``size``, but stay a member. Return the newest epoch. Raises StoreLost."""
-        return self._commit_patiently(lambda newest: newest and set_aside(newest, self._me.life, size))
-
     def leave(self, *, has_finished: bool) -> None:
         """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
         Else the others continue without it."""
@@ -177,16 +161,6 @@ class Membership:
                 newest and (without(newest, replica.life, has_finished=False) if newest.index(me) is not None else None)
             )
         )
-
-    def reopen(self, slot: int) -> None:
-        """Note that the program in this slot starts again. Waits for the store."""
-        self._commit_surely(lambda newest: newest and reopened(newest, slot))
-
-    def ask_to_leave(self, slot: int, least: int) -> bool:
-        """Ask the replica in this slot to leave between two steps, if ``least`` others stay. Return whether it has been
-        asked, now or before. Raises StoreLost."""
-        epoch = self._commit_patiently(lambda newest: newest and asked_to_leave(newest, slot, least))
-        return epoch is not None and any(member.slot == slot and member.leaves for member in epoch.members)
 
     # -- the store -----------------------------------------------------------------------------------------------------
 

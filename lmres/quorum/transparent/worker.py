@@ -14,6 +14,7 @@ import msgspec
 
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
+from lmres.adapters.resume.pace import FIRST_OF_REPLICA
 from lmres.adapters.resume.patches import checkpoint_loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.adapters.runtime.agent_link import WorkerSession
@@ -33,6 +34,7 @@ from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import Equality
 from lmres.quorum.transparent.local_steps import STATE, Algorithm, LocalSteps
+from lmres.rendezvous.protocol.records import Keys
 from lmres.store.address import StoreAddress
 from lmres.store.open import open_store
 
@@ -47,24 +49,22 @@ WITHOUT_VAULT = ResumeSettings(
     topology="",
 )
 """For a program whose states are not kept. It can only repeat its loop."""
-FIRST_INTERVAL, RARELY = 64, 10
+RARELY = 10
 """All replicas wait while one captures its state, and states are needed only if all are lost. So captures are rarer
 than in mode restart. With slow steps the first one comes sooner (``CapturePace.is_late``)."""
 
 
 class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """What the agent tells its workers. ``start``: the same for all agents of this replica; with the generation it is
-    unique to this start of the workers. ``nodes``: those of a replica. ``address``: this host's, for the other
-    replicas. ``ports``: the range for a port there. ``root``: the folder of the records. ``least``: without so many
-    replicas training waits. ``sync_every``: the steps between two averages. ``timeout_s``: how long one may be
-    silent. ``adapter``: the user's own one for a framework."""
+    """What the agent tells its workers. ``run``: its id as a key. ``nodes``: those of a replica. ``address``: this
+    host's, for the other replicas. ``ports``: the range for a port there. ``least``: without so many replicas training
+    waits. ``sync_every``: the steps between two averages. ``timeout_s``: how long one may be silent. ``adapter``: the
+    user's own one for a framework."""
 
-    start: str
+    run: str
     nodes: int
     store: StoreAddress
     address: str
     ports: tuple[int, int]
-    root: str
     least: int
     algorithm: Algorithm
     sync_every: int
@@ -84,9 +84,9 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     settings = msgspec.json.decode(text, type=ReplicaSettings)
     log_handler = set_up_log(settings.log_level)
     rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
-    ranks = local_ranks * settings.nodes
+    ranks, keys = local_ranks * settings.nodes, Keys(run=settings.run)
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
-    start = f"{settings.root}starts/{settings.start}/{os.environ['LMRES_GENERATION']}/"
+    start = f"{keys.starts(int(os.environ['LMRES_GENERATION']))}{rank // ranks}/"
     place = RankPlace(
         slot=rank // ranks,
         rank=rank % ranks,
@@ -96,7 +96,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     membership, replicas = join_replicas(
         place,
         store,
-        settings.root,
+        keys,
         settings.address,
         size=size // ranks,
         timeout_s=settings.timeout_s,
@@ -104,8 +104,8 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         ports=settings.ports,
         secret_file=settings.store.secret_file,
     )
-    program = RunStore(store.clone(), f"{settings.root}program/")
-    begun = Begun(program)
+    program = RunStore(store.clone(), f"{keys.quorum}program/")
+    begun = Begun(store.clone(), keys)
     is_new = bool(begun)
     gloo.on_wait = session.mark_progress
     reporter = Reporter(session)
@@ -185,7 +185,7 @@ def _open_vault(
                 resume="fast_forward",
                 steps_made=0,
                 overhead_budget=settings.overhead_budget / RARELY,
-                first_interval_steps=FIRST_INTERVAL,
+                first_interval_steps=FIRST_OF_REPLICA,
             )
             return settings, vault, stored
         except StateError as error:  # the next plan uses an older state

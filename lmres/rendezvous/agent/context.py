@@ -10,10 +10,10 @@ from typing import Any, Protocol
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.records import Member, RunConfig
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.rendezvous.workers.guardian import Guardian
-from lmres.store.api import Store
 from lmres.system.listen import ANY, Ports
 
 
@@ -38,13 +38,10 @@ class Notifier(Protocol):
     def add_event(self, event: Mapping[str, Any], token: str) -> None: ...
 
     def add_wait(self, reason: str, generation: int, token: str) -> None:
-        """In restart mode, after each round: why training has stopped until a node joins, or ""."""
+        """After each round: why training has stopped until a node joins, or ""."""
 
     def add_agents(self, usable: Collection[str], places: int, token: str) -> None:
         """The incarnations of the agents that may train, and how many are needed. Empty while the run may be ending."""
-
-    def add_last_agent(self, reason: str, token: str) -> None:
-        """In quorum mode: this agent has left, and no other is there."""
 
     def set_peers(self, agents: Mapping[str, tuple[str, int]]) -> None:
         """Name the living agents, each with an address at which it accepts connections."""
@@ -61,40 +58,12 @@ class Notifier(Protocol):
 class Extensions:
     """What an agent needs from the packages that are built on this one. ``lmres.assembly`` provides it.
 
-    ``watch_other_mode(store, run_id, config)`` returns a check for a job in ``mode: quorum`` with the same run id. The
-    check raises ConfigError if that job lives, deletes its records if it is dead, and returns whether the id is free.
+    ``replica_env(address, group)``: in ``mode: quorum``, the variables that make the workers of this host a replica.
     """
 
     start_metrics: StartMetrics
-    watch_other_mode: Callable[[Store, str, RunConfig], Callable[[], bool]]
+    replica_env: Callable[[str, int], Mapping[str, str]] = lambda address, group: {}
     notifier: Notifier | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaPart:
-    """In ``mode: quorum``, the place of a replica's run within the whole run. Users see the names of the whole run.
-
-    ``nodes``: those of this replica. ``world_nodes``: those that the program sees, None if it sees only its replica.
-    ``first_interval_steps``: the steps between two captures until their cost is measured.
-    """
-
-    run_id: str
-    number: int
-    nodes: int
-    world_nodes: int | None
-    first_interval_steps: int = 1
-
-    def slot(self, own: int) -> int:
-        """Return the slot in the whole run for one of this replica."""
-        return self.number * self.nodes + own
-
-    def by_slot(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values with the slots of the whole run as keys."""
-        return {str(self.slot(int(own))): value for own, value in values.items()}
-
-    def first_rank(self, local_world_size: int) -> int:
-        """Return the ``RANK`` of this replica's first worker."""
-        return self.slot(0) * local_world_size if self.world_nodes is not None else 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,7 +82,23 @@ class AgentContext:
     poke: Callable[[], None]
     secret_file: str | None = None
     ports: Ports = ANY
-    replica: ReplicaPart | None = None
+
+    @property
+    def is_replica(self) -> bool:
+        return self.policy.mode == "quorum"
+
+    def first_rank(self, plan: Plan) -> int:
+        """Return the ``RANK`` of the first worker of this plan. A program may see only its own replica."""
+        return plan.first_slot * self.local_world_size if self.policy.quorum.world == "fixed" else 0
+
+    def world_nodes(self, plan: Plan) -> int:
+        """Return the number of nodes that the program of this plan sees."""
+        sees_all = self.is_replica and self.policy.quorum.world == "fixed"
+        return self.agent.settings.config.min_nodes if sees_all else len(plan.active)
+
+    def vault_name(self, group: int | None) -> str:
+        """Return the name under which states are kept. Each replica has files of its own."""
+        return self.run_id if group is None else f"{self.run_id}.{group}"
 
     @property
     def me(self) -> Member:

@@ -27,11 +27,11 @@ from typing import Any
 
 from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE
 from lmres.adapters.runtime.modules import pack, unpack
-from lmres.errors import ExitCode, LmresError, StoreError, StoreLost, StoreUnavailable
+from lmres.errors import ExitCode, LmresError, StoreError, StoreLost
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import connect
-from lmres.rendezvous.agent.context import AgentContext, Extensions, ReplicaPart
+from lmres.rendezvous.agent.context import AgentContext, Extensions
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.agent.driver import LEAVE_S, Driver
 from lmres.rendezvous.agent.event_log import EventLog
@@ -48,10 +48,10 @@ from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE, Notice, heard
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import sickness
 from lmres.rendezvous.protocol.records import Declined, Lease, Member, ProgramImports
 from lmres.rendezvous.protocol.rounds import (
     End,
+    Freeze,
     Inputs,
     InspectWorkers,
     Leave,
@@ -73,8 +73,6 @@ log = logging.getLogger("lmres")
 ETCD_REQUEST_MS = 500
 MIN_ROUND_S = 0.005
 CLOSE_S = 8.0
-CONTINUES = "continues"
-"""In place of torch's state, if the agent does not end with its node."""
 AT_EXIT = "exit"
 """In place of torch's state, if the interpreter exits before torch has ended the agent."""
 
@@ -82,12 +80,12 @@ AT_EXIT = "exit"
 class ControlLoop:
     """The parts of one agent and the threads that drive them. ``AgentNode`` owns it, and calls its public methods.
 
-    Call ``connect``, then ``start``. ``attach``: the user gave a policy. The control thread writes ``outcome``
-    and ``sickness``.
+    Call ``connect``, then ``start``. ``attach``: the user gave a policy. The control thread writes ``outcome``.
     """
 
     workers: WorkerGroup
-    """Exists after ``start``."""
+    context: AgentContext
+    """Both exist after ``start``."""
 
     def __init__(
         self,
@@ -98,7 +96,6 @@ class ControlLoop:
         node_id: str,
         state_dir: Path,
         events: EventLog,
-        replica: ReplicaPart | None,
         extensions: Extensions,
         on_round: Callable[[Outcome, Inputs], None],
     ) -> None:
@@ -108,7 +105,6 @@ class ControlLoop:
         self._node_id = node_id
         self._state_dir = state_dir
         self._events = events
-        self._replica = replica
         self._extensions = extensions
         self._on_round = on_round
         self._token = uuid.uuid4().hex
@@ -130,9 +126,6 @@ class ControlLoop:
         self.outcome: Outcome | None = None
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
         self._error: BaseException | None = None
-        self.sickness = ""
-        """In quorum mode, why a standby should replace this node now."""
-        self._check_other_mode: Callable[[], bool] | None = None
 
     @property
     def me(self) -> Member:
@@ -205,7 +198,7 @@ class ControlLoop:
         beat = self._policy.heartbeat
         self._watch = StoreWatch(self._watch_store, self._agent, wake=self._poke, retry_s=beat.interval_s)
         self._guardian = Guardian(token=self._token, timeout_s=beat.timeout_s, on_problem=log.warning)
-        context = AgentContext(
+        context = self.context = AgentContext(
             run_id=self._options.run_id,
             policy=self._policy,
             attach=self._attach,
@@ -217,7 +210,6 @@ class ControlLoop:
             poke=self._poke,
             secret_file=self._options.store.secret_file,
             ports=self._options.ports,
-            replica=self._replica,
         )
         self._reporter = AgentReporter(context)
         self._driver = Driver(
@@ -230,7 +222,7 @@ class ControlLoop:
             heartbeat_interval_s=beat.interval_s,
             heartbeat_timeout_s=beat.timeout_s,
             first_request_ms=ETCD_REQUEST_MS if self._options.store.type == "etcd" else None,
-            lease=self._lease_fence(connection.store) if self._policy.mode == "restart" else None,
+            lease=self._lease_fence(connection.store),
         )
         if self._attach and self._policy.workers.warm:
             self._forks = ForkServer(
@@ -288,8 +280,8 @@ class ControlLoop:
             self._poke()
             yield self._changed.wait
 
-    def begin(self, plan: Plan, slot: int, env: dict[str, str], last_env: Mapping[str, str]) -> None:
-        """Prepare all parts for the workers of this plan. They get ``env``, the parts' variables, then ``last_env``."""
+    def begin(self, plan: Plan, slot: int, env: dict[str, str]) -> None:
+        """Prepare all parts for the workers of this plan. They get ``env``, and the parts' variables."""
         hands_off = plan.fallback.hands_off
         if self._vault is not None:
             assert self._vault_plan is not None
@@ -301,7 +293,8 @@ class ControlLoop:
         elif not plan.recovery_step:  # otherwise the workers report it when they have restored their state
             reason = plan.fallback.reason or "protection may be the cause of the last failures"
             self._events.emit("protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason)
-        env |= last_env
+        if plan.group is not None:
+            env |= self._extensions.replica_env(self.me.address, plan.group)
         self._reporter.formed(plan.generation)
         restored = (plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
         self.workers.begin(plan.generation, self._local_world_size, env, restored=restored, origin=plan.origin)
@@ -333,9 +326,8 @@ class ControlLoop:
         self._poke()
         return notice is not None
 
-    def close(self, torch_state: str, leave: Leave | None) -> None:
-        """Leave the run and end all parts. Takes a limited time, never raises. ``leave``: why, if the caller knows."""
-        self._leave = leave or self._leave
+    def close(self, torch_state: str) -> None:
+        """Leave the run and end all parts. Takes a limited time, never raises."""
         supervisor = self._connection.supervisor
         run_each(
             lambda: supervisor.stop() if supervisor is not None else None,
@@ -344,7 +336,7 @@ class ControlLoop:
             self.workers.stop,
             self._join_control,
             lambda: self.workers.join_stop(self._policy.workers.stop_grace_s + CLOSE_S),
-            lambda: self._report_left(torch_state) if torch_state != CONTINUES else None,
+            lambda: self._report_left(torch_state),
             self.workers.close,
             self._detectors.close,
             self._peers.close,
@@ -423,21 +415,10 @@ class ControlLoop:
                 self._on_round(outcome, inputs)
                 if inputs.leave is not None:
                     break
-                if outcome.standing == "joining" and self._agent.joining.is_shut_out:
-                    self._look_at_other_mode()
                 self._sleep(outcome.next_ms / 1000)
             self._left.set()
         except BaseException as error:
             self.fail(error)
-
-    def _look_at_other_mode(self) -> None:
-        """Raise ConfigError if a living job in ``mode: quorum`` has this run id. Delete the records of a dead one."""
-        if self._check_other_mode is None:
-            watch = self._extensions.watch_other_mode
-            self._check_other_mode = watch(self._store, self._options.run_id, self._agent.settings.config)
-        with contextlib.suppress(StoreUnavailable):  # the next round deals with that
-            if self._check_other_mode():
-                self._poke()
 
     def _sleep(self, seconds: float) -> None:
         """Sleep for this time, or until woken. Several wake-ups in a short time count as one."""
@@ -485,11 +466,13 @@ class ControlLoop:
         self._log_notice()
         self._report_declined()
         if self._vault is not None:
-            config = self._agent.view.config
-            if config is not None and self._agent.cache.registered:
-                self._vault.confirm(config.token, lists_all=not self._agent.keys.is_large)
+            config, group, freeze = self._agent.view.config, outcome.group, outcome.order(Freeze)
+            if group is None or freeze is None:  # else it reports at once for the group that takes this node
+                freeze = Freeze(generation=0, lists_all=not self._agent.keys.is_large)
+            if config is not None and self._agent.cache.registered and (group is not None) == self.context.is_replica:
+                self._vault.confirm(config.token, group, freeze.generation, lists_all=freeze.lists_all)
             if outcome.plan is not None:
-                view = self._agent.view
+                view = self._agent.own
                 of_plan = functools.partial(vault_plan_of, outcome.plan, outcome.slot, view)
                 self._vault_plan = view.derived(("vault", outcome.slot), of_plan)
                 self._vault.follow(self._vault_plan)
@@ -501,10 +484,6 @@ class ControlLoop:
             self._warm_standby(self._forks, is_parked=outcome.standing == "standby" and outcome.plan is not None)
         for order in outcome.orders:
             self._carry_out(order)
-        if self._replica is not None:
-            # Until the workers train again, this node's vault may have the only copy of the state.
-            trains = bool(self.workers.step) and not self.workers.stopping and not self.workers.has_failure
-            self.sickness = sickness(self._agent.view, self._agent.me, self._policy.recovery) if trains else ""
         self._watch.follow(self._agent)
         with self._changed:
             self.outcome = outcome
@@ -513,7 +492,7 @@ class ControlLoop:
     def _program_imports(self) -> tuple[ProgramImports, ...]:
         """Return what the workers of slot 0 have reported, for the standbys."""
         outcome, forks = self.outcome, self._forks
-        if forks is None or outcome is None or outcome.slot != 0:
+        if forks is None or outcome is None or outcome.slot != 0 or outcome.group:
             return ()
         names = _packed(forks.learned)
         return (ProgramImports(node_id=self._node_id, incarnation="", names=names),) if names else ()
@@ -595,7 +574,7 @@ class ControlLoop:
             error = StoreLost(f"the store at {self._options.endpoint} can not be used any longer: {error}")
         if isinstance(error, StoreLost):
             log.error("%s; the workers are stopped", error)
-            self.report_store_lost(error)
+            self._report_store_lost(error)
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; the workers are stopped", exc_info=error)
         self._left.set()
@@ -605,7 +584,7 @@ class ControlLoop:
             self._error = self._error or error
             self._changed.notify_all()
 
-    def report_store_lost(self, error: StoreError) -> None:
+    def _report_store_lost(self, error: StoreError) -> None:
         self._events.emit(
             "fault_detected",
             self.generation,

@@ -11,10 +11,10 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmres.errors import ConfigError, ExitCode, StoreError
+from lmres.errors import ConfigError, ExitCode
 from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.context import Extensions, MetricsSink, ReplicaPart
-from lmres.rendezvous.agent.control_loop import AT_EXIT, CONTINUES, ControlLoop, run_each
+from lmres.rendezvous.agent.context import Extensions, MetricsSink
+from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_each
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
 from lmres.rendezvous.agent.usable_agents import UsableAgents
@@ -22,7 +22,7 @@ from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.rounds import End, Inputs, Leave, Outcome, StopWorkers
+from lmres.rendezvous.protocol.rounds import End, Inputs, Outcome, StopWorkers
 from lmres.rendezvous.workers.warm_fit import Launch
 from lmres.system.addresses import default_node_id
 
@@ -31,10 +31,12 @@ log = logging.getLogger("lmres")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FormedGroup:
-    """The group that torch may start, with this node's place in it."""
+    """The group that torch may start, with this node's place in it. ``rank`` and ``world_size`` count the nodes
+    that the program sees, ``slot`` those of the group."""
 
     generation: int
     slot: int
+    rank: int
     world_size: int
     master_address: str
     master_port: int
@@ -45,9 +47,7 @@ class AgentNode:
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self.options = options
-        self._run_id = options.run_id  # in quorum mode, ``options`` later names the run of a replica
         self.policy = policy if policy is not None else Policy()
-        self._attach = policy is not None
         self.node_id = options.node_id or default_node_id()
         folder = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
         self._folder = StateDir(Path(folder))
@@ -60,45 +60,27 @@ class AgentNode:
             node_id=self.node_id,
             renew_folder=self._folder.renew,
         )
-        self.worker_env: dict[str, str] = {}
-        """More variables for the workers."""
-        self.replica: ReplicaPart | None = None
-        """In quorum mode, the replica to which this node belongs."""
         self.is_closed = False
         self._extensions = extensions
         self._metrics: MetricsSink | None = None
         self._usable = UsableAgents()
-        self._loop = self._new_loop()
-        if (notifier := extensions.notifier) is not None:
-            self.events.listeners.append(lambda event: notifier.add_event(event, self._loop.run_token))
-
-    def _new_loop(self) -> ControlLoop:
-        return ControlLoop(
-            self.options,
+        self._loop = ControlLoop(
+            options,
             self.policy,
-            attach=self._attach,
+            attach=policy is not None,
             node_id=self.node_id,
             state_dir=self.state_dir,
             events=self.events,
-            replica=self.replica,
-            extensions=self._extensions,
+            extensions=extensions,
             on_round=self._report_round,
         )
-
-    def join_replica(self, replica: ReplicaPart, options: AgentOptions, policy: Policy) -> None:
-        """Before ``start``, in quorum mode: take part in the run of this replica, with its options and policy."""
-        self.replica, self.options, self.policy = replica, options, policy
-        self._loop = self._new_loop()
+        if (notifier := extensions.notifier) is not None:
+            self.events.listeners.append(lambda event: notifier.add_event(event, self._loop.run_token))
 
     @property
     def generation(self) -> int:
         """The generation of the newest workers, 0 before the first."""
         return self._loop.generation
-
-    @property
-    def sickness(self) -> str:
-        """In quorum mode, why a standby should replace this node now."""
-        return self._loop.sickness
 
     def start(self, *, local_world_size: int, role: str, event_handler: str, launch: Launch | None) -> None:
         """Connect to the store and start the threads. Raises ConfigError or StoreLost.
@@ -106,20 +88,20 @@ class AgentNode:
         ``launch``: how torch will start the first worker, if that can be predicted. The fork server prepares for it.
         """
         self.events.destination = event_handler
-        os.environ["LMRES_RUN_ID"] = self._run_id  # also marks the store process and the guardian
+        os.environ["LMRES_RUN_ID"] = self.options.run_id  # also marks the store process and the guardian
         self._local_world_size = local_world_size
         address = self._loop.connect()
         log.info("this agent is %s; its events are in %s", self.node_id, self.state_dir / "events.jsonl")
-        self.start_metrics(address)
+        self._start_metrics(address)
         self._loop.start(
             local_world_size=local_world_size, role=role, launch=launch, at_exit=lambda: self.close(AT_EXIT)
         )
 
-    def start_metrics(self, address: str) -> None:
+    def _start_metrics(self, address: str) -> None:
         """Offer metrics, if the policy or the environment asks for them. ``address``: that of this host."""
         port = self.policy.observe.prometheus_port
         is_wanted = port or any(name.startswith("OTEL_EXPORTER_OTLP_") for name in os.environ)
-        if self._metrics is None and is_wanted:
+        if is_wanted:
             self._metrics = self._extensions.start_metrics(
                 run_id=self.options.run_id,
                 node_id=self.node_id,
@@ -131,8 +113,9 @@ class AgentNode:
 
     def _report_round(self, outcome: Outcome, inputs: Inputs) -> None:
         if self._metrics is not None:
-            self._metrics.add_round(outcome, inputs, self.replica.number if self.replica else outcome.slot)
-        if (notifier := self._extensions.notifier) is not None and self.replica is None:
+            first = outcome.plan.first_slot if outcome.plan is not None else 0
+            self._metrics.add_round(outcome, inputs, None if outcome.slot is None else first + outcome.slot)
+        if (notifier := self._extensions.notifier) is not None:
             view = self._loop.view
             notifier.set_peers(
                 view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in view.live_members()})
@@ -179,38 +162,18 @@ class AgentNode:
         # The charged node returns False: torch then sees the failure itself and uses up a restart.
         return not (outcome.charged and self._loop.workers.has_failure)
 
-    def stop_workers(self) -> bool:
-        """Stop the workers, and return whether they are gone, so that torch can call ``next_rendezvous``."""
-        self._loop.workers.stop()
-        if self._loop.workers.alive:
-            return False
-        self._loop.workers.open_gate()
-        return True
-
     def leave_on_signal(self, name: str) -> bool:
         """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
         return self._loop.hear_signal(name)
 
-    def fail(self, error: BaseException) -> None:
-        """Stop the workers and end this agent with the error. Any thread may call it."""
-        self._loop.fail(error)
-
-    def report_store_lost(self, error: StoreError) -> None:
-        self._loop.report_store_lost(error)
-
-    def step_down(self, reason: str) -> None:
-        """Leave the run, although this process continues. It may create another node then."""
-        self.close(CONTINUES, Leave(reason=reason, planned=True))
-        self._folder.release()
-
-    def close(self, torch_state: str, leave: Leave | None = None) -> None:
+    def close(self, torch_state: str) -> None:
         """Leave the run and end everything that this agent started. Idempotent, takes a limited time, never raises."""
         if self.is_closed or not self._loop.is_started:
             return
         self.is_closed = True
         if self._extensions.notifier is not None:
             self._extensions.notifier.settle()
-        self._loop.close(torch_state, leave)
+        self._loop.close(torch_state)
         run_each(lambda: self._metrics.close() if self._metrics is not None else None, self.events.close)
 
     # -- helpers -------------------------------------------------------------------------------------------------------
@@ -230,7 +193,8 @@ class AgentNode:
         return FormedGroup(
             generation=formed.generation,
             slot=outcome.slot,
-            world_size=len(outcome.plan.active),
+            rank=self._loop.context.first_rank(outcome.plan) // self._local_world_size + outcome.slot,
+            world_size=self._loop.context.world_nodes(outcome.plan),
             master_address=formed.master_address,
             master_port=formed.master_port,
         )
@@ -243,15 +207,15 @@ class AgentNode:
         self._write_context(outcome.plan, group)
         env = self._worker_env(outcome.plan, group)
         os.environ.update(env)
-        self._loop.begin(outcome.plan, group.slot, env, self.worker_env)
+        self._loop.begin(outcome.plan, group.slot, env)
 
     def _worker_env(self, plan: Plan, group: FormedGroup) -> dict[str, str]:
         step = str(plan.recovery_step)
         return {
-            "LMRES_RUN_ID": self._run_id,
+            "LMRES_RUN_ID": self.options.run_id,
             "LMRES_NODE_ID": self.node_id,
             "LMRES_GENERATION": str(group.generation),
-            "LMRES_SLOT": str(self.replica.slot(group.slot) if self.replica else group.slot),
+            "LMRES_SLOT": str(plan.first_slot + group.slot),
             "LMRES_RESUME_STEP": step,
             "LMRES_STATE_DIR": str(self.state_dir),
             "LMRES_RESTART_CONTEXT": str(self.context_path),
@@ -259,11 +223,10 @@ class AgentNode:
         }
 
     def _write_context(self, plan: Plan, group: FormedGroup) -> None:
-        body = {"run_id": self._run_id, "node_id": self.node_id, "slot": group.slot, **to_plain(plan)}
-        if self.replica is not None:
-            for holder in (body, *body["active"]):
-                holder["slot"] = self.replica.slot(holder["slot"])
-            body["recovery_source"] = self.replica.by_slot(plan.recovery_source)
+        body = {"run_id": self.options.run_id, "node_id": self.node_id, "slot": group.slot, **to_plain(plan)}
+        for holder in (body, *body["active"]):  # a replica's plan counts its slots from 0
+            holder["slot"] += plan.first_slot
+        body["recovery_source"] = {str(plan.first_slot + int(n)): name for n, name in plan.recovery_source.items()}
         try:
             write_private_json(self.context_path, body)
         except (OSError, ConfigError) as error:
@@ -288,7 +251,7 @@ class AgentNode:
             incarnation=me.incarnation,
             host=me.host,
             detail="torch found a failed worker and restarts the group",
-            rank=(outcome.slot or 0) * self._local_world_size,
+            rank=self._loop.context.first_rank(outcome.plan) + (outcome.slot or 0) * self._local_world_size,
             local_rank=0,
         )
         self._loop.workers.add_evidence(cause, "primary", now_ms())

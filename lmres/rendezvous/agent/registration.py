@@ -63,7 +63,8 @@ def make_settings(
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,
         ends_store=ends_store,
-        order_wait_ms=0 if used.mode == "quorum" else ORDER_MS,  # a replica has no standbys of its own
+        order_wait_ms=ORDER_MS,
+        quorum=used.quorum if used.mode == "quorum" else None,
         join_timeout_ms=round(options.join_timeout_s * 1000),
         files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
         form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + stop_grace_s) * 1000),

@@ -70,6 +70,7 @@ class VaultController:
         self.keeping: VaultSummary | None = None
         """Status for ``lmres status``, a few seconds old at most."""
         self._token = ""
+        self._group: int | None = None
         self._frozen = -1
         self._lists_all = True
         self._thaw_since_s: float | None = None
@@ -92,16 +93,20 @@ class VaultController:
         self._thread.start()
         self._orders.put(self._start)
 
-    def confirm(self, token: str, *, lists_all: bool = True) -> None:
-        """Report the token of the run's records.
+    def confirm(self, token: str, group: int | None = None, generation: int = 0, *, lists_all: bool = True) -> None:
+        """Report the token of the run's records, and the group whose states are kept. The vault then reports as after
+        ``freeze``.
 
-        A vault that was found on this host may hold snapshots of other records, in which the same origins mean other
-        snapshots. Such a vault is replaced. ``lists_all``: see ``Freeze``.
+        A vault that was found on this host may hold snapshots of other records or of another group, in which the same
+        origins mean other snapshots. Such a vault is replaced.
         """
-        if self._token != token:
-            self._token = token
-            self._orders.put(lambda: self._confirm(token))
-            self.freeze(0, lists_all=lists_all)
+        if (self._token, self._group) == (token, group):
+            return
+        if self._group != group:
+            self._frozen, self._newest, self._vault_plan = -1, 0, None
+        self._token, self._group = token, group
+        self._orders.put(lambda: self._confirm(token, group))
+        self.freeze(generation, lists_all=lists_all)
 
     @property
     def holdings(self) -> Holdings | None:
@@ -196,7 +201,7 @@ class VaultController:
         interval = checkpoint.interval_steps
         return ResumeSettings(
             vault=str(self._context.state_dir / SOCKET_NAME),
-            run_id=self._context.run_id,
+            run_id=self._context.vault_name(plan.group),
             generation=plan.origin,
             resume="auto" if self._context.policy.workers.resume == "exact" else self._context.policy.workers.resume,
             resume_step=plan.recovery_step,
@@ -280,7 +285,7 @@ class VaultController:
 
     def _start(self) -> None:
         """Start a vault if it is time to, and give it the orders of the last one."""
-        if self._supervisor.due_in_s > 0:
+        if self._supervisor.due_in_s > 0 or (self._context.is_replica and self._supervisor.group is None):
             return
         vault_plan = self._vault_plan
         if self._frozen >= 0 and (vault_plan is None or self._frozen == vault_plan.plan.generation):
@@ -294,7 +299,11 @@ class VaultController:
         if vault_plan is not None:
             self._assign(vault_plan)
 
-    def _confirm(self, token: str) -> None:
+    def _confirm(self, token: str, group: int | None) -> None:
+        if self._supervisor.group != group:
+            self._supervisor.end()
+            self._supervisor.group, self._had_state, self._order, self.keeping = group, False, None, None
+        token = token if group is None else f"{token}.{group}"
         note = self._context.state_dir / TOKEN_NAME
         known = note.read_text() if note.exists() else ""
         if self._supervisor.living().adopted and known != token:
@@ -313,7 +322,7 @@ class VaultController:
         me = self._context.me
         holdings = Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=self._had_state)
         has_files, lists_all = durable_directory(self._context.policy) is not None, self._lists_all
-        holdings = replace(holdings, is_partial=has_files and not lists_all)
+        holdings = replace(holdings, is_partial=has_files and not lists_all, group=self._supervisor.group)
         try:
             vault = self._supervisor.living()
             holdings = self._with_copies(holdings, vault, vault.freeze(generation, lists_all=lists_all))
@@ -369,7 +378,7 @@ class VaultController:
         context = self._context
         values = {name: fields[name] for name in ("step", "origin", "ranks", "directory", "problem")}
         key, directory = Key(fields["step"], fields["origin"]), fields["directory"]
-        folder = step_folder(run_folder(directory, context.run_id), key)
+        folder = step_folder(run_folder(directory, context.vault_name(self._supervisor.group)), key)
         context.events.emit("checkpoint_set_aside", self._newest, folder=str(folder), **values)
         what = f"the state of step {key.step} ({ranks(fields['ranks'])})"
         if fields["problem"]:
@@ -433,11 +442,12 @@ class VaultController:
         if self._reported_vault is not vault and (self._reported is None or self._reported.generation == 0):
             self._reported, self._reported_vault = self._empty_holdings(vault), vault
             self._context.poke()
+        other_groups = self._context.world_nodes(vault_plan.plan) // len(vault_plan.plan.active) - 1  # each has a copy
         order = assignment(
             vault_plan,
             self._context.me.node_id,
             local_world_size=self._context.local_world_size,
-            replicas=self._context.policy.checkpoint.replicas,
+            replicas=max(1, self._context.policy.checkpoint.replicas - other_groups),
         )
         vault.assign(replace(order, late=self._first_vault[1] is not vault))
 
@@ -455,6 +465,7 @@ class VaultController:
             address=vault.address,
             port=vault.port,
             ever=self._had_state,
+            group=self._supervisor.group,
         )
 
     def _check(self) -> None:

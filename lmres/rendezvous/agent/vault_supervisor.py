@@ -51,6 +51,8 @@ class VaultSupervisor:
         self._on_gone = on_gone
         self._why_killed = why_killed
         self._vault: Vault | None = None
+        self.group: int | None = None
+        """In ``mode: quorum``, the replica whose states the next vault keeps."""
         self._retry = Retry()
         self._reported_loss = 0
         """0: the state is protected; 1: reported as lost for a moment; 2: reported as lost until further notice."""
@@ -76,7 +78,7 @@ class VaultSupervisor:
             directory = durable_directory(self._policy)
             self._retry.started(now_ms())
             options = VaultOptions(
-                run_id=self._context.run_id,
+                run_id=self._context.vault_name(self.group),
                 node_id=self._context.me.node_id,
                 address=self._context.me.address,
                 memory_limit_fraction=self._share * checkpoint.memory_limit_fraction,

@@ -38,6 +38,7 @@ from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.worker import WITHOUT_VAULT, set_up_log
+from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
 from lmres.system import linux
@@ -54,7 +55,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     frames._users[__file__] = False
     store = TcpStore(("127.0.0.1", port), client_id=uuid.uuid4().hex)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
-    membership, replicas = join_replicas(place, store, "/lmres/test/", "127.0.0.1", size=slots, timeout_s=30.0)
+    membership, replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", size=slots, timeout_s=30.0)
     memory = LogMemory()
     report = SimpleNamespace(off=print, restored=print, returned=print, captured=print, armed=print, pause_at=lambda: 0)
     report.forecast = lambda *values: None
@@ -65,7 +66,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
     loop_start = LoopStart(engine, shared, slot, replicas.first_results)
     give(engine, replicas, loop_start.at_boundary)
-    receiver = HealReceiver(engine, replicas, membership, memory, Begun(shared), loop_start)
+    receiver = HealReceiver(engine, replicas, membership, memory, Begun(store.clone(), Keys(run="test")), loop_start)
     received: list[StorageWeakRef] = []
     allocate = receiver._allocate
 

@@ -19,6 +19,7 @@ from lmres.quorum.collectives import replicas as replicas_module
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import Holds
+from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
 from tests.e2e.forked import enter_network
@@ -36,7 +37,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
     store = TcpStore((addresses[STORE], PORT), client_id=uuid.uuid4().hex)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     size = len(addresses)
-    members, here = join_replicas(place, store, "/lmres/test/", addresses[slot], size=size, timeout_s=2.0)
+    members, here = join_replicas(place, store, Keys(run="test"), addresses[slot], size=size, timeout_s=2.0)
     here.enter(members.join().number, Holds.ALIKE, least=size)
     here.least = 1
     group, step = ProgramGroup(None, slot, size, replicas=here), 0

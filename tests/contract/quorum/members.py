@@ -15,9 +15,9 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, Presence, Units
-from lmres.quorum.epoch import EpochMember
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
+from lmres.rendezvous.protocol.records import EpochMember
 from tests.memory_store import MemoryStore
 
 T = TypeVar("T")

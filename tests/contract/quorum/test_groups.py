@@ -33,11 +33,12 @@ from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Epoch, EpochMember, Holds
+from lmres.quorum.epoch import Holds
 from lmres.quorum.healing.sender import give
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Put, Range, Txn
 from lmres.system.auth import Secret
 from tests.memory_store import MemoryStore

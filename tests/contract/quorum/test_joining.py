@@ -26,10 +26,11 @@ from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Epoch, Holds, MemberProgress
+from lmres.quorum.epoch import Holds, MemberProgress
 from lmres.quorum.healing.receiver import HealReceiver, LogMemory
 from lmres.quorum.healing.sender import ForNewcomer, HealSender
 from lmres.quorum.membership.membership import Membership
+from lmres.rendezvous.protocol.records import Epoch
 from tests.contract.quorum.members import Members
 from tests.messages import mentions
 

@@ -24,10 +24,11 @@ from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.endpoint import leave
-from lmres.quorum.epoch import Epoch, EpochMember, Holds
+from lmres.quorum.epoch import Holds
 from lmres.quorum.manager import Manager
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from tests.contract.quorum.members import Lane, Members, replicas_in
 from tests.contract.quorum.test_groups import on_all
 from tests.memory_store import MemoryStore

@@ -15,10 +15,11 @@ import pytest
 
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
-from lmres.quorum.epoch import Epoch, EpochMember, joined
+from lmres.quorum.epoch import joined
 from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatWatch
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Put, Txn, TxnResult
 from tests.memory_store import MemoryStore
 from tests.messages import mentions

@@ -9,8 +9,6 @@ import pytest
 from lmres.errors import RecordError
 from lmres.quorum.epoch import (
     Agreement,
-    Epoch,
-    EpochMember,
     HandOver,
     Holds,
     MemberProgress,
@@ -32,6 +30,7 @@ from lmres.quorum.epoch import (
     without,
 )
 from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
 
 def replica(slot: int, life: str = "") -> EpochMember:

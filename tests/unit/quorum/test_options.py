@@ -7,7 +7,7 @@ import pytest
 from lmres import assembly
 from lmres.errors import ConfigError
 from lmres.policy.schema import Quorum, parse_policy
-from lmres.quorum.agent.handler import check_nodes
+from lmres.quorum.launch import check_nodes
 from lmres.rendezvous.options import AgentOptions, parse_options
 
 

@@ -4,9 +4,8 @@ import json
 
 import pytest
 
-from lmres.quorum.epoch import Epoch
 from lmres.rendezvous.protocol.codec import decode, encode, tag_of
-from lmres.rendezvous.protocol.records import PLACES, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
+from lmres.rendezvous.protocol.records import PLACES, Epoch, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
 from lmres.scout.hangs.report import HangReport
 
 KEYS = {

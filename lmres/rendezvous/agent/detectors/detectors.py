@@ -62,7 +62,7 @@ class Detectors:
         if self._hang_monitor is not None:
             self._hang_monitor.close()
         ranks = len(plan.active) * self._context.local_world_size
-        restores = plan.recovery_step > 0 and self._context.replica is None  # a replica waits for the others
+        restores = plan.recovery_step > 0 and not self._context.is_replica  # a replica waits for the others
         self._hang_monitor = HangMonitor(
             self._context,
             self._worker_group,
@@ -88,7 +88,7 @@ class Detectors:
             and plan.generation == hang_monitor.generation
         ):
             if hang_monitor.in_place_of_slow is None:
-                hang_monitor.in_place_of_slow = in_place_of_slow(self._agent.view.plans_after(0))
+                hang_monitor.in_place_of_slow = in_place_of_slow(self._agent.own.plans_after(0))
             mine = {self._agent.me.node_id: hang_monitor.paces}
             hang_monitor.all_paces = {n.node_id: leases.seen(n.node_id).lease.paces for n in plan.active} | mine
 
@@ -118,7 +118,7 @@ class Detectors:
                     )
 
     def _add_charges(self, found: Mapping[str, Any], at_ms: int) -> None:
-        view, worker_group = self._agent.view, self._worker_group
+        view, worker_group = self._agent.own, self._worker_group
         plan = view.head()
         if plan is None or plan.generation != worker_group.generation or plan.origin != found["origin"]:
             return  # the report belongs to an older generation

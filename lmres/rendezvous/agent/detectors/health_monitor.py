@@ -35,7 +35,7 @@ class HealthMonitor:
             folder=context.state_dir,
             address=lambda: context.me.address,
             environ={
-                "LMRES_RUN_ID": (context.replica or context).run_id,
+                "LMRES_RUN_ID": context.run_id,
                 "LMRES_NODE_ID": context.me.node_id,
                 "LMRES_STATE_DIR": str(context.state_dir),
             },

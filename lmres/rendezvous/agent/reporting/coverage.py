@@ -11,6 +11,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
+from lmres.adapters.resume.pace import FIRST_OF_REPLICA
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import UNARMED_MS
 from lmres.rendezvous.agent.worker_group import WorkerGroup
@@ -55,8 +56,8 @@ class Coverage:
         """Begin anew with the generation of this plan."""
         if not self._is_wanted:
             return
-        fixed, replica = self._context.policy.checkpoint.interval_steps, self._context.replica
-        interval = fixed if isinstance(fixed, int) else replica.first_interval_steps if replica is not None else 1
+        fixed = self._context.policy.checkpoint.interval_steps
+        interval = fixed if isinstance(fixed, int) else FIRST_OF_REPLICA if self._context.is_replica else 1
         with self._lock:
             self._plan, self._has_stepped, self.record = plan, False, None
             self._captured = {}

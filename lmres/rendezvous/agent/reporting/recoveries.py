@@ -19,7 +19,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.phases import Marks
 from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, depth, lowest
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Recovered
+from lmres.rendezvous.protocol.records import Recovered, Stepped
 
 log = logging.getLogger("lmres")
 
@@ -51,7 +51,9 @@ class Recoveries:
         self._lock = threading.Lock()
         self.records: tuple[Recovered, ...] = ()
         """For the store, oldest first."""
-        self._noticed: dict[tuple[int, str, str], int] = {}
+        self.stepped: Stepped | None = None
+        """For the store, in ``mode: quorum``."""
+        self._noticed: dict[tuple[tuple[int | None, int], str, str], int] = {}
         self._attempt: Attempt | None = None
         self._marks: Marks | None = None
         """Of the attempt, until it is reported."""
@@ -62,14 +64,14 @@ class Recoveries:
         self._before = self._reported = "exact"
         """The level of the last recovery, and the lowest one that was reported for this attempt."""
 
-    def noticed(self, generation: int, node_id: str, failure_class: str) -> None:
+    def noticed(self, generation: int, node_id: str, failure_class: str, group: int | None = None) -> None:
         """Note that this agent has learned of a fault of this node. An empty id stands for any node."""
-        self._noticed.setdefault((generation, node_id, failure_class), now_ms())
+        self._noticed.setdefault(((group, generation), node_id, failure_class), now_ms())
 
     def follow(self, plan: Plan) -> None:
         """End the last attempt, and begin that of this plan."""
         self.settle()
-        view, now, cause = self._context.agent.view, now_ms(), plan.cause
+        view, now, cause = self._context.agent.own, now_ms(), plan.cause
         plans = [*(p for p in view.plans_after(0) if p.generation < plan.generation), plan]
         earlier = [r for r in (*(r for _, r in view.under(Recovered)), *self.records) if r.generation < plan.generation]
         newest = max((r.generation for r in earlier), default=0)
@@ -79,10 +81,10 @@ class Recoveries:
         first_ms = {
             node_id: at_ms
             for (generation, node_id, failure_class), at_ms in reversed(self._noticed.copy().items())
-            if generation == plan.from_generation and failure_class not in unrelated
+            if generation == (plan.group, plan.from_generation) and failure_class not in unrelated
         }
         with self._lock:
-            self._attempt = Attempt(plans, is_replica=self._context.replica is not None)
+            self._attempt = Attempt(plans, is_replica=self._context.is_replica)
             self._before = last.level if last is not None and last.level in LEVELS else "exact"
             self._reported, self._is_blind, self._is_in_loop = "exact", False, False
             self._marks = Marks(
@@ -129,7 +131,10 @@ class Recoveries:
             if not attempt.stepped:
                 return
             self._report_level(attempt)
-            if marks is not None and len(attempt.stepped) == self._context.local_world_size:
+            have_all, step = len(attempt.stepped) == self._context.local_world_size, message.get("step")
+            if have_all and kind == "first_step" and self._context.is_replica and type(step) is int:
+                self.stepped = Stepped(generation=generation, node_id="", incarnation="", step=step)
+            if marks is not None and have_all:
                 marks.first_step_ms = marks.first_step_ms or now_ms()
             # A repeated step may show later that the recovery was not exact.
             now = attempt.continuation
@@ -188,7 +193,7 @@ class Recoveries:
         if marks.first_step_ms is None and self._context.attach:
             log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
         elif phases["total_s"] is not None:
-            what = "this replica trains again after" if self._context.replica is not None else _DONE[now.level]
+            what = "this replica trains again after" if self._context.is_replica else _DONE[now.level]
             log.info("%s %.2f s (generation %d)", what, phases["total_s"], generation)
 
 

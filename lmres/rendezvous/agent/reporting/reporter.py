@@ -26,9 +26,7 @@ class AgentReporter:
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._agent = context.agent
-        self._is_replica = context.policy.mode == "quorum"
-        self._replica = context.replica
-        self._first_rank = context.replica.first_rank(context.local_world_size) if context.replica else 0
+        self._first_rank = 0
         self._events = context.events
         self._recoveries = Recoveries(context)
         self._coverage = Coverage(context)
@@ -42,10 +40,15 @@ class AgentReporter:
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the store."""
-        return (*self._recoveries.records, *filter(None, (self._coverage.record, self._coverage.way_back)))
+        more = (self._recoveries.stepped, self._coverage.record, self._coverage.way_back)
+        return (*self._recoveries.records, *filter(None, more))
 
     def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None) -> None:
         """Report what a round has changed. ``keeping``: the last status of the vault."""
+        if self._context.is_replica and (config := self._agent.view.config) is not None:
+            replica = {} if outcome.slot is None else {"replica": outcome.group}
+            self._events.common = {"run_token": config.token, **replica}
+            self._first_rank = self._context.first_rank(outcome.plan) if outcome.plan is not None else 0
         for note in outcome.notes:
             self._report_note(note)
         self._report_standing(outcome)
@@ -76,24 +79,17 @@ class AgentReporter:
         self._recoveries.formed(generation)
 
     def _report_note(self, note: Note) -> None:
-        if self._replica is not None:
-            is_last_agent = self._replica.nodes == 1 and note.fields.get("failure_class") == "node_lost"
-            if note.event == "agent_joined" or (note.event == "fault_detected" and is_last_agent):
-                return  # reported already, for the whole run
         fields = dict(note.fields)
-        generation = int(fields.pop("generation", self._agent.view.generation))
-        if self._replica is not None and note.event == "plan_committed":
-            fields |= {name: self._replica.by_slot(fields[name]) for name in ("active", "recovery_source")}
+        generation = int(fields.pop("generation", self._agent.generation))
         self._events.emit(note.event, generation, **fields)
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
-                self._recoveries.noticed(generation, suspect["node_id"], fields["failure_class"])
+                self._recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
             log.warning("fault in generation %d (%s): %s", generation, fields["failure_class"], fields["detail"])
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
         elif note.event == "plan_committed":
-            log.log(
-                logging.DEBUG if self._is_replica else logging.INFO,  # a replica gets the state of the others
+            log.info(
                 "plan %s: %s, active %s, standby %s: %s",
                 fields["plan_id"],
                 fields["action"],
@@ -107,7 +103,7 @@ class AgentReporter:
         standing = outcome.standing if self._agent.view.generation > 0 else "joining"
         if standing != self._standing:
             self._standing = standing
-            if standing == "quarantined" or (standing == "standby" and self._replica is None):  # else it has a place
+            if standing in ("quarantined", "standby"):
                 reason = standing if standing == "standby" else outcome.waiting_for
                 me = self._agent.me
                 self._events.emit("agent_parked", self._agent.view.generation, address=me.address, reason=reason)
@@ -130,12 +126,11 @@ class AgentReporter:
         if self._started_reported < worker_group.generation:
             self._started_reported = worker_group.generation
             size, pids = self._context.local_world_size, worker_group.pids()
-            world_nodes = self._replica.world_nodes if self._replica else None
             self._events.emit(
                 "generation_started",
                 worker_group.generation,
-                slot=self._replica.slot(slot) if self._replica else slot,
-                world_size=(world_nodes or len(plan.active)) * size,
+                slot=plan.first_slot + slot,
+                world_size=self._context.world_nodes(plan) * size,
                 ranks=[self._first_rank + slot * size + local_rank for local_rank in sorted(pids)],
                 pids=[pids[local_rank] for local_rank in sorted(pids)],
                 resume_step=plan.recovery_step,
@@ -177,7 +172,7 @@ class AgentReporter:
             self._events.emit("checkpoint_restored", generation, **{**fields, "rank": rank})
         elif message.get("armed") is True:
             self._events.emit("protection_armed", generation, **{"reason": "capturing", **fields, "rank": rank})
-        elif generation == self._agent.view.generation:  # older workers lose their vault because they are being stopped
+        elif generation == self._agent.generation:  # older workers lose their vault because they are being stopped
             parts = {"adapter": "pytorch", "parts": ["checkpoint"], "reason": "unknown"}
             self._events.emit("protection_off", generation, **{**parts, **fields, "rank": rank})
             what = "its results are not compared" if "parts" in fields else "its training state is not protected"
@@ -185,7 +180,7 @@ class AgentReporter:
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
-        generation = self._agent.view.generation
+        generation = self._agent.generation
         self._coverage.vault_event(kind, fields)
         if kind in ("problem", "gone", "refused"):
             reason = str(fields.get("reason", fields))

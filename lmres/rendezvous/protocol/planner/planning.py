@@ -193,7 +193,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
     head, main, generation = view.head(), parts[lead], view.generation + 1
     size, groups = len(main.active), len(head.generations) if head is not None else len(parts)
     nodes = dict(enumerate(head.active if head is not None else ()))
-    kept, sources, writers = [], {}, {}
+    kept, sources, writers = [], dict[str, str](), dict[str, str]()
     for group, part in sorted(parts.items()):
         before, first = group_view(view, group).head(), group * size
         does_start = part.action != "stop" and all(n.node_id for n in part.active)

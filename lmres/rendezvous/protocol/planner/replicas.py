@@ -162,7 +162,7 @@ class _GroupRules(Rules):
         may_go = self.policy.on_no_standby != "fail" and (case.first is None or not is_whole)
         going = tuple(v for v in slots.kept if v.wanted and may_go)
         takes = () if going or slots.empty else tuple(m.node_id for m in slots.chosen.values())
-        decision = self._let_leave(head, slots, going) if is_calm and is_whole else None
+        decision: Decision | None = self._let_leave(head, slots, going) if is_calm and is_whole else None
         if decision is None and going:
             decision = Commit(plan=_vacated(self.view, head, case, going), settle="now")
         elif decision is None and slots.empty:

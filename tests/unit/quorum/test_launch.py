@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lmres.quorum.agent.handler import conf_of_replicas
+from lmres.quorum.launch import conf_of_replicas
 from lmres.rendezvous.options import AgentOptions, parse_options, split_conf
 
 
