@@ -30,7 +30,7 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import agent as protocol
 from lmres.rendezvous.protocol.codec import encode, packed
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Keys, Member, Ready, RunConfig, VaultAddress
 from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Outcome
@@ -198,11 +198,11 @@ def measure(run: Run) -> dict[str, float]:
 
     def timed(*given: Any, **named: Any) -> Any:
         began_s = time.process_time()
-        decision = decide(*given, **named)
+        decision = decide_run(*given, **named)
         took_s.append(time.process_time() - began_s)
         return decision
 
-    with mock.patch.object(protocol, "decide", timed):
+    with mock.patch.object(protocol, "decide_run", timed):
         run.train()
         run.active.moved.clear()
         run.tick()

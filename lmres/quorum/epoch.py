@@ -30,12 +30,12 @@ def joined(epoch: Epoch | None, newcomer: EpochMember) -> Epoch:
     the lowest free one."""
     if epoch is None:
         epoch = Epoch(number=0, members=())
+    finished = tuple(slot for slot in epoch.finished if slot != newcomer.slot)  # the last one there has failed
     if newcomer.slot < 0:
         free = next(slot for slot in range(len(epoch.members) + 1) if slot not in epoch.slots)
         newcomer = replace(newcomer, slot=free)
     others = [member for member in epoch.members if member.slot != newcomer.slot]
     members = tuple(sorted((*others, newcomer), key=lambda m: m.slot))
-    finished = tuple(slot for slot in epoch.finished if slot != newcomer.slot)  # the last one there has failed
     return Epoch(number=epoch.number + 1, members=members, finished=finished)
 
 

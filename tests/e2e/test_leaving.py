@@ -16,7 +16,7 @@ import pytest
 
 from lmres.cli.main import main
 from lmres.system.container import LEAVE_VARIABLE, STORE_VARIABLE
-from tests.e2e.cluster import Cluster, Node
+from tests.e2e.cluster import Cluster, Node, wait_until
 from tests.e2e.replicas import training
 from tests.e2e.running import Run, running
 from tests.messages import mentions
@@ -171,15 +171,17 @@ def test_all_replicas_are_saved_when_the_stores_host_is_evicted(tmp_path: Path, 
         assert run.first_step_again(2) == max(note["step"] for note in notes) + 1
 
 
-@pytest.mark.parametrize(("restarts", "code"), [(0, 1), (9, 76)])
-def test_all_end_with_the_code_of_the_stores_host_if_its_replica_fails_for_good(
-    tmp_path: Path, restarts: int, code: int
-) -> None:
+@pytest.mark.parametrize("restarts", [0, 9], ids=["no restarts left", "no progress"])
+def test_the_others_go_on_if_the_replica_of_the_stores_host_fails_for_good(tmp_path: Path, restarts: int) -> None:
     with training(tmp_path, env=IN_CONTAINERS, max_restarts=restarts) as run:
-        run.agents.start("a", env={"FAILS_AFTER": "1"}).wait_event("agent_joined")
+        run.agents.start("a", env={"FAILS_AFTER": "25"}).wait_event("agent_joined")
         for node in [run.agents.start(name) for name in "bs"]:
             node.wait_event("agent_joined")
-        assert codes_in_containers(run.agents) == [code] * 3
+        (heir,) = run.agents.nodes["s"].wait_event("generation_started")["pids"]
+        wait_until("steps of the standby", lambda: run.pid(0) == heir)
+        run.stop()
+        assert codes_in_containers(run.agents) == [0] * 3
+        assert len({note["pid"] for note in run.notes(1)}) == 1
 
 
 @pytest.mark.parametrize("mode", ["restart", "quorum"])

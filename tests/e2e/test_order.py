@@ -30,7 +30,7 @@ def test_indexes_give_the_places_of_quorum_mode(tmp_path: Path, order: str, slot
         patient = [agents.python, "-c", f"{LONG_WAIT}; {TORCHRUN}"]
         for name in order:
             env = {"JOB_COMPLETION_INDEX": str("abs".index(name))}
-            agents.start(name, env=env, prefix=patient if name not in slots else ()).wait_event("agent_joined")
+            agents.start(name, env=env, prefix=patient if len(order) > len(slots) else ()).wait_event("agent_joined")
         assert [run.holder(run.pid(slot)).name for slot in range(2)] == list(slots)
         wait_until("the standby", lambda: len(agents.all_events("agent_parked")) >= len(order) - 2)
         run.end()

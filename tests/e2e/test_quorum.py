@@ -278,17 +278,21 @@ def test_a_program_that_always_fails_ends_with_its_own_error(tmp_path: Path) -> 
             assert "all ranks fail" in node.events("run_finished")[0]["reason"]
 
 
-def test_a_replica_that_dies_after_the_others_have_ended_ends_its_work(tmp_path: Path) -> None:
+@pytest.mark.parametrize("slot", [0, 1])
+def test_a_replica_that_dies_after_the_others_have_ended_does_not_train_alone(tmp_path: Path, slot: int) -> None:
+    """Rank 0 must still save the result, so then all repeat the end together."""
     with training(tmp_path, "a", "b", policy="checkpoint: {interval_steps: 5}\n") as run:
-        victim, other = run.pid(0), run.holder(run.pid(1))
-        saves = tmp_path / "notes" / "0 saves"
-        saves.touch()
+        victim, other, notes = run.pid(slot), run.pid(1 - slot), tmp_path / "notes"
+        (notes / f"{slot} saves").touch()
         run.stop()
-        assert other.wait_exit() == 0
+        wait_until("the end of the other worker", lambda: not psutil.pid_exists(other))
         os.kill(victim, signal.SIGKILL)
-        saves.unlink()
-        assert run.holder(victim).wait_exit() == 0
-        assert (tmp_path / "notes" / "0 has saved").exists()
+        (notes / f"{slot} saves").unlink()
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
+        assert run.notes(0)[-1]["digest"] == run.notes(1)[-1]["digest"]
+        assert (notes / f"{slot} has saved").exists() == (slot == 0)
+        assert len({note["pid"] for note in run.notes(1 - slot)}) == 2 - slot
+        assert ("replica 1 was not there" in run.holder(victim).events("run_finished")[0]["reason"]) == (slot == 1)
 
 
 @pytest.mark.parametrize(("algorithm", "saves_every"), [("local_sgd", 0), ("diloco", 8)])
@@ -348,7 +352,7 @@ def test_an_agent_does_not_wait_for_ever_for_the_others(tmp_path: Path) -> None:
     with training(tmp_path) as run:
         alone = run.agents.start("a", conf={"join_timeout": "4"})
         assert alone.wait_exit() == 75
-        assert "1 of 2 places" in alone.log
+        assert "1 of 2 nodes" in alone.log
 
 
 def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -163,33 +163,18 @@ class Lossy(MemoryStore):
         return super().transact(txn, timeout_ms=timeout_ms)
 
 
-def test_a_standby_takes_a_place_although_a_request_is_lost() -> None:
-    """The host that it replaces may have had the member of etcd that the standby used."""
+def test_a_replica_joins_although_a_request_is_lost() -> None:
+    """The host that it replaces may have had the member of etcd that it used."""
     store, heartbeat = Lossy(), Heartbeat(HOST)
-    active = Membership(
-        store.clone(),
-        "/epoch",
-        EpochMember(slot=-1, life="active", pulses=(heartbeat.address,)),
-        rank=0,
-        timeout_s=30.0,
+    here = Membership(
+        store, "/epoch", EpochMember(slot=-1, life="s", pulses=(heartbeat.address,)), rank=0, timeout_s=30
     )
-    standby = Membership(
-        store, "/epoch", EpochMember(slot=-1, life="s", pulses=(heartbeat.address,)), rank=0, timeout_s=30.0
-    )
-    active.join()
     store.lost = 1
-    assert standby.join().slots == (0, 1)
-    assert standby.move(1) is None
-    active.leave(has_finished=False)
-    store.lost = 1
-    moved = standby.move(1)
-    assert moved is not None
-    assert moved.slots == (0,)
-    standby.leave(has_finished=True)
+    assert here.join().slots == (0,)
+    here.leave(has_finished=True)
 
 
 def test_a_process_without_an_agent_ends_if_the_store_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So does a standby: its agent has not started the run of a replica yet."""
     monkeypatch.setattr(os, "_exit", sys.exit)
     store, heartbeat = Lossy(), Heartbeat(HOST)
     here = Membership(
@@ -205,8 +190,6 @@ def test_a_process_without_an_agent_ends_if_the_store_is_lost(monkeypatch: pytes
     with pytest.raises(SystemExit) as ended:
         here.renew(number)
     assert ended.value.code == ExitCode.INFRASTRUCTURE_LOST
-    with pytest.raises(StoreLost, match="no answer"):
-        here.move(1)
     here.leave(has_finished=True)
 
 

@@ -15,17 +15,13 @@ from lmres.quorum.epoch import (
     PreCopy,
     StateLost,
     agree,
-    asked_to_leave,
     has_lost,
-    held,
     is_outdated,
     joined,
     leavers,
-    moved,
     newcomers,
     players,
     renewed,
-    set_aside,
     watched_by,
     without,
 )
@@ -87,29 +83,6 @@ def test_a_replica_is_removed_once() -> None:
 def test_an_epoch_is_renewed_only_if_it_is_the_newest() -> None:
     assert renewed(epoch(0, number=4), 4) == epoch(0, number=5)
     assert renewed(epoch(0, number=4), 3) is None
-
-
-def test_a_drained_agent_gives_up_its_slot_and_gets_none() -> None:
-    agents = Epoch(number=1, members=tuple(replace(replica(slot), node_id=f"node {slot}") for slot in range(3)))
-    drained = held(agents, "node 0", "its fan is loud")
-    assert drained is not None and held(drained, "node 0", "again") is None
-    aside = set_aside(drained, "life 0", 2)
-    assert aside is not None and [m.life for m in aside.members] == ["life 1", "life 2", "life 0"]
-    assert set_aside(aside, "life 0", 2) is None
-    moves = moved(aside, "life 2", 2)
-    assert moves is not None and [m.life for m in moves.members] == ["life 2", "life 1", "life 0"]
-    alone = without(moves, "life 1", has_finished=False)
-    assert alone is not None and moved(alone, "life 0", 2) is None
-    back = held(alone, "node 0", None)
-    assert back is not None and (again := moved(back, "life 0", 2)) is not None and again.slots == (0, 1)
-
-
-def test_a_replica_is_asked_to_leave_only_if_enough_others_stay() -> None:
-    asked = asked_to_leave(epoch(0, 1, 2), 1, least=2)
-    assert asked is not None and [member.leaves for member in asked.members] == [False, True, False]
-    assert asked_to_leave(asked, 1, least=1) is None, "it has been asked"
-    assert asked_to_leave(asked, 0, least=2) is None
-    assert asked_to_leave(asked, 3, least=1) is None, "there is none"
 
 
 def test_the_last_replica_with_the_state_does_not_leave() -> None:

@@ -28,7 +28,6 @@ def test_the_nodes_must_be_enough_for_the_policy() -> None:
 def test_settings_without_effect_are_named(monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
     named: list[str] = []
     monkeypatch.setattr(assembly.log, "warning", lambda text, names: named.extend(names.split(", ")))
-    more = "workers: {resume: exact}\nrecovery: {on_no_standby: fail}\ndetection: {straggler: {action: replace}}"
+    more = "recovery: {on_no_standby: fail, rehearse_at_step: 5}\ncheckpoint: {replicas: 3}\nquorum: {min_replicas: 2}"
     assembly.warn_of_idle_settings(parse_policy(f"schema_version: 1\nmode: {mode}\n{more}", source="test"))
-    idle = ["detection.straggler.action", "recovery.on_no_standby", "workers.resume"]
-    assert named == (idle if mode == "quorum" else [])
+    assert named == ["recovery.rehearse_at_step" if mode == "quorum" else "quorum.min_replicas"]

@@ -24,7 +24,7 @@ class Bench:
         self.events: list[dict[str, Any]] = []
         self.pokes = 0
         view = SimpleNamespace(head=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
-        agent = SimpleNamespace(view=view, me=None, cache=SimpleNamespace(leases=None))
+        agent = SimpleNamespace(own=view, me=None, cache=SimpleNamespace(leases=None))
         worker_group = SimpleNamespace(
             generation=3, add_evidence=lambda cause, weight, at_ms, **more: self.evidence.append((cause, more))
         )

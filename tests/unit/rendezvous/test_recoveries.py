@@ -16,16 +16,16 @@ BY_ITSELF = Fallback(reason="the way back failed", begins_again=True, failures=1
 class Agent:
     """An agent with ranks 0 and 1."""
 
-    def __init__(self, *, replica=None, restores=0):
+    def __init__(self, *, is_replica=False, restores=0):
         self.plans, self.events = [], []
         view = SimpleNamespace(plans_after=lambda _: tuple(self.plans), under=lambda _: ())
         context = SimpleNamespace(
-            agent=SimpleNamespace(view=view),
+            agent=SimpleNamespace(own=view),
             events=SimpleNamespace(emit=lambda event, generation, **fields: self.events.append((event, fields))),
             me=SimpleNamespace(node_id="a"),
             local_world_size=2,
             attach=True,
-            replica=replica,
+            is_replica=is_replica,
             poke=lambda: None,
         )
         self.reports = recoveries.Recoveries(context)
@@ -149,7 +149,7 @@ def test_a_program_without_steps_is_reported_late_and_without_a_level():
 
 
 def test_a_replica_loses_steps_only_if_no_other_has_the_state():
-    agent = Agent(replica=object()).plan(made=30, fallback=BY_ITSELF).returns("exact", 45)
+    agent = Agent(is_replica=True).plan(made=30, fallback=BY_ITSELF).returns("exact", 45)
     agent.plan(made=50, fallback=BY_ITSELF).plan(made=0).say("began", step=40, loaded=True).say("first_step", step=1)
     assert agent.completed == [(True, "exact", 0), (False, "own_checkpoint", 10)]
     assert agent.degraded == [("exact", "own_checkpoint", 10)]

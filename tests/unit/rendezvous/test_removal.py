@@ -14,8 +14,6 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import removal
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.rehearsal import appointment
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import sickness
 from lmres.rendezvous.protocol.records import Gone, Hold, Member
 from lmres.rendezvous.protocol.rounds import Inputs, Leave, Outcome
 from lmres.store.api import Delete, Put, Txn, TxnResult
@@ -142,14 +140,11 @@ def test_a_late_commit_does_not_take_the_key_of_a_removed_plan() -> None:
     assert not a.engine.apply(late).succeeded
 
 
-@pytest.mark.parametrize("is_replica", [False, True])
-def test_strikes_and_quarantines_outlast_their_plans(is_replica: bool) -> None:
-    kept = Checkpointing(is_replica=is_replica)
-    a, b, c = running(StoreEngine(), "a", "b", standbys=("c",), checkpointing=kept, **CONFIG)
+def test_strikes_and_quarantines_outlast_their_plans() -> None:
+    a, b, c = running(StoreEngine(), "a", "b", standbys=("c",), **CONFIG)
     restart(a, b, c, by=b)
     restart(a, b, c, times=KEPT + 2)
-    assert (KEYS.of(Plan, 2) in stored(a.engine)) == is_replica
-    assert not is_replica or sickness(a.agent.view, b.agent.me, Recovery(node_strikes=1))
+    assert KEYS.of(Plan, 2) not in stored(a.engine)
     restart(a, b, c, by=b)
     assert b.outcome.standing == "quarantined"
     b.see(leave=Leave(reason="repair", planned=True)).round()

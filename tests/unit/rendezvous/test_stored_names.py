@@ -5,23 +5,27 @@ import json
 import pytest
 
 from lmres.rendezvous.protocol.codec import decode, encode, tag_of
-from lmres.rendezvous.protocol.records import PLACES, Epoch, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
+from lmres.rendezvous.protocol.records import PLACES, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
 from lmres.scout.hangs.report import HangReport
 
 KEYS = {
     "Banned": "reg/banned/{step}/{origin}",
+    "Begun": "reg/begun",
     "Call": "ctl/call/{node_id}",
     "Declined": "reg/declined/{number}",
     "Done": "reg/done/{generation}/{node_id}",
     "Door": "reg/door",
+    "Epoch": "reg/epoch",
     "Evidence": "reg/evidence/{generation}/{reporter}/{number}",
     "Finished": "ctl/finished",
     "Formed": "ctl/formed/{generation}",
     "Gone": "reg/gone/{node_id}",
+    "GroupFormed": "ctl/group/{generation}/{group}",
     "Hold": "reg/hold/{node_id}",
     "Holdings": "reg/holdings/{node_id}",
     "HostHealth": "reg/health/{node_id}",
     "LastOutput": "reg/output/{generation}/{node_id}",
+    "LeaveRequest": "reg/asked/{generation}/{group}",
     "Leaving": "reg/leaving/{node_id}",
     "Member": "reg/member/{node_id}",
     "Parted": "reg/parted/{node_id}/{by}",
@@ -36,6 +40,7 @@ KEYS = {
     "RunConfig": "reg/config",
     "Saved": "reg/saved/{generation}/{node_id}",
     "Sighting": "reg/sighting/{generation}/{node_id}",
+    "Stepped": "reg/stepped/{generation}/{node_id}",
     "StopRequest": "reg/stop",
     "WayBackCost": "reg/way-back/{generation}/{node_id}",
     "Unprotected": "reg/unprotected/{generation}/{node_id}",
@@ -48,10 +53,9 @@ def test_each_record_keeps_its_tag_and_its_key():
     assert sorted(found) == sorted(KEYS.items())
 
 
-def test_leases_and_the_list_of_agents_keep_their_tags_and_their_keys():
+def test_leases_keep_their_tag_and_their_key():
     keys = Keys(run="r")
     assert (tag_of(Lease), keys.lease("a")) == ("Lease", "/lmres/r/lease/a")
-    assert (tag_of(Epoch), keys.quorum_agents) == ("Epoch", "/lmres/r/quorum/agents")
 
 
 @pytest.mark.parametrize(
