@@ -1,6 +1,7 @@
 """Measure the API of quorum mode beside torchft and plain DDP, with one program that computes all the time.
 
     python -m benchmarks.quorum_api [--widths 512 3584] [--rounds 10] [--kills 5] [--json FILE]
+    python -m benchmarks.quorum_api --heals 3 [--widths 2048 4608] [--json FILE]
 
 Needs a Python environment with ``torchft-nightly``; without it nothing is measured. 512 gives a model with 1 million
 parameters, 3584 one with 50 million, whose state has 200 MB.
@@ -10,6 +11,9 @@ parameters, 3584 one with 50 million, whose state has 200 MB.
 - ``next step s``: from the kill of one of three replicas to the next step that the others commit; median and longest
 - ``heal s``: from the first step of its successor, which gets the state, to the commit of that step
 - ``stall s``: the longest step of the others meanwhile
+
+With ``--heals`` only the last two are measured, so often for each library, in turns: a second replica joins one that
+trains with Adam. 2048 gives a state of 200 MB, 4608 of 1 GB. ``alone s`` is the first one's step just before.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from benchmarks.products import HERE
 from lmres.drill.cluster import exit_on_signals, free_port, wait_until
 
 LIBRARIES = "plain", "lmres.quorum", "torchft"
-LIGHTHOUSE = "import sys, torchft._torchft as t; s = t.LighthouseServer(bind=sys.argv[1], min_replicas=2); input()"
+LIGHTHOUSE = "import sys, torchft._torchft as t; s = t.LighthouseServer(bind=sys.argv[1], min_replicas={}); input()"
 BLOCK_S = 1.0
 FIRST_STEPS = 4
 FOR_EVER = 10**9
@@ -43,11 +47,13 @@ Note = tuple[str, float, int]
 
 
 class Replicas:
-    """The processes of one library, each with one replica."""
+    """The processes of one library, each with one replica. ``least``: without so many, training waits."""
 
-    def __init__(self, library: str, size: int, width: int, folder: Path) -> None:
+    def __init__(
+        self, library: str, size: int, width: int, folder: Path, *, optimizer: str = "SGD", least: int = 2
+    ) -> None:
         folder.mkdir()
-        self._library, self._width, self._folder = library, width, folder
+        self._library, self._folder, self._arguments = library, folder, [str(width), optimizer, str(least)]
         port = free_port()
         self._env = {
             **os.environ,
@@ -60,7 +66,7 @@ class Replicas:
         }
         self._lighthouse = None
         if library == "torchft":
-            command = [sys.executable, "-c", LIGHTHOUSE, f"127.0.0.1:{port}"]
+            command = [sys.executable, "-c", LIGHTHOUSE.format(least), f"127.0.0.1:{port}"]
             self._lighthouse = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
         self.processes = [self.start(slot) for slot in range(size)]
 
@@ -77,7 +83,7 @@ class Replicas:
         command = [sys.executable, str(HERE / "replicated.py"), self._library, str(self._folder), str(slot)]
         with (self._folder / f"{slot}.log").open("a") as log:
             return subprocess.Popen(
-                [*command, str(self._width)],
+                [*command, *self._arguments],
                 env={**self._env, "RANK": str(slot)},
                 stdin=subprocess.PIPE,
                 stdout=log,
@@ -107,6 +113,15 @@ class Replicas:
         wait_until(f"steps of {self._library}", is_over, START_S)
         times = [moment for what, moment, _ in self.notes(0)[before[0] :] if what.isdigit()]
         return [(b - a) * 1000 for a, b in itertools.pairwise(times)]
+
+    def heal(self, slot: int, seen: int = 0) -> tuple[float, float]:
+        """Return the time of a new replica's first step, and the longest step of slot 0 meanwhile, in seconds.
+        ``seen``: the number of notes from earlier processes in its slot."""
+        wait_until("the new replica", lambda: len(self.notes(slot)) > seen + 2, START_S)
+        _, (_, join_s, _), (_, healed_s, _) = self.notes(slot)[seen : seen + 3]
+        wait_until("the next step of the others", lambda: self.notes(0)[-1][1] > healed_s, START_S)
+        times = [at for _, at, _ in self.notes(0)]
+        return healed_s - join_s, max(b - a for a, b in itertools.pairwise(times) if b > join_s and a < healed_s)
 
 
 def steps_beside(width: int, rounds: int, folder: Path) -> dict[str, dict[str, float]]:
@@ -158,12 +173,9 @@ def kills(library: str, width: int, count: int, folder: Path) -> dict[str, float
             waits.append(max(after()) - killed_s)
             run.processes[2] = run.start(2)
             run.run(FOR_EVER, 2)
-            wait_until("the new replica", lambda seen=seen: len(run.notes(2)) > seen + 1, START_S)
-            (_, join_s, _), (_, healed_s, _) = run.notes(2)[seen : seen + 2]
-            wait_until("the next step of the others", lambda at=healed_s: run.notes(0)[-1][1] > at, START_S)
-            heals.append(healed_s - join_s)
-            times = [at for _, at, _ in run.notes(0)]
-            stalls.append(max(b - a for a, b in itertools.pairwise(times) if b > join_s and a < healed_s))
+            heal_s, stall_s = run.heal(2, seen)
+            heals.append(heal_s)
+            stalls.append(stall_s)
     return {
         "next step s": round(statistics.median(waits), 2),
         "longest": round(max(waits), 2),
@@ -172,12 +184,40 @@ def kills(library: str, width: int, count: int, folder: Path) -> dict[str, float
     }
 
 
+def one_heal(library: str, width: int, folder: Path) -> dict[str, float]:
+    """Let a second replica join one that trains."""
+    with Replicas(library, 2, width, folder, optimizer="Adam", least=1) as run:
+        wait_until("the models", lambda: run.notes(0) and run.notes(1), START_S)
+        run.run(FOR_EVER, 0)
+        (_, before_s, _), (_, after_s, _) = wait_until("two steps", lambda: run.notes(0)[3:] and run.notes(0), START_S)[
+            2:4
+        ]
+        run.run(FOR_EVER, 1)
+        heal_s, stall_s = run.heal(1)
+    return {"alone s": after_s - before_s, "heal s": heal_s, "stall s": stall_s}
+
+
+def heals_beside(width: int, count: int, folder: Path) -> list[dict[str, Any]]:
+    """Let the libraries take turns, and return a row of medians for each."""
+    found: dict[str, list[dict[str, float]]] = {library: [] for library in LIBRARIES[1:]}
+    for turn in range(count):
+        for library in sorted(found, reverse=turn % 2 == 1):
+            found[library].append(one_heal(library, width, folder / f"{width} {library} {turn}"))
+            print(width, library, found[library][-1], flush=True)
+    return [
+        {"width": width, "library": library}
+        | {name: round(statistics.median(each[name] for each in heals), 2) for name in heals[0]}
+        for library, heals in found.items()
+    ]
+
+
 def main() -> None:
     exit_on_signals()
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--widths", type=int, nargs="+", default=[512, 3584])
+    parser.add_argument("--widths", type=int, nargs="+")
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--kills", type=int, default=5)
+    parser.add_argument("--heals", type=int, default=0)
     parser.add_argument("--json", type=Path)
     given = parser.parse_args()
     done = subprocess.run([sys.executable, "-c", "import torchft"], capture_output=True, text=True, check=False)
@@ -186,7 +226,10 @@ def main() -> None:
         return
     rows: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as temporary:
-        for width in given.widths:
+        for width in given.widths or ([2048, 4608] if given.heals else [512, 3584]):
+            if given.heals:
+                rows += heals_beside(width, given.heals, Path(temporary))
+                continue
             found = steps_beside(width, given.rounds, Path(temporary)) if given.rounds else {}
             for library in LIBRARIES:
                 row = {"width": width, "library": library, **found.get(library, {})}
