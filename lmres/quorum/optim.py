@@ -31,7 +31,8 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         return state
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        self.manager.first = self.manager.first or self
+        if not isinstance(self.manager.first, Optimizer):  # in a mock of the manager it is not None
+            self.manager.first = self
         if self.manager.first is self:
             self.manager.start_quorum()
         self.optim.zero_grad(set_to_none)
