@@ -27,8 +27,9 @@ def check_nodes(options: AgentOptions, quorum: Quorum) -> None:
 def replica_env(options: AgentOptions, policy: Policy, address: str, group: int) -> dict[str, str]:
     """Return the variables that make the workers of this group one replica. ``address``: that of this host."""
     quorum = policy.quorum
+    first = dict.fromkeys(("LMRES_RESUME_STEP", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP"), "0")  # the loop begins anew
     if quorum.world == "dynamic":
-        return {
+        return first | {
             ENDPOINT: options.endpoint,
             CONF: conf_of_replicas(options),
             ADDRESS: address,
@@ -50,8 +51,7 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
         adapter=policy.adapter,
         log_level=policy.observe.log_level,
     )
-    first = dict.fromkeys(("LMRES_RESUME_STEP", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP"), "0")
-    return {REPLICA_VARIABLE: settings.encode(), **first}  # the loop always begins anew
+    return {REPLICA_VARIABLE: settings.encode(), **first}
 
 
 def conf_of_replicas(options: AgentOptions) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from lmres.adapters.runtime import agent_link
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.manager import Manager
 from lmres.quorum.outer_step import outer_step
@@ -29,8 +30,13 @@ class _AfterStep:
         self._hook: Any = None
 
     def __enter__(self) -> Any:
-        self._hook = self._optimizer.register_step_post_hook(lambda *_: self._call())
+        self._hook = self._optimizer.register_step_post_hook(self._stepped)
         return self
+
+    def _stepped(self, *_: object) -> None:
+        if (worker := agent_link.current()) is not None:  # the agent counts the manager's steps, which are rare here
+            worker.mark_progress()
+        self._call()
 
     def __exit__(self, *error: object) -> None:
         self._hook.remove()

@@ -27,8 +27,10 @@ from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
+from lmres.quorum.collectives.replicas import NOT_FIT
 from lmres.quorum.endpoint import RankPlace, connect_replica, leave
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import Holds, MemberProgress
+from lmres.quorum.kept_state import KeptState
 from lmres.quorum.process_group import ProcessGroupGloo, ProcessGroupNCCL
 
 log = logging.getLogger("lmres")
@@ -62,12 +64,13 @@ class Assigner(Protocol):
 class Manager:
     """This process among the replicas.
 
-    ``load_state_dict`` and ``state_dict`` set and return the program's state, for new replicas. ``min_replica_size``:
-    without so many replicas training waits. ``replica_id``: the digits at its end are the replica's slot; without any,
-    it gets a free one. ``timeout``: how long a replica may be silent before the others continue without it. ``rank``
-    and ``world_size``: the place of this process within its replica, by default from the environment. ``init_sync``:
-    all replicas start with the state of the first. The other parameters are accepted for torchft's programs. They have
-    no effect on the results: there is no server to connect to, and nothing fails that could be tried again.
+    ``load_state_dict`` and ``state_dict`` set and return the program's state, for new replicas and the agent's vault.
+    ``min_replica_size``: without so many replicas training waits. ``replica_id``: the digits at its end are the
+    replica's slot; without any, it gets a free one. ``timeout``: how long a replica may be silent before the others
+    continue without it. ``rank`` and ``world_size``: the place of this process within its replica, by default from the
+    environment. ``init_sync``: all replicas start with the state of the first. The other parameters are accepted for
+    torchft's programs. They have no effect on the results: there is no server to connect to, and nothing fails that
+    could be tried again.
 
     Raises ConfigError if LMRES_QUORUM_ENDPOINT is not set, or if a parameter asks for what quorum mode does not have.
     """
@@ -123,7 +126,8 @@ class Manager:
             RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, local_store=local_store),
             timeout_s=timeout.total_seconds(),
         )
-        self.replicas.state = lambda newcomer, far: self._state()
+        self.replicas.state = self._give
+        self._kept: KeptState | None = None
         self.replicas.nccl = NcclUse() if isinstance(pg, ProcessGroupNCCL) else None
         self._units = self.replicas.new_group()
         self.reductions = Reductions(self.replicas, self._units)
@@ -164,6 +168,24 @@ class Manager:
     def _state(self) -> object:
         return self.state_dict(), {key: save() for key, (_, save) in self._functions.items()}
 
+    def _load(self, state: Any) -> None:
+        counters, parts = state
+        if missing := self._functions.keys() - parts.keys():
+            raise ConfigError(f"the state that this replica takes over has only {sorted(parts)}, not {sorted(missing)}")
+        if not self._functions:
+            raise ConfigError("this replica can not take over the others' state: give Manager load_state_dict")
+        self.load_state_dict(counters)
+        for key, (load, _) in self._functions.items():
+            load(parts[key])
+
+    def _give(self, newcomer: MemberProgress, far: bool) -> object:
+        """Return the state for a new replica. If that has a newer one, this replica has begun before it came, and ends.
+        A lead of one step is no proof: the newcomer may have stored the step that this replica is about to finish."""
+        if self._kept is not None and newcomer.step > self._step + 1:
+            log.error("a new replica has step %d, so this one ends at step %d, to get that", newcomer.step, self._step)
+            os._exit(NOT_FIT)
+        return self._state()
+
     # -- a step --------------------------------------------------------------------------------------------------------
 
     def start_quorum(
@@ -181,23 +203,31 @@ class Manager:
             raise ProgramError("this Manager has been shut down: create a new one to take part again")
         self.replicas.contributors.begin_step()
         if self._has_joined:
+            if self._kept is not None:
+                self._kept.at_boundary(self._step)
             self.replicas.at_boundary(self._step)
             # If too few replicas are left to finish this step, a new one must be able to take part in it. The ranks of
             # a larger replica could not agree on that.
             self.replicas.can_give = self.replicas.local is None
-            return
+        else:
+            self._join()
+
+    def _join(self) -> None:
+        """Take part with the state of those that train. If none does, with the newest that a member has."""
+        own, holds, worker = self._step, self._initial, attached.current()
+        if worker is not None and worker.managed is not None and self._functions:
+            self._kept = KeptState(worker, self._state, self.replicas.max_of_ranks)
+            if self._kept.load(own, self._load):
+                holds = Holds.ALIKE  # with STORED it would train on alone after the others have finished
         self._has_joined = True
         self.replicas.at_boundary(self._step)
-        received = self.replicas.enter(self._membership.join().number, self._initial, least=self._least)
+        received = self.replicas.enter(self._membership.join().number, holds, least=self._least)
         if received is not None:
-            counters, parts = received
-            if not self._functions:
-                raise ConfigError("this replica can not take over the others' state: give Manager load_state_dict")
-            self.load_state_dict(counters)
-            for key, (load, _) in self._functions.items():
-                load(parts[key])
+            self._load(received)
         elif len(self.replicas.slots) == 1:  # the others may have finished the training while this one was away
             log.warning("no other replica trains, so this one begins with its own state, at step %d", self._step)
+        if self._kept is not None:
+            self._kept.begin(self._step, is_own=self._step == own and not self.replicas.is_late)
 
     def wait_quorum(self) -> None:
         """Check that a step has begun: ``start_quorum`` has waited for the replicas."""
@@ -241,6 +271,8 @@ class Manager:
         self.replicas.can_give = False
         self._step += 1
         self._batches += self.num_participants()
+        if self._kept is not None:
+            self._kept.counter.reached(self._step)
         return True
 
     def is_complete(self) -> bool:
@@ -302,6 +334,8 @@ class Manager:
         if self._is_shut_down:
             return
         self._is_shut_down = True
+        if self._kept is not None:
+            self._kept.counter.count()
         if self._has_joined:
             self._has_joined = False
             leave(self.replicas, self._membership, has_failed=self._error is not None)

@@ -36,7 +36,10 @@ def attach(text: str, session: WorkerSession, counter: StepCounter) -> None:
     try:
         settings = records.decode(text)
         resume_step = settings.resume_step
-        _build(settings, session, counter, reporter)
+        if settings.is_managed:
+            session.managed = settings, counter
+        else:
+            _build(settings, session, counter, reporter)
     except Exception as error:
         from lmres.system.torch_names import lack_of_torch
 

@@ -25,7 +25,8 @@ class ResumeSettings:
     training forward, wherever the loop is, because repeating the loop has failed. ``distrusts_log``: the steps after
     ``resume_step`` may have been computed wrongly before the restart, so their results prove nothing.
     ``is_new_job``: this job found the state in files, and has not made a step yet. ``failures``: how often the
-    way back has failed in a row; after a failure it takes no shortcut that may be wrong.
+    way back has failed in a row; after a failure it takes no shortcut that may be wrong. ``is_managed``: the program's
+    ``lmres.quorum.Manager`` captures and restores the state, so the engine is not installed.
     """
 
     vault: str
@@ -46,6 +47,7 @@ class ResumeSettings:
     distrusts_log: bool = False
     is_new_job: bool = False
     failures: int = 0
+    is_managed: bool = False
 
     def encode(self) -> str:
         return json.dumps(asdict(self))

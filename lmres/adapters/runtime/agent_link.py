@@ -58,6 +58,8 @@ class WorkerSession:
         self.may_be_helper = False
         """Whether this process runs below a wrapper and has made no step yet."""
         self.attachment: Any = None
+        self.managed: Any = None
+        """The ``ResumeSettings`` and the ``StepCounter``, until a ``lmres.quorum.Manager`` takes them."""
         self.named_modules: list[str] = []
         """The modules of lmres that this worker has imported because its agent named them."""
         self.watch: Any = None

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 import torch
@@ -41,12 +41,12 @@ class SampleAssigner:
         manager.register_state_dict_fn("sampler", self._load, self._state)
         manager.assigner = self
 
-    def _load(self, state: tuple[tuple[int, int], Pool]) -> None:
-        self._pass, self._pool = state
+    def _load(self, state: tuple[tuple[int, int], dict[str, Any]]) -> None:
+        self._pass, self._pool = state[0], Pool(**state[1])
 
-    def _state(self) -> tuple[tuple[int, int], Pool]:
+    def _state(self) -> tuple[tuple[int, int], dict[str, Any]]:
         self._settle()
-        return self._pass, self._pool
+        return self._pass, asdict(self._pool)
 
     # -- samples -------------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.healing.loop_start import LoopStart
 from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
 from lmres.quorum.healing.sender import give
+from lmres.quorum.kept_state import RARELY
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import Equality
 from lmres.quorum.transparent.local_steps import STATE, Algorithm, LocalSteps
@@ -49,9 +50,6 @@ WITHOUT_VAULT = ResumeSettings(
     topology="",
 )
 """For a program whose states are not kept. It can only repeat its loop."""
-RARELY = 10
-"""All replicas wait while one captures its state, and states are needed only if all are lost. So captures are rarer
-than in mode restart. With slow steps the first one comes sooner (``CapturePace.is_late``)."""
 
 
 class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):

@@ -217,6 +217,7 @@ class VaultController:
             distrusts_log=plan.failure_class == "silent_corruption",
             is_new_job=plan.is_new_job,
             failures=plan.fallback.failures,
+            is_managed=self._context.policy.mode == "quorum" and self._context.policy.quorum.world == "dynamic",
         )
 
     def close(self, *, hurry: bool = False) -> None:

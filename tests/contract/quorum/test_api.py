@@ -6,6 +6,7 @@ import importlib
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from lmres import quorum
+from lmres.adapters.capture import values
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError
 from lmres.quorum.checkpointing.http_transport import HTTPTransport
@@ -59,6 +61,15 @@ def test_what_would_change_the_results_is_refused() -> None:
         quorum.Manager(world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
     with pytest.raises(ConfigError, match="checkpoint_transport dict"):
         quorum.Manager(checkpoint_transport={})  # type: ignore[arg-type]
+
+
+def test_the_first_optimizer_drives_a_mock_of_the_manager() -> None:
+    manager = create_autospec(quorum.Manager)
+    for _ in range(2):
+        optimizer = quorum.Optimizer(manager, torch.optim.SGD([torch.zeros(1, requires_grad=True)]))
+        optimizer.zero_grad()
+        optimizer.step()
+    assert (manager.start_quorum.call_count, manager.should_commit.call_count) == (1, 1)
 
 
 def test_a_replica_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -248,3 +259,22 @@ def test_shutdown_ends_the_heartbeat_and_the_groups(monkeypatch: pytest.MonkeyPa
     assert [group._group for group in (now.control, *now.groups.values())] == [None] * (1 + has_begun)
     with pytest.raises(RuntimeError, match="shut down"):
         manager.start_quorum()
+
+
+def test_the_state_of_a_sampler_and_of_diloco_can_be_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LMRES_QUORUM_ENDPOINT", f"127.0.0.1:{free_port()}")
+    manager, model = quorum.Manager(use_async_quorum=False), torch.nn.Linear(2, 2)
+    try:
+        quorum.DiLoCo(manager, [model], *(torch.optim.SGD(model.parameters()) for _ in range(2)), sync_every=2)
+        next(iter(quorum.DistributedSampler(range(8), manager=manager)))
+        tensors: dict[str, torch.Tensor] = {}
+
+        def put(tensor: torch.Tensor, path: tuple[object, ...]) -> str:
+            tensors[str(path)] = tensor
+            return str(path)
+
+        stored = values.encode(manager._state(), (), put)
+        manager._load(values.decode(stored, lambda item, _: tensors[item]))
+        assert values.encode(manager._state(), (), put) == stored
+    finally:
+        manager.shutdown()

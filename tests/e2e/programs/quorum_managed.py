@@ -1,5 +1,6 @@
 """HSDP with ``lmres.quorum.Manager``: the program sees only its own replica, in which the model is sharded. Each rank
-notes every step. It ends when there is a file ``stop``.
+notes every step. It ends when there is a file ``stop``. A file ``wait N`` keeps replica N from joining, and
+``slow`` slows all down.
 """
 
 import hashlib
@@ -30,10 +31,17 @@ def load_state_dict(state):
     inner.load_state_dict(state["optim"])
 
 
+def state_dict():
+    dist.barrier()  # as one that gathers shards
+    return {"model": model.state_dict(), "optim": inner.state_dict()}
+
+
+while (out / f"wait {replica}").exists():
+    time.sleep(0.05)
 manager = Manager(
     pg=ProcessGroupGloo(),
     load_state_dict=load_state_dict,
-    state_dict=lambda: {"model": model.state_dict(), "optim": inner.state_dict()},
+    state_dict=state_dict,
     replica_id=f"train_{replica}",
 )
 optimizer = Optimizer(manager, inner)
@@ -49,8 +57,9 @@ with open(out / f"{rank}.jsonl", "a", buffering=1) as notes:
         state = b"".join(p.to_local().detach().numpy().tobytes() for p in model.parameters())
         digest = hashlib.sha256(state).hexdigest()[:12]
         note = {"step": manager.current_step(), "pid": os.getpid(), "digest": digest}
+        note["updates"] = int(next(iter(inner.state.values()))["step"])
         notes.write(json.dumps({**note, "replicas": manager.num_participants()}) + "\n")
         is_over[0] = (out / "stop").exists()
         dist.all_reduce(is_over)
         manager.allreduce(is_over).wait()
-        time.sleep(0.01)
+        time.sleep(1.0 if (out / "slow").exists() else 0.01)

@@ -53,7 +53,6 @@ class Checkpointing:
         if policy is None:
             return Checkpointing()
         wanted = policy.checkpoint.enabled and policy.workers.resume != "none"
-        wanted = wanted and (policy.mode, policy.quorum.world) != ("quorum", "dynamic")
         return Checkpointing(
             enabled=wanted,
             replicas=policy.checkpoint.replicas,

@@ -1,0 +1,183 @@
+"""Keep the state of a ``Manager`` in its node's vault, for the case that all replicas are lost.
+
+The vault writes it to files, and gives it to the next worker, as that of any program. The program's ``state_dict`` does
+not tell when its tensors change. So all of it is the own part of an image, and is copied at once.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from lmres.adapters.bootstrap.protect import end_worker, open_vault
+from lmres.adapters.capture import image, values
+from lmres.adapters.capture.collect import collect
+from lmres.adapters.capture.copy import Copier
+from lmres.adapters.capture.state import Item, State
+from lmres.adapters.capture.tensors import spec_of, without_replica
+from lmres.adapters.resume.checkpointer import RESERVE_EXTRA_BYTES
+from lmres.adapters.resume.meter import Meter
+from lmres.adapters.resume.pace import FIRST_OF_REPLICA, CapturePace
+from lmres.adapters.resume.pause import CanNotSave, WorkerPause
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.errors import CaptureError, LmresError, StateError, VaultAway
+
+RARELY = 10
+"""All replicas wait while one captures its state, and states are needed only if all are lost. So captures are rarer
+than in mode restart. With slow steps the first one comes sooner (``CapturePace.is_late``)."""
+_NAME = "manager"
+
+
+class KeptState:
+    """``state``: returns the program's state. ``max_of_ranks``: see ``Replicas``. If the vault fails, that is reported,
+    and training continues."""
+
+    def __init__(
+        self, session: WorkerSession, state: Callable[[], object], max_of_ranks: Callable[[int], list[int]]
+    ) -> None:
+        (self._settings, self.counter), session.managed = session.managed, None  # a later Manager has other steps
+        self._session, self._state, self._report = session, state, Reporter(session)
+        self._pace = CapturePace(self._settings.interval_steps, self._settings.overhead_budget / RARELY)
+        self._pause = WorkerPause(self._report, round_s=lambda: self._vault.round_s)
+        self._copier, self._max_of_ranks = Copier(), max_of_ranks
+        self._vault: Any = None
+        self._meter: Meter | None = None
+        """Set while the state is captured."""
+        self._reserved = self._step = self._measured = self._sealed = 0
+        self._loaded = (0, "", 0, 0.0)
+        self._is_due = True
+
+    def load(self, step: int, put: Callable[[Any], None]) -> bool:
+        """Call ``put`` with the stored state, if that is newer than ``step``. Return whether it is. Ends this process
+        if the state is damaged: the next plan uses an older one."""
+        try:
+            self._vault, stored = open_vault(self._settings, int(self._session.environment["RANK"]), self._report)
+            if stored is None or stored.step <= step:
+                return False
+            began_s = time.perf_counter()
+            self._report.loaded(stored.bytes)
+            state = _decode(image.read(stored.own, stored.shared), self._state())
+        except (StateError, CaptureError) as error:
+            end_worker(self._session, "lmres.errors.StateError", str(error))
+        except LmresError as error:
+            self._report.off(str(error))
+            return False
+        put(state)
+        self._loaded = stored.step, stored.source, stored.bytes, (time.perf_counter() - began_s) * 1000
+        return True
+
+    def begin(self, step: int, *, is_own: bool) -> None:
+        """Report the step at which this replica takes part. ``is_own``: the state is what the program began with."""
+        self.counter.follow(step)
+        self._step = self._measured = step
+        if self._vault is not None:
+            self._meter = Meter(self._vault, int(self._session.environment["LOCAL_WORLD_SIZE"]))
+        if is_own:
+            self._report.began(step, loaded=step > 0)
+        elif step == self._loaded[0]:
+            self._report.restored(*self._loaded)
+
+    def at_boundary(self, step: int) -> None:
+        """Capture the state if that is due, and pause if the agent asks. All ranks of the replica must call this."""
+        if step <= self._step:
+            return
+        self._step, pace, meter, state = step, self._pace, self._meter, functools.cache(self._state)
+        if meter is not None and pace.is_measured:
+            pace.interval = self._vault.interval or FIRST_OF_REPLICA
+        is_due = meter is not None and (self._is_due or pace.is_due(step))
+        if any(self._max_of_ranks(is_due)):  # the program's ``state_dict`` may run collectives
+            state()
+        if meter is None:
+            return
+        try:
+            if is_due:
+                self._capture(step, meter, state)
+            elif pace.is_late(steps=step - self._measured, since_s=meter.since_s):
+                self._send_pace()
+            if self._pause.is_asked(step):
+                self._pause.pause(step, lambda: self._save(step, meter, state))
+        except VaultAway:  # the agent starts the next vault
+            self._copier.forget_soon()
+            self._is_due, self._sealed = True, 0
+        except LmresError as error:
+            self._meter = None
+            self._report.off(str(error))
+
+    def _save(self, step: int, meter: Meter, state: Callable[[], object]) -> bool:
+        """Capture exactly this step. Return False until the vault is done with it. Raises CanNotSave."""
+        if self._sealed != step:
+            if self._vault.gate > step:
+                raise CanNotSave(not_before=self._vault.gate)
+            self._capture(step, meter, state)
+        return self._sealed == step and bool(self._vault.poll_flushed(step))
+
+    def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> None:
+        """Copy the state into the vault, or ask for the memory."""
+        began_s, vault = time.perf_counter(), self._vault
+        grant = vault.poll_grant(step)
+        if grant is None and self._reserved:
+            return
+        snapshot = collect(State(states={_NAME: SimpleNamespace(state_dict=state, load_state_dict=self.load)}))
+        shared = Item(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
+        snapshot = replace(snapshot, shared=(shared,))
+        layout = image.plan_layout(snapshot)
+        if layout.own_bytes > self._reserved:
+            self._reserved, self._is_due = layout.own_bytes + layout.own_bytes // 64 + RESERVE_EXTRA_BYTES, True
+            vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved)
+            return
+        self._copier.keep(vault.memories)
+        self._copier.prepare_for(snapshot, grant.shared, grant.own, waits=True)
+        self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()
+        took_ms = (time.perf_counter() - began_s) * 1000
+        vault.seal(
+            grant,
+            step=step,
+            shared_length=layout.shared_bytes,
+            own_length=layout.own_bytes,
+            log_length=0,
+            layout=f"manager {vault.rank}",  # no other rank may vouch for this state
+            topology=self._settings.topology,
+            blocking_ms=took_ms,
+        )
+        self._report.captured(step, layout.own_bytes, took_ms)
+        meter.capture_s += took_ms / 1000
+        span = meter.cut(steps=max(1, step - self._measured), steps_s=0.0)
+        if not self._sealed:
+            self._report.armed("lmres.quorum", ["state_dict"], "")
+        elif not self._is_due:
+            self._pace.passed(span)
+            self._send_pace()
+        self._sealed = self._measured = step
+        self._is_due = False
+
+    def _send_pace(self) -> None:
+        pace, wanted = self._pace, self._pace.wanted if self._pace.is_measured else 0
+        self._vault.pace(interval=pace.interval, wanted=wanted, replay_interval=0, overhead=pace.overhead)
+
+
+def _decode(loaded: image.Loaded, present: object) -> Any:
+    """Return the state in an image. A shard gets the mesh of one in the ``present`` state. Raises StateError."""
+    shards = [each for each in tree_leaves(present) if spec_of(each) is not None]
+    alike = {repr(without_replica(spec_of(each))): each for each in shards}
+
+    def get(item: str, into: object) -> torch.Tensor:
+        tensor, spec = loaded.tensors[item].clone(), loaded.meta["changing_items"].get(item, {}).get("shard")
+        if spec is None:
+            return tensor
+        like = alike.get(repr(without_replica(spec)))
+        if like is None:
+            raise StateError(f"the stored state has the shard {item!r} ({spec}), but this program has none like it")
+        return type(like).from_local(tensor, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+
+    parts = dict(loaded.meta["states"])
+    if _NAME not in parts:
+        raise StateError("the stored state is not from a program with lmres.quorum.Manager: use another --rdzv-id")
+    return values.decode(parts[_NAME], get)
