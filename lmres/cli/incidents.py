@@ -43,7 +43,8 @@ def choose(incidents: Sequence[Incident], wanted: str | None, removed: int = 0) 
         return list(incidents)
     if wanted == LAST:
         return list(incidents[-1:])
-    chosen = [i for i in incidents if i.name == wanted]
+    number = wanted.rpartition(".")[2]  # a plan for all replicas is also that of each
+    chosen = [i for i in incidents if wanted in (i.name, str(i.id)) or i.name == number]
     if not chosen:
         valid = ", ".join(i.name for i in incidents)
         hint = f"valid here: {valid}, {LAST}" if valid else "this run has no incidents"
@@ -74,6 +75,8 @@ def level_cells(incident: Incident) -> tuple[str, str]:
 
 
 def _result_text(incident: Incident) -> str:
+    if not incident.starts_workers:
+        return {"stop": "the run was stopped", PENDING: "no plan yet"}.get(incident.action, "the other replicas go on")
     if incident.result == "failed":
         return "no step before the next plan"
     if incident.result is None or incident.total_s is None:
@@ -91,8 +94,7 @@ def _level_lines(incident: Incident, width: int) -> list[str]:
 
 def render_timeline(incident: Incident, width: int) -> list[str]:
     """Format the evidence, the plan and the phases of one incident."""
-    total = {"stop": "the run was stopped", PENDING: "no plan yet"}.get(incident.action, _result_text(incident))
-    head = f"incident {incident.name}: {incident.kind}, {incident.action}, {total}"
+    head = f"incident {incident.name}: {incident.kind}, {incident.action}, {_result_text(incident)}"
     lines = [
         cut(head, width),
         *_level_lines(incident, width),
@@ -171,10 +173,13 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
     lines += wrap(incident.reason, width=width, indent="    ")
     if incident.exit_code is not None:
         lines.append(f"    the agents exit with code {incident.exit_code}")
+    if incident.replica is not None and incident.moves and incident.starts_workers:
+        nodes = listed([move.after for move in incident.moves])
+        lines += wrap(f"replica {incident.replica} is started again on {nodes}", width=width, indent="    ")
     if incident.action != "stop":
         for move in incident.moves:
             changed = move.before is not None and move.before != move.after
-            text = f"{move.before} -> {move.after}" if changed else move.after
+            text = f"{move.before or 'empty'} -> {move.after or 'empty'}" if changed else move.after or "empty"
             lines += wrap(f"slot {move.slot}: {text}", width=width, indent="    ")
         lines += wrap(f"standby: {listed(incident.standby)}", width=width, indent="    ")
     how = "drained" if incident.failure_class == "drain" else "quarantined"

@@ -13,11 +13,9 @@ from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import columns, wrap
 from lmres.errors import ConfigError
 from lmres.observer.client import Observer
-from lmres.observer.rehearsal import RehearsalResult, refused, rehearse
+from lmres.observer.rehearsal import RehearsalResult, rehearse
 from lmres.observer.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
-from lmres.observer.run import run_policy
 from lmres.policy.messages import shown
-from lmres.rendezvous.protocol.planner.rehearsal import NOT_IN_QUORUM
 
 MAX_REASON_CHARS = 300
 MAX_WAIT_S = 86_400.0
@@ -103,11 +101,7 @@ def _configure_rehearse(parser: argparse.ArgumentParser) -> None:
 def _rehearse(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run, reason = select_run(arguments), reason_or_command(arguments.reason, "rehearse")
     with Observer(run) as observer:
-        policy = run_policy(observer.read().view.config)
-        if policy is None or policy.mode == "restart":
-            result = rehearse(observer, reason, arguments.wait)
-        else:
-            result = refused(run.run_id, f"{NOT_IN_QUORUM}; lmres drain lets a standby show how a replica comes back")
+        result = rehearse(observer, reason, arguments.wait)
     _emit(result, output)
     return 0 if result.level == "exact" else 1
 

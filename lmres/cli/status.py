@@ -14,7 +14,7 @@ from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.run import Unreadable
-from lmres.observer.status import NodeStatus, RunStatus
+from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.observer.way_back import WayBack
 from lmres.policy.messages import listed
 from lmres.rendezvous.protocol.records import VaultSummary
@@ -37,7 +37,7 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
     if value.stop_requested is not None and state not in ("succeeded", "failed"):
         lines += wrap(f"stop requested: {value.stop_requested}", width=width, indent="  ")
     lines += ["", *_summary(value, width), ""]
-    lines += _node_lines(value, width)
+    lines += [*replica_lines(value, width), *_node_lines(value, width)]
     for title, texts in (
         ("could not join", [f"{r.node_id} on host {r.host}: {r.reason}" for r in value.refused]),
         ("reported", [f"{f.failure_class}: {f.detail}" for f in value.findings]),
@@ -50,7 +50,7 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
 
 
 def _summary(value: RunStatus, width: int) -> list[str]:
-    lines = []
+    lines = wrap(mode_text(value), width=width, indent="mode        ", hanging=" " * 12)
     plan = value.plan
     if plan is not None:
         lines += wrap(f"generation  {value.generation} ({plan.action}, plan {plan.plan_id})", width=width)
@@ -72,6 +72,28 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         how = "measured" if back.is_measured else "estimated"
         lines += wrap(f"now {back.now_s:.1f} s to repeat {back.now_steps} steps ({how})", width=width, indent=" " * 12)
     return lines
+
+
+def mode_text(value: RunStatus) -> str:
+    return value.mode if value.epoch is None else f"{value.mode}, epoch {value.epoch}"
+
+
+def replica_text(replica: ReplicaStatus) -> str:
+    return replica.state.replace("_", " ")
+
+
+def replica_lines(value: RunStatus, width: int) -> list[str]:
+    if not value.replicas:
+        return []
+    rows = [["REPLICA", "STATE", "STEP", "STARTS", "NODES"]]
+    rows += [
+        [str(r.replica), replica_text(r), _step_text(r.step), str(r.starts), ", ".join(r.nodes) or "-"]
+        for r in value.replicas
+    ]
+    lines = table(rows, width=width, shrink=(4,))
+    for r in (r for r in value.replicas if r.reason):
+        lines += wrap(f"replica {r.replica}: {r.reason}", width=width, indent="  ", hanging="    ")
+    return [*lines, ""]
 
 
 def way_back_text(tried: WayBack) -> str:
@@ -218,7 +240,8 @@ def _step_text(step: int | None) -> str:
 def role_text(node: NodeStatus) -> str:
     slot = node.slot
     if node.role == "active":
-        return f"active slot {slot}"
+        doing = "active" if node.replica_state in (None, "training") else str(node.replica_state).replace("_", " ")
+        return f"{doing} slot {slot}"
     return node.role if slot is None else f"{node.role} (slot {slot})"
 
 

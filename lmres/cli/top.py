@@ -21,12 +21,12 @@ from lmres.cli.command import Command, CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.live import LiveRun
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.status import age_text, lag_text, ranks_text, role_text, way_back_text
+from lmres.cli.status import age_text, lag_text, mode_text, ranks_text, role_text, way_back_text
 from lmres.cli.text import cut, table, wrap
 from lmres.errors import ConfigError
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
-from lmres.observer.status import NodeStatus, unprotected_lines
+from lmres.observer.status import NodeStatus, RunStatus, unprotected_lines
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -56,12 +56,13 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
         problem = cut(f"not read for {view.silent_s:.0f} s: {view.problem}", 3 * width)
         lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
     lines += [("", ""), *((line, "") for line in _number_lines(view, width))]
+    lines += [(cut(f"mode {mode_text(status)}", width), "")] if status.replicas else []
     lines += [(cut(f"way back {way_back_text(status.way_back)}", width), "")]
     for text in unprotected_lines(status.nodes)[:1]:
         lines += [(line, "bold yellow") for line in wrap(cut(text, 3 * width), width=width)]
     lines.append(("", ""))
     newest = _incident_lines(incidents, width)
-    return [*lines, *_node_lines(status.nodes, width, height - len(lines) - len(newest) - 2), ("", ""), *newest]
+    return [*lines, *_node_lines(status, width, height - len(lines) - len(newest) - 2), ("", ""), *newest]
 
 
 def _number_lines(view: LiveView, width: int) -> list[str]:
@@ -79,13 +80,17 @@ def _number_lines(view: LiveView, width: int) -> list[str]:
     return [line.replace(GLUE, " ") for line in textwrap.wrap(text, width)]
 
 
-def _node_lines(nodes: Sequence[NodeStatus], width: int, room: int) -> list[tuple[str, str]]:
+def _node_lines(status: RunStatus, width: int, room: int) -> list[tuple[str, str]]:
     """Format a line for each node, as far as there is room. Nodes that need attention come first if there is not."""
+    nodes, replicas = status.nodes, {replica.replica: replica for replica in status.replicas}
     is_too_long = len(nodes) >= room
     shown = sorted(nodes, key=lambda n: not needs_attention(n))[: max(0, room - 2)] if is_too_long else nodes
     cells: dict[str, Callable[[NodeStatus], str]] = {"NODE": lambda n: n.node_id, "ROLE": role_text}
     cells |= {"STEP": lambda n: "-" if n.step is None else str(n.step), "HEARTBEAT": age_text}
-    if width >= 80:
+    if replicas:
+        cells["REPLICA"] = lambda n: "-" if n.replica is None else str(n.replica)
+        cells["STARTS"] = lambda n: str(replicas[n.replica].starts) if n.replica in replicas else "-"
+    if width >= (100 if replicas else 80):
         cells |= {"RANKS": lambda n: ranks_text(n.ranks), "HOST": lambda n: n.host}
     if width >= WIDE and any(n.reason for n in shown):
         cells["NOTE"] = lambda n: n.reason
@@ -98,9 +103,8 @@ def _node_lines(nodes: Sequence[NodeStatus], width: int, room: int) -> list[tupl
 
 def needs_attention(node: NodeStatus) -> bool:
     is_silent = node.heartbeat_age_s is not None and node.heartbeat_age_s > SILENT_S
-    return node.role != "gone" and (
-        bool(node.reason or node.unprotected) or is_silent or node.role in ("quarantined", "drained")
-    )
+    is_out = node.role in ("quarantined", "drained") or node.replica_state not in (None, "training", "finished")
+    return node.role != "gone" and (bool(node.reason or node.unprotected) or is_silent or is_out)
 
 
 def _incident_lines(incidents: Sequence[Incident], width: int) -> list[tuple[str, str]]:
@@ -108,8 +112,7 @@ def _incident_lines(incidents: Sequence[Incident], width: int) -> list[tuple[str
         return [("no incidents", "dim")]
     rows = [["INCIDENT", "CLASS", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
     for i in incidents[::-1][:MAX_INCIDENTS]:
-        name = str(i.id) if i.replica is None else f"{i.id} of replica {i.replica}"
-        rows.append([name, i.kind, i.action if i.total_s is None else f"{i.total_s:.2f} s", *level_cells(i), i.cause])
+        rows.append([i.name, i.kind, i.action if i.total_s is None else f"{i.total_s:.2f} s", *level_cells(i), i.cause])
     head, *lines = _table(rows if width >= WIDE else [row[:3] for row in rows], width)
     earlier = len(incidents) - len(lines)
     return [(head, "dim"), *((line, "") for line in lines), *([(f"and {earlier} earlier", "dim")] if earlier else [])]

@@ -50,7 +50,7 @@ def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str,
         "reason": incident.reason,
     }
     about |= {"level": node.level, "steps_lost": node.steps_lost}
-    yield span(f"incident {incident.id}: {incident.kind}", at_s, sum(spans.values()), **about)
+    yield span(f"incident {incident.name}: {incident.kind}", at_s, sum(spans.values()), **about)
     for name, length_s in spans.items():
         if length_s > 0:
             yield span(name.removesuffix("_s").replace("_", " "), at_s, length_s)

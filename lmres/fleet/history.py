@@ -23,8 +23,8 @@ _KINDS = {
 def measured(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | None]:
     """Return the faults per day and node, and the seconds of a restart. Raises ConfigError if there are no faults."""
     _, events = choose_run(events, None)
-    replicas = len({e.replica for e in events if e.plan is not None})
-    sizes = [replicas * len(e.plan.active) + len(e.plan.standby) for e in events if e.plan is not None]
+    replicas = len({e.replica for e in events if e.is_of_own_run}) or 1
+    sizes = [replicas * len(e.plan.active_map()) + len(e.plan.standby) for e in events if e.plan is not None]
     found = [i for i in incidents_of_events(events) if i.failure_class not in ("drain", "none")]
     days = (events[-1].time - events[0].time) / DAY_S if events else 0.0
     if not found or days <= 0:

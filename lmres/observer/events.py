@@ -15,20 +15,28 @@ import msgspec
 
 from lmres.errors import ConfigError, RecordError
 from lmres.observer.incidents import (
-    PENDING,
     Incident,
     NodePhases,
     Observation,
     pending_incident,
     planned_incident,
-    started_again,
     worker_activities,
 )
 from lmres.policy.messages import nearest_name, shown
 from lmres.rendezvous.protocol.levels import NOT_REPORTED, depth
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import MAX_SLOT
 from lmres.scout.evidence import WEIGHT_ORDER
 from lmres.scout.hangs.report import WorkerObservation
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlanPart:
+    """A group that a plan concerns. ``replica`` is None in ``mode: restart``."""
+
+    replica: int | None = None
+    from_generation: int
+    slots: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +45,8 @@ class AgentEvent:
 
     ``sights``: what the workers were doing when a fault was reported, each with its node. ``output``: the last lines
     that rank 0 printed. In ``mode: quorum``, ``replica`` is the one that the event is about, and ``run_token`` differs
-    between runs with the same id. ``degraded``: the level in a ``resume_degraded``, without phases.
+    between runs with the same id. ``degraded``: the level in a ``resume_degraded``, without phases. ``is_of_own_run``:
+    the plan is of release 0.3.0 or older, in which each replica was a run of its own.
     """
 
     event: str
@@ -53,6 +62,8 @@ class AgentEvent:
     output: tuple[str, ...] = ()
     replica: int | None = None
     run_token: str = ""
+    parts: tuple[PlanPart, ...] = ()
+    is_of_own_run: bool = False
 
     @property
     def is_relevant(self) -> bool:
@@ -71,7 +82,7 @@ def parse_event(line: bytes) -> AgentEvent:
             case "fault_detected":
                 event |= _fault(body)
             case "plan_committed":
-                event["plan"] = _plan(body)
+                event |= _plan(body)
             case "last_output":
                 event["output"] = body["lines"]
             case "recovery_completed":
@@ -94,14 +105,17 @@ def _fault(body: dict[str, Any]) -> dict[str, Any]:
 
 
 def _plan(body: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of the plan's record, as far as the event has them."""
-    active = sorted((int(slot), node_id) for slot, node_id in body["active"].items())
-    first = body.get("replica", 0) * len(active)  # a replica's plan counts its own slots
-    return {
+    """Return the fields of the plan's record, as far as the event has them, and its parts."""
+    held = {int(slot): node_id for slot, node_id in body["active"].items()}
+    parts = body.get("replicas") or [{**body, "slots": list(held)}]
+    count = 1 + min(MAX_SLOT, max((*held, *(slot for part in parts for slot in part["slots"]))))
+    plan = {
         **body,
-        "active": [{"slot": slot - first, "node_id": node_id, "incarnation": ""} for slot, node_id in active],
+        "from_generation": body["generation"] - 1,
+        "active": [{"slot": slot, "node_id": held.get(slot, ""), "incarnation": ""} for slot in range(count)],
         "quarantined": [{"node_id": n, "generation": body["generation"], "reason": ""} for n in body["quarantined"]],
     }
+    return {"plan": plan, "parts": parts, "is_of_own_run": "replica" in body and "replicas" not in body}
 
 
 def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, list[AgentEvent]]:
@@ -116,7 +130,7 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
         hint = nearest_name(run_id, ids) if ids else "they contain no fault and no plan"
         raise ConfigError(f"--rdzv-id: no run {shown(run_id)} in these events; {hint}")
     chosen = [e for e in events if e.run_id == run_id]
-    if chosen and chosen[-1].run_token:  # each replica has a start of its own
+    if chosen and chosen[-1].run_token:
         return run_id, [e for e in chosen if e.run_token == chosen[-1].run_token]
     starts: dict[str, float] = {}
     for e in chosen:
@@ -128,24 +142,23 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
 
 def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents, oldest first. ``events`` are those of one run, in order of time."""
-    replicas = sorted({e.replica for e in events if e.replica is not None})
-    if not replicas:
+    if not any(e.is_of_own_run for e in events):
         return _incidents(events)
-    found = [i.of_replica(r) for r in replicas for i in _incidents_of_replica([e for e in events if e.replica == r])]
+    replicas = sorted({e.replica for e in events if e.replica is not None})
+    found = [i for replica in replicas for i in _incidents_of_own_run([e for e in events if e.replica == replica])]
     return sorted(found, key=lambda incident: incident.time or math.inf)
 
 
-def _incidents_of_replica(events: Sequence[AgentEvent]) -> list[Incident]:
-    """Return the incidents of one replica. Its plans begin anew when all its agents have left, as after a drain."""
+def _incidents_of_own_run(events: Sequence[AgentEvent]) -> list[Incident]:
+    """Return the incidents of a replica of release 0.3.0. Its plans began anew when all its agents had left."""
     found: list[Incident] = []
-    starts: set[str] = set()
-    begin = 0
+    starts, begin = set[str](), 0
     for at, e in enumerate(events):
         if e.plan is not None and e.plan.action == "start" and e.plan.plan_id not in starts:
             starts.add(e.plan.plan_id)
-            nodes = [node.node_id for node in e.plan.active]
+            reason = f"the replica started again on {', '.join(e.plan.active_map().values())}"
             found += [
-                replace(started_again(i, nodes), plan_id=e.plan.plan_id, time=e.time) if i.action == PENDING else i
+                i if i.plan_id else replace(i, action="replace", reason=reason, plan_id=e.plan.plan_id, time=e.time)
                 for i in _incidents(events[begin:at])
             ]
             begin = at
@@ -154,42 +167,46 @@ def _incidents_of_replica(events: Sequence[AgentEvent]) -> list[Incident]:
 
 def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents of one series of plans."""
-    plans: dict[int, tuple[Plan, float]] = {}
+    plans: dict[int, tuple[Plan, AgentEvent]] = {}
     for e in events:
         if e.plan is not None:
-            plans.setdefault(e.plan.generation, (e.plan, e.time))
+            plans.setdefault(e.plan.generation, (e.plan, e))
+    newest = {part.replica: generation for generation in sorted(plans) for part in plans[generation][1].parts}
+    output = {(e.replica, e.generation): e.output for e in events if e.output}
+    began = next((e.time for plan, e in plans.values() if plan.action == "start"), None)
     found = []
-    output = {e.generation: e.output for e in events if e.output}
-    began = next((time for plan, time in plans.values() if plan.action == "start"), None)
-    for generation, (plan, time) in sorted(plans.items()):
+    for generation, (plan, event) in sorted(plans.items()):
         if plan.action != "start":
-            faults = [e for e in events if e.fault is not None and e.generation == generation - 1]
-            before = plans[generation - 1][0] if generation - 1 in plans else None
+            ended, part = [(part.replica, part.from_generation) for part in event.parts], event.parts[0]
+            faults = [e for e in events if e.fault is not None and (e.replica, e.generation) in ended]
             found.append(
                 planned_incident(
                     plan,
-                    before,
+                    plans[generation - 1][0] if generation - 1 in plans else None,
                     _evidence(faults, plan.reason),
                     worker_activities(_first_sights(faults)),
                     _phases([e for e in events if e.generation == generation], faults[0].time if faults else None),
-                    plan_at_s=round(time - faults[0].time, 3) if faults else None,
-                    run_s=round(time - began, 3) if began is not None else None,
-                    time=time,
-                    rank0_output=output.get(generation - 1, ()),
-                    has_failed=generation + 1 in plans,
+                    plan_at_s=round(event.time - faults[0].time, 3) if faults else None,
+                    run_s=round(event.time - began, 3) if began is not None else None,
+                    time=event.time,
+                    rank0_output=output.get(ended[0], ()),
+                    has_failed=newest[part.replica] > generation,
+                    replica=part.replica if len(ended) == 1 else None,
+                    slots=part.slots if len(ended) == 1 else (),
                 )
             )
-    newest = max(plans, default=0)
-    faults = [e for e in events if e.fault is not None and e.generation == newest]
-    if not plans and events and events[-1].replica is not None:  # the events of its lost node are missing
-        newest = events[-1].generation
-        faults = [e for e in events if e.fault is not None]
-    over = any(e.event == "run_finished" for e in events) or (newest in plans and plans[newest][0].action == "stop")
-    if newest > 0 and faults and not over:
-        reason = "these events contain no plan for this failure"
-        activities = worker_activities(_first_sights(faults))
+    if plans and plans[max(plans)][0].action == "stop":
+        return found
+    is_over = any(e.event == "run_finished" for e in events)
+    # Without plans, the events of a replica's lost node are missing.
+    for replica, generation in (newest or {e.replica: e.generation for e in events if e.replica is not None}).items():
+        faults = [e for e in events if e.fault is not None and (e.replica, e.generation) == (replica, generation)]
         evidence = _evidence(faults, "")
-        found.append(pending_incident(newest + 1, reason, evidence, activities, output.get(newest, ())))
+        is_lost = replica is not None and any(o.failure_class == "node_lost" for o in evidence)  # the others go on
+        if faults and (is_lost or not is_over):
+            reason, workers = "these events contain no plan for this failure", worker_activities(_first_sights(faults))
+            printed, number = output.get((replica, generation), ()), max(plans, default=generation) + 1
+            found.append(pending_incident(number, reason, evidence, workers, printed, replica))
     return found
 
 

@@ -5,15 +5,16 @@ They are built from the run's records here, and from its agents' events in ``eve
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
 from typing import Literal
 
-from lmres.observer.run import has_made_no_step, next_decision, recoveries
+from lmres.observer.run import has_made_no_step, next_decisions, reason_of, recoveries, replica_state
+from lmres.rendezvous.protocol.groups import group_view, group_views
 from lmres.rendezvous.protocol.joining import run_is_over
 from lmres.rendezvous.protocol.levels import RESTORED, lowest
 from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined
-from lmres.rendezvous.protocol.planner.decide import Commit, Finish, Wait
+from lmres.rendezvous.protocol.planner.decide import Commit, Wait
 from lmres.rendezvous.protocol.records import Evidence, Gone, LastOutput
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.report import HangReport, WorkerObservation
@@ -80,7 +81,7 @@ class WorkerActivity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotChange:
-    """The node that holds a slot, before and after the plan. ``before`` is None if not known."""
+    """The node that holds a slot, before and after the plan. ``before`` is None if not known. "": no node."""
 
     slot: int
     before: str | None
@@ -108,8 +109,8 @@ class Incident:
 
     ``quarantined`` has only the nodes that this plan quarantined. ``charged`` names the nodes that spend a restart.
     ``run_s`` is the time from the start of the run to the plan, and ``time`` the Unix time of the plan. Records do not
-    have the latter, and events only have the former if the first plan is among them. ``replica`` is the slot in
-    ``mode: quorum``, where each has incidents of its own. ``rank0_output`` has the last lines that rank 0 printed.
+    have the latter, and events only have the former if the first plan is among them. ``replica``: in
+    ``mode: quorum``, the one that the plan is for, unless it is for all. ``rank0_output``: what rank 0 printed last.
 
     ``result`` is what the workers have reported after a step, None until then. ``recovered``: they have restored the
     state. ``restarted``: they train without it. ``failed``: the next plan came before a step. ``level``: the lowest of
@@ -155,10 +156,9 @@ class Incident:
         """The id for people: ``REPLICA.ID`` in ``mode: quorum``."""
         return str(self.id) if self.replica is None else f"{self.replica}.{self.id}"
 
-    def of_replica(self, replica: int | None) -> Incident:
-        """Return this incident of a replica with the slots of the whole run."""
-        first = (replica or 0) * len(self.moves)
-        return replace(self, replica=replica, moves=tuple(replace(m, slot=first + m.slot) for m in self.moves))
+    @property
+    def starts_workers(self) -> bool:
+        return self.action not in ("stop", PENDING) and all(move.after for move in self.moves)
 
 
 def planned_incident(
@@ -173,11 +173,15 @@ def planned_incident(
     rank0_output: tuple[str, ...] = (),
     *,
     has_failed: bool = False,
+    replica: int | None = None,
+    slots: Collection[int] = (),
 ) -> Incident:
     """Return the incident that led to this plan. ``before``: the plan before it, None if not known.
 
-    ``has_failed``: its generation has ended without a step.
+    ``has_failed``: its generation has ended without a step. ``slots``: those of ``replica``.
     """
+    active = [n for n in plan.active if n.slot in slots or not slots]
+    has_failed = has_failed and all(n.node_id for n in active)
     worst = lowest(phases)
     holders = {n.slot: n.node_id for n in before.active} if before is not None else {}
     earlier = {q.node_id for q in before.quarantined} if before is not None else set()
@@ -194,7 +198,7 @@ def planned_incident(
         plan_at_s=plan_at_s,
         # Training continues only when all nodes do.
         total_s=max((t for p in phases if (t := p.phases.get("total_s")) is not None), default=None),
-        moves=tuple(SlotChange(slot=n.slot, before=holders.get(n.slot), after=n.node_id) for n in plan.active),
+        moves=tuple(SlotChange(slot=n.slot, before=holders.get(n.slot), after=n.node_id) for n in active),
         standby=plan.standby,
         quarantined=tuple(q for q in plan.quarantined if q.node_id not in earlier),
         charged=plan.charged,
@@ -205,6 +209,7 @@ def planned_incident(
         time=time,
         rank0_output=rank0_output,
         rehearsal=plan.rehearsal,
+        replica=replica,
         result=_result(worst) if worst is not None else "failed" if has_failed else None,
         level=worst.level or None if worst is not None else None,
         level_reason=worst.reason if worst is not None else "",
@@ -223,6 +228,7 @@ def pending_incident(
     evidence: tuple[Observation, ...],
     workers: tuple[WorkerActivity, ...],
     rank0_output: tuple[str, ...] = (),
+    replica: int | None = None,
 ) -> Incident:
     """Return an incident that has no plan yet. Its plan will start this generation."""
     first = next((o for o in evidence if o.first), evidence[0] if evidence else None)
@@ -235,18 +241,8 @@ def pending_incident(
         evidence=evidence,
         workers=workers,
         rank0_output=rank0_output,
+        replica=replica,
     )
-
-
-def incident_of_loss(cause: Cause, generation: int, reporter: str, heir: str) -> Incident:
-    """Return the incident of a replica that has lost its only node. No plan is made for that."""
-    evidence = (_observation(cause, reporter, "primary", first=True),)
-    return started_again(pending_incident(generation + 1, "", evidence, ()), [heir])
-
-
-def started_again(pending: Incident, nodes: Iterable[str]) -> Incident:
-    """Return a pending incident after its replica has started again on these nodes."""
-    return replace(pending, action="replace", reason=f"the replica started again on {', '.join(nodes)}")
 
 
 def worker_activities(sights: Iterable[tuple[str, WorkerObservation]]) -> tuple[WorkerActivity, ...]:
@@ -274,28 +270,31 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
 
 
 def incidents_of_run(view: View) -> list[Incident]:
-    """Return the incidents that the store keeps, oldest first. The last has no plan while the agents are deciding."""
-    plans = {p.generation: p for p in view.plans_after(0)}
-    found = []
-    for plan in plans.values():
-        if plan.from_generation < max(1, view.removed_generation):
-            continue
-        before = plans.get(plan.from_generation)
-        until = view.revision_of(Plan, plan.generation)
-        evidence = _evidence(view, before, plan.cause, until=until) if before is not None else ()
-        phases = tuple(
-            NodePhases(node_id=r.node_id, phases=r.phases, level=r.level, reason=r.reason, steps_lost=r.steps_lost)
-            for r in recoveries(view, plan.generation)
-        )
-        run_s, workers = min(plan.run_ms, MAX_MS) / 1000, _workers(view, plan.from_generation)
-        output, failed = _rank0_output(view, plan.from_generation), has_made_no_step(view, plan.generation)
-        found.append(
-            planned_incident(
-                plan, before, evidence, workers, phases, run_s=run_s, rank0_output=output, has_failed=failed
-            )
-        )
-    pending = _pending(view)
-    return found if pending is None else [*found, pending]
+    """Return the incidents that the store keeps, oldest first. The last ones may have no plan yet."""
+    plans = [p for p in view.plans_after(0) if p.from_generation >= max(1, view.removed_generation)]
+    return [*(_planned(view, p) for p in plans), *filter(None, (_pending(view, own) for own in group_views(view)))]
+
+
+def _planned(view: View, plan: Plan) -> Incident:
+    parts = plan.parts or (plan,)
+    part = next((each for each in parts if each.cause == plan.cause), parts[0])
+    own, replica = group_view(view, part.group), part.group if len(parts) == 1 else None
+    phases = tuple(
+        NodePhases(node_id=r.node_id, phases=r.phases, level=r.level, reason=r.reason, steps_lost=r.steps_lost)
+        for r in recoveries(view, plan.generation)
+    )
+    return planned_incident(
+        plan,
+        view.get(Plan, plan.from_generation),
+        _evidence(own, part.from_generation, plan.cause, until=view.revision_of(Plan, plan.generation)),
+        _workers(own, part.from_generation),
+        phases,
+        run_s=min(part.run_ms, MAX_MS) / 1000,
+        rank0_output=_rank0_output(own, part.from_generation),
+        has_failed=has_made_no_step(own, plan.generation),
+        replica=replica,
+        slots=range(part.first_slot, part.first_slot + len(part.active)) if replica is not None else (),
+    )
 
 
 def removed_incidents(view: View) -> int:
@@ -303,24 +302,18 @@ def removed_incidents(view: View) -> int:
     return max(0, view.removed_generation - 1)
 
 
-def _pending(view: View) -> Incident | None:
-    """Return the incident of the newest generation that has no plan yet, or None."""
-    head = view.head()
-    if head is None or run_is_over(view):
+def _pending(view: View, own: View) -> Incident | None:
+    """Return the incident of a group that has no plan yet, or None. A lost replica may never get one."""
+    decisions, generation = next_decisions(view), own.generation
+    decision, is_lost = decisions.get(own.group), own.group is not None and replica_state(view, own) == "lost"
+    is_open = isinstance(decision, Wait) and (decision.for_standby or bool(own.evidence(generation)))
+    if not is_lost and (not generation or run_is_over(view) or not (is_open or isinstance(decision, Commit))):
         return None
-    decision = next_decision(view)
-    match decision:
-        case Finish():
-            return None
-        case Wait():
-            if not decision.for_standby and not view.evidence(head.generation):
-                return None
-            cause, reason = None, decision.reason
-        case Commit():
-            cause, reason = decision.plan.cause, f"the agents are deciding: {decision.plan.reason}"
-    evidence = _evidence(view, head, cause, until=view.revision)
-    workers, output = _workers(view, head.generation), _rank0_output(view, head.generation)
-    return pending_incident(head.generation + 1, reason, evidence, workers, output)
+    cause = decision.plan.cause if isinstance(decision, Commit) else None
+    evidence = _evidence(own, generation, cause, until=view.revision)
+    reason = reason_of(decision) or reason_of(decisions[None]) or "the run ends without this replica"
+    workers, output = _workers(own, generation), _rank0_output(own, generation)
+    return pending_incident(view.generation + 1, reason, evidence, workers, output, own.group)
 
 
 def _rank0_output(view: View, generation: int) -> tuple[str, ...]:
@@ -332,9 +325,9 @@ def _workers(view: View, generation: int) -> tuple[WorkerActivity, ...]:
     return worker_activities((s.node_id, w) for s in view.by_node(HangReport, generation).values() for w in s.workers)
 
 
-def _evidence(view: View, group: Plan, cause: Cause | None, *, until: int) -> tuple[Observation, ...]:
+def _evidence(view: View, generation: int, cause: Cause | None, *, until: int) -> tuple[Observation, ...]:
     """Return the evidence and lost nodes of this generation, in order of arrival. ``cause``: that of the plan."""
-    evidence = sorted(view.under(Evidence, group.generation), key=lambda pair: pair[0].created)
+    evidence = sorted(view.under(Evidence, generation), key=lambda pair: pair[0].created)
     # Times are those of the first reporter's host. Clocks of other hosts can not be compared with it.
     boot = evidence[0][1].boot_id if evidence else ""
     start_ms = min((e.at_ms for _, e in evidence if e.boot_id == boot), default=0)
@@ -343,7 +336,7 @@ def _evidence(view: View, group: Plan, cause: Cause | None, *, until: int) -> tu
         at_s = min(e.at_ms - start_ms, MAX_MS) / 1000 if boot and e.boot_id == boot else None
         seen = _observation(e.cause, e.reporter, e.weight, first=e.cause == cause, at_s=at_s)
         found.append((stored.created, seen))
-    for node in group.active:
+    for node in plan.active if (plan := view.get(Plan, generation)) is not None else ():
         gone = view.get(Gone, node.node_id)
         revision = view.revision_of(Gone, node.node_id)
         if gone is not None and gone.incarnation == node.incarnation and revision <= until:

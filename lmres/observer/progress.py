@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from lmres.observer.run import RoleName, RunState
-from lmres.rendezvous.protocol.records import Recovered, VaultSummary
+from lmres.rendezvous.protocol.records import Recovered, Stepped, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
 
@@ -18,6 +18,9 @@ def current_step(view: View, node_id: str, reported: int | None) -> int | None:
     plan = view.head()
     if plan is None or plan.action == "stop":
         return reported
+    if plan.group is not None:  # the plan of a replica does not know the step at which the others give it their state
+        stepped = view.get(Stepped, plan.generation, node_id)
+        return max(reported or 0, stepped.step) if stepped is not None else None
     if plan.from_generation == 0:
         return max(reported or 0, plan.recovery_step) or reported
     has_stepped = view.get(Recovered, plan.generation, node_id) is not None or 0 < plan.steps_made < (reported or 0)

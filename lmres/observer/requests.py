@@ -13,13 +13,24 @@ from typing import Literal
 
 from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.observer.client import NoSuchRun, Observer
-from lmres.observer.run import Role, RunSnapshot, all_members, next_decision, node_role, run_policy, run_state
+from lmres.observer.run import (
+    Role,
+    RunSnapshot,
+    all_members,
+    next_decisions,
+    node_role,
+    reason_of,
+    run_policy,
+    run_state,
+)
 from lmres.policy.messages import listed, nearest_name, shown
-from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, is_complete
 from lmres.rendezvous.protocol.joining import run_is_over
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decide import Commit
+from lmres.rendezvous.protocol.planner.decide import Commit, Wait
+from lmres.rendezvous.protocol.planner.replicas import was_asked
+from lmres.rendezvous.protocol.planner.vacancies import assign, missing
 from lmres.rendezvous.protocol.records import Finished, Hold, Member, StopRequest
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Compare, Put
@@ -84,8 +95,7 @@ def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> Hold
     if kind == "readmit":
         message = _readmitted(view, node_id, role, changed)
     else:
-        successor = _successor(view, node_id, role)
-        message = _drained(view, node_id, role, successor)
+        successor, message = _drained(view, node_id, role)
         if not changed:
             message = f"{node_id} is already being drained: {message}"
     return HoldResult(
@@ -124,31 +134,44 @@ def _is_held(view: View, node_id: str, kind: Kind) -> bool:
     return drained if kind == "drain" else not drained and view.quarantine_reason(node_id) is None
 
 
-def _successor(view: View, node_id: str, role: Role) -> str | None:
-    """Return the standby that takes the slot of a drained node."""
-    decision = next_decision(view)
-    if role.name != "active" or not isinstance(decision, Commit):
-        return None
-    return next((n.node_id for n in decision.plan.active if n.slot == role.slot and n.node_id != node_id), None)
+def _heirs(view: View) -> dict[int, str]:
+    """Return the standby that takes each slot next. A broken replica is served first, then one that leaves already."""
+    found, standbys = dict[int, str](), {m.node_id for m in view.standbys()}
+    for own in sorted(group_views(view), key=lambda own: (is_complete(own), not was_asked(own))):
+        head, decision = own.head(), next_decisions(view).get(own.group)
+        if head is not None and isinstance(decision, Commit):
+            found |= {n.slot: n.node_id for n in decision.plan.active if n.node_id in standbys}
+        elif head is not None and _leaves(view, own):
+            chosen = assign(own, head, missing(own, head, []), (), taken=set(found.values())).chosen
+            found |= {head.first_slot + slot: member.node_id for slot, member in chosen.items()}
+    return found
 
 
-def _drained(view: View, node_id: str, role: Role, successor: str | None) -> str:
-    """Say what happens to the drained node, and to its slot if it has one."""
-    parked = how_parked(node_id, run_policy(view.config))
-    if role.name == "active" and successor is not None:
-        return f"standby {successor} takes slot {role.slot} of {node_id} now; {parked}"
-    if role.name == "active":
-        return f"there is no standby: {node_id} keeps slot {role.slot} and trains until one joins; then {parked}"
-    if role.name == "gone":
-        return f"{node_id} has left the run; if it comes back, {parked}"
-    return f"{node_id} gets no slot from now on; {parked}"
+def _leaves(view: View, own: View) -> bool:
+    """Return whether the replica with the records ``own`` leaves the training after a step."""
+    decision = next_decisions(view).get(own.group)
+    return was_asked(own) or (isinstance(decision, Wait) and decision.leave is not None)
 
 
-def how_parked(node_id: str, policy: Policy | None) -> str:
-    """Say what becomes of a drained node."""
+def _drained(view: View, node_id: str, role: Role) -> tuple[str | None, str]:
+    """Return the standby that takes the slot of the drained node, and say what happens."""
+    policy, parked = run_policy(view.config), f"{node_id} stays out of use until 'lmres readmit {node_id}'"
     if policy is not None and policy.recovery.quarantined == "exit":
-        return f"the agent of {node_id} then exits with code 69 (recovery.quarantined is exit)"
-    return f"{node_id} stays out of use until 'lmres readmit {node_id}'"
+        parked = f"the agent of {node_id} then exits with code 69 (recovery.quarantined is exit)"
+    if role.name == "gone":
+        return None, f"{node_id} has left the run; if it comes back, {parked}"
+    if role.slot is None:
+        return None, f"{node_id} gets no slot from now on; {parked}"
+    own, heir = group_view(view, group_of(view, node_id)), _heirs(view).get(role.slot)
+    decision, when = next_decisions(view).get(own.group), "after a step" if _leaves(view, own) else "now"
+    if heir is not None:
+        return heir, f"standby {heir} takes slot {role.slot} of {node_id} {when}; {parked}"
+    if own.group is None:
+        return None, f"there is no standby: {node_id} keeps slot {role.slot} and trains until one joins; then {parked}"
+    if _leaves(view, own) or isinstance(decision, Commit):
+        return None, f"there is no standby: slot {role.slot} is empty {when}, and the other replicas go on; {parked}"
+    why = reason_of(decision or next_decisions(view)[None])
+    return None, f"{node_id} keeps slot {role.slot} for now: {why}; then {parked}"
 
 
 def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
@@ -156,11 +179,16 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
     now = words.get(role.name, role.name)
     if not changed:
         return f"nothing to do: {node_id} is {now}, neither drained nor quarantined"
+    is_late = was_asked(group_view(view, group_of(view, node_id)))
+    late = "; its replica was asked to leave already, and starts again" if is_late else ""
+    takes = "".join(
+        f"may be used again, and takes slot {slot}" for slot, heir in _heirs(view).items() if heir == node_id
+    )
     return {
-        "active": f"{node_id} keeps slot {role.slot} and is no longer drained",
+        "active": f"{node_id} keeps slot {role.slot} and is no longer drained{late}",
         "gone": f"{node_id} has left the run; it may join again when its agent is started",
         "dismissed": f"{node_id} may be used again, but its agent is ending: {role.reason}",
-    }.get(role.name, f"{node_id} is {now} again")
+    }.get(role.name, f"{node_id} {takes}" if takes else f"{node_id} is {now} again")
 
 
 def stop_run(observer: Observer, reason: str) -> StopResult:

@@ -1,4 +1,4 @@
-"""Derive the state of a run and the role of each node from the run's records."""
+"""Derive the state of a run and of its replicas, and the role of each node from the run's records."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ from typing import Literal
 import msgspec
 
 from lmres.policy.schema import Policy, Recovery
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.groups import group_views, have_all, training
+from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
-from lmres.rendezvous.protocol.planner.replicas import decide_run
+from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, was_asked
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Gone, Lease, Member, Ready, Recovered, RunConfig
+from lmres.rendezvous.protocol.records import Done, Epoch, Gone, Lease, Member, Ready, Recovered, RunConfig, Stepped
 from lmres.rendezvous.protocol.view import View
 
 State = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "failed"]
+ReplicaState = Literal[
+    "starting", "healing", "training", "leaving", "left_out", "recovering", "lost", "empty", "finished", "stopped"
+]
 RoleName = Literal["active", "standby", "quarantined", "drained", "dismissed", "joined", "gone"]
 
 
@@ -74,13 +78,44 @@ def run_policy(config: RunConfig | None) -> Policy | None:
         return None
 
 
-def next_decision(view: View) -> Decision:
+def next_decisions(view: View) -> Decisions:
     """Return what the agents would decide now. What only their clocks and vaults know is missing here."""
-    policy = run_policy(view.config)
-    if policy is None:
-        return decide(view, Recovery(), Observed())
-    quorum, watched = policy.quorum if policy.mode == "quorum" else None, policy.detection.enabled
-    return decide_run(view, quorum, policy.recovery, lambda _: Observed(), Checkpointing(), watched=watched)[None]
+
+    def decided() -> Decisions:
+        policy = run_policy(view.config)
+        if policy is None:
+            return {None: decide(view, Recovery(), Observed())}
+        quorum, watched = policy.quorum if policy.mode == "quorum" else None, policy.detection.enabled
+        return decide_run(view, quorum, policy.recovery, lambda _: Observed(), Checkpointing(), watched=watched)
+
+    return view.derived("forecast", decided)
+
+
+def reason_of(decision: Decision | None) -> str:
+    if isinstance(decision, Commit):
+        return f"the agents are deciding: {decision.plan.reason}"
+    return decision.reason if isinstance(decision, Wait) else ""
+
+
+def replica_state(view: View, own: View) -> ReplicaState:
+    """Return what the replica with the records ``own`` is doing."""
+    head, epoch, group = own.head(), view.get(Epoch) or Epoch(number=0, members=()), own.group
+    done = own.by_node(Done, own.generation)
+    missing = [n for n in head.active if not own.is_live(n.node_id, n.incarnation)] if head is not None else []
+    has_failed = any(e.reaction == "recover" for e in own.evidence(own.generation))
+    rules: dict[ReplicaState, bool] = {  # the first that holds counts
+        "stopped": head is not None and head.action == "stop",
+        "finished": have_all(own, Done),
+        "lost": any(n.node_id and n.node_id not in done for n in missing),
+        "empty": any(not n.node_id for n in missing),
+        "recovering": has_failed or isinstance(next_decisions(view).get(group), Commit),
+        "leaving": was_asked(own),
+        "training": group in training(view) or bool(done) or group in epoch.finished,
+        "left_out": have_all(own, Stepped),
+        "healing": own.generation > 1 and group in epoch.slots and bool(training(view)),
+        "starting": True,
+    }
+    return next(state for state, holds in rules.items() if holds)
 
 
 def run_state(view: View) -> RunState:
@@ -90,14 +125,33 @@ def run_state(view: View) -> RunState:
         return RunState(name=finished.outcome, reason=finished.reason)
     if head is not None and head.action == "stop":
         return RunState(name="succeeded" if head.exit_code == 0 else "failed", reason=head.reason)
-    decision = next_decision(view)
+    decision = next_decisions(view)[None]
     match decision:
         case Finish():
             return RunState(name=decision.record.outcome, reason=decision.record.reason)
         case Commit():
             return RunState(name="forming" if head is None else "recovering", reason=decision.plan.reason)
         case Wait():
-            return _waiting(view, head, decision)
+            return _of_replicas(view, decision) if head and head.generations else _waiting(view, head, decision)
+
+
+def _of_replicas(view: View, wait: Wait) -> RunState:
+    """Return the state of a run in ``mode: quorum``. It is running as long as enough replicas train."""
+    for decision in next_decisions(view).values():
+        if isinstance(decision, Wait) and decision.for_standby:
+            return RunState(name="waiting_for_standby", reason=decision.reason)
+    used = [own for own in group_views(view) if (head := own.head()) is not None and head.starts]
+    states, policy = [replica_state(view, own) for own in used], run_policy(view.config) or Policy()
+    others = {
+        state.replace("_", " "): [own.group for own, each in zip(used, states, strict=True) if each == state]
+        for state in states
+        if state != "training"
+    }
+    reason = "; ".join((wait.reason, *(f"{state}: replica {some_names(names)}" for state, names in others.items())))
+    if view.generation == 1 and set(states) <= {"starting", "training"}:
+        return RunState(name="running" if all(own.formed(1) for own in used) else "forming", reason=reason)
+    goes_on = "finished" in states or states.count("training") + states.count("leaving") >= policy.quorum.min_replicas
+    return RunState(name="running" if goes_on else "recovering", reason=reason)
 
 
 def _waiting(view: View, head: Plan | None, wait: Wait) -> RunState:
@@ -129,7 +183,7 @@ def has_made_no_step(view: View, generation: int) -> bool:
 
     That is not known for an old generation, whose records are deleted.
     """
-    is_over = view.get(Plan, generation + 1) is not None
+    is_over = view.generation > generation
     return is_over and bool(view.by_node(Ready, generation)) and not recoveries(view, generation)
 
 
@@ -145,8 +199,8 @@ def node_role(view: View, member: Member) -> Role:
     unfit = view.unfit_reason(member.node_id)
     if slot is not None:
         why = held if drained else f"unhealthy: {unfit}" if unfit is not None else None
-        reason = f"will be replaced when a standby is available ({why})" if why is not None else ""
-        return Role(name="active", slot=slot, reason=reason)
+        when = "its replica can leave" if head is not None and head.generations else "a standby is available"
+        return Role(name="active", slot=slot, reason=f"will be replaced when {when} ({why})" if why is not None else "")
     if held is not None:
         return Role(name="drained" if drained else "quarantined", reason=held)
     if head is not None and member.node_id in head.dismissed and member not in view.standbys():

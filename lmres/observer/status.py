@@ -8,22 +8,28 @@ from dataclasses import dataclass, field, replace
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.progress import current_state, current_step
 from lmres.observer.run import (
+    ReplicaState,
     RoleName,
     RunSnapshot,
     RunState,
     State,
     Unreadable,
     all_members,
+    next_decisions,
     node_role,
+    reason_of,
+    replica_state,
     run_policy,
     run_state,
     unreadable,
 )
 from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.policy.schema import AUTO, Policy
+from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Member, Ready, Refused, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.planner.vacancies import missing
+from lmres.rendezvous.protocol.records import Epoch, Member, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
 MAX_LOCAL_WORLD_SIZE = 4096
@@ -80,6 +86,22 @@ class NodeStatus:
     restarts_left: int | None = None
     state_dir: str = ""
     unprotected: str = ""
+    replica: int | None = None
+    replica_state: ReplicaState | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaStatus:
+    """One replica of ``mode: quorum``. ``reason``: what happens next, if something is wrong. ``starts``: how often its
+    workers were started. ``generation``: its newest plan."""
+
+    replica: int
+    state: ReplicaState
+    reason: str
+    starts: int
+    generation: int
+    nodes: tuple[str, ...]
+    step: int | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,6 +123,7 @@ class RunStatus:
     fixed. ``advice`` says how to bring a node that the run waits for. ``refused`` lists agents that could not join.
     ``not_covered`` lists the failures that the run is not protected from, with its settings, its standbys and
     its captures. ``lag``: the worst figures of the active nodes, None until a captured step is safe.
+    ``epoch`` counts the changes of the replicas that take part.
     """
 
     state: State
@@ -123,6 +146,9 @@ class RunStatus:
     unreadable: tuple[Unreadable, ...]
     way_back: WayBack = field(default_factory=WayBack)
     lag: MeasuredLag | None = None
+    mode: str = "restart"
+    replicas: tuple[ReplicaStatus, ...] = ()
+    epoch: int | None = None
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -133,20 +159,31 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     # The ranks are listed, so an absurd number counts as unknown.
     known = config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE
     size = config.local_world_size if config is not None and known else None
+    groups, epoch = group_views(view), view.get(Epoch)
+    states = {own.group: replica_state(view, own) for own in groups if own.group is not None}
     nodes = [_node(m, snapshot, heartbeats.get(m.node_id), size or 0) for m in all_members(view)]
     step = max((n.step for n in nodes if n.role == "active" and n.step is not None), default=None)
-    nodes = [replace(n, state=current_state(view, state, n.role, n.state, step)) for n in nodes]
+    nodes = [
+        replace(
+            n,
+            state=current_state(group_view(view, n.replica), state, n.role, n.state, step),
+            replica_state=states[n.replica] if n.replica is not None else None,
+        )
+        for n in nodes
+    ]
     nodes.sort(key=lambda n: (n.slot is None or n.role == "gone", n.role, n.slot or 0, n.node_id))
     standbys = sum(n.role == "standby" for n in nodes)
     budget = policy.checkpoint if policy is not None and policy.checkpoint.interval_steps == AUTO else None
-    can_return = Checkpointing.of(policy).enabled or (policy is not None and policy.mode == "quorum")
+    mode = policy.mode if policy is not None else "restart"
+    can_return = Checkpointing.of(policy).enabled or mode == "quorum" or config is None
+    is_dynamic = mode == "quorum" and policy is not None and policy.quorum.world == "dynamic"
     return RunStatus(
         state=state.name,
         reason=state.reason,
         advice=_advice(view, state, nodes),
         generation=view.generation,
         plan=head,
-        world_size=len(head.active) * size if head is not None and size is not None else None,
+        world_size=len(head.active_map() if is_dynamic else head.active) * size if head and size else None,
         min_nodes=config.min_nodes if config is not None else None,
         max_nodes=config.max_nodes if config is not None else None,
         local_world_size=size,
@@ -155,7 +192,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         stop_requested=stop.reason if stop is not None else None,
         overhead_budget=budget.overhead_budget if budget is not None else None,
         nodes=tuple(nodes),
-        findings=_findings(view, head),
+        findings=tuple(finding for own in groups for finding in _findings(own)),
         refused=view.refused(),
         not_covered=(
             *unprotected_lines(nodes),
@@ -163,8 +200,11 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
             *total_losses(policy, snapshot.store_host),
         ),
         unreadable=unreadable(snapshot),
-        way_back=way_back(view, step) if can_return or config is None else WayBack(level="none"),
+        way_back=worst_way_back([way_back(own, step) for own in groups]) if can_return else WayBack(level="none"),
         lag=_lag(nodes),
+        mode=mode,
+        replicas=_replicas(snapshot, states, nodes),
+        epoch=epoch.number if epoch is not None else None,
     )
 
 
@@ -180,72 +220,40 @@ def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     )
 
 
-def status_of_replicas(
-    found: Mapping[int, RunStatus], standbys: int, drained: Mapping[str, tuple[str, str]], losses: Sequence[str] = ()
-) -> RunStatus:
-    """Return the status of a run in ``mode: quorum``, given that of each slot, which is a run of its own.
-
-    ``drained``: address and reason of each drained node, by node id. It may still train. ``losses``: see
-    ``total_losses``.
-    """
-    order = sorted(found)
-    shown = next((found[slot] for slot in order if found[slot].state == "running"), found[order[0]])
-    nodes = []
-    for slot in order:
-        size = (found[slot].local_world_size or 0) * (found[slot].min_nodes or 1)
-        for node in found[slot].nodes:
-            ranks = tuple(rank + slot * size for rank in node.ranks)
-            is_drained = node.node_id in drained and node.role != "gone"
-            reason = f"drained: {drained[node.node_id][1]}" if is_drained else node.reason
-            mine = None if node.slot is None else slot
-            taken_out = node.taken_out or is_drained
-            step = node.step or None  # a new replica counts from 0 until it has the state of the others
-            nodes.append(replace(node, slot=mine, ranks=ranks, reason=reason, taken_out=taken_out, step=step))
-    there = {node.node_id for node in nodes if node.role != "gone"}
-    nodes += [_drained(node_id, *why) for node_id, why in sorted(drained.items()) if node_id not in there]
-    there |= drained.keys()
-    nodes = [node for node in nodes if node.role != "gone" or node.node_id not in there]
-    no_standby = () if standbys else ("there is no standby: if a node is lost, its slot stays empty",)
-    return replace(
-        shown,
-        generation=max(status.generation for status in found.values()),
-        plan=None,
-        world_size=sum(status.world_size or 0 for status in found.values()),
-        min_nodes=len(found),
-        max_nodes=None,
-        step=max((status.step for status in found.values() if status.step), default=None),
-        standbys=standbys,
-        nodes=tuple(nodes),
-        findings=tuple(finding for slot in order for finding in found[slot].findings),
-        refused=tuple(refused for slot in order for refused in found[slot].refused),
-        not_covered=(*unprotected_lines(nodes), *no_standby, *losses),
-        unreadable=tuple(item for slot in order for item in found[slot].unreadable),
-        way_back=worst_way_back([found[slot].way_back for slot in order]),
-        lag=_lag(nodes),
-    )
-
-
-def _drained(node_id: str, address: str, reason: str) -> NodeStatus:
-    """Return a node without a slot in ``mode: quorum``. Little is known of it."""
-    return NodeStatus(
-        node_id=node_id,
-        role="drained",
-        slot=None,
-        reason=reason,
-        taken_out=True,
-        address=address,
-        failure_domain=node_id,
-    )
+def _replicas(
+    snapshot: RunSnapshot, states: Mapping[int, ReplicaState], nodes: Sequence[NodeStatus]
+) -> tuple[ReplicaStatus, ...]:
+    """Return the replicas that were ever started."""
+    view, steps, found = snapshot.view, {n.node_id: n.step or 0 for n in nodes}, []
+    for group, state in states.items():
+        own = group_view(view, group)
+        if (head := own.head()) is None or not head.starts:
+            continue
+        names = tuple(head.active_map().values())
+        has_news = state == "recovering" or bool(missing(own, head, []))
+        found.append(
+            ReplicaStatus(
+                replica=group,
+                state=state,
+                reason=reason_of(next_decisions(view).get(group)) if has_news else "",
+                starts=head.starts,
+                generation=head.generation,
+                nodes=names,
+                step=max((steps.get(name, 0) for name in names), default=0) or None,
+            )
+        )
+    return tuple(found)
 
 
 def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, size: int) -> NodeStatus:
     view = snapshot.view
-    role, head, entry = node_role(view, member), view.head(), snapshot.leases.get(member.node_id)
+    role, entry = node_role(view, member), snapshot.leases.get(member.node_id)
     lease = entry.lease if entry is not None else None
     if lease is not None and lease.incarnation != member.incarnation:
         lease = None
-    ready = view.get(Ready, head.generation, member.node_id) if head is not None else None
-    exposed = view.get(Unprotected, view.generation, member.node_id) if role.name == "active" else None
+    own = group_view(view, group_of(view, member.node_id) if role.slot is not None else None)
+    head, ready = own.head(), own.get(Ready, own.generation, member.node_id)
+    exposed = own.get(Unprotected, own.generation, member.node_id) if role.name == "active" else None
     return NodeStatus(
         node_id=member.node_id,
         role=role.name,
@@ -264,7 +272,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         clock_ahead_s=heartbeat.clock_ahead_s if heartbeat is not None else None,
         heartbeat_age_s=heartbeat.age_s if heartbeat is not None else None,
         heartbeat_moved=heartbeat.moved if heartbeat is not None else None,
-        step=current_step(view, member.node_id, lease.step) if lease is not None and role.name == "active" else None,
+        step=current_step(own, member.node_id, lease.step) if lease is not None and role.name == "active" else None,
         warm_workers=lease.warm if lease is not None else None,
         state=lease.keeping if lease is not None else None,
         failure_domain=member.failure_domain,
@@ -272,6 +280,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         restarts_left=ready.restarts_left if ready is not None else None,
         state_dir=member.state_dir,
         unprotected=exposed.reason if exposed is not None else "",
+        replica=own.group,
     )
 
 
@@ -288,8 +297,7 @@ def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus]) -> str:
     return f"to bring a node, {bring}; the run ends if none joins within {limit}"
 
 
-def _findings(view: View, head: Plan | None) -> tuple[Finding, ...]:
-    evidence = view.evidence(head.generation) if head is not None else ()
+def _findings(view: View) -> tuple[Finding, ...]:
     return tuple(
         Finding(
             failure_class=e.cause.failure_class,
@@ -298,7 +306,7 @@ def _findings(view: View, head: Plan | None) -> tuple[Finding, ...]:
             detail=e.cause.headline(),
             reaction=e.reaction,
         )
-        for e in evidence
+        for e in view.evidence(view.generation)
         if e.reaction != "recover"
     )
 
@@ -325,20 +333,20 @@ def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
 
 def _not_covered(policy: Policy | None, standbys: int) -> list[str]:
     lines = []
-    keeps_state = Checkpointing.of(policy).enabled
+    keeps_state, is_quorum = Checkpointing.of(policy).enabled, policy is not None and policy.mode == "quorum"
     if policy is None or not policy.detection.enabled:
         lines.append("hangs, stragglers, silent corruption and unhealthy hosts are not detected (detection is off)")
-    elif not keeps_state:
+    elif not keeps_state and not is_quorum:
         lines.append("silent corruption is not detected, because the check needs captured states (checkpoint is off)")
     if policy is None:
         lines.append(
             "no policy was given: lmres is not active inside the workers, and does not see exceptions and steps"
         )
     if not keeps_state:
-        lines.append(
-            "training state is not kept: after a failure the program starts from its own checkpoint, or at step 0"
-        )
+        when = "if all replicas are lost," if is_quorum else "after a failure"
+        lines.append(f"training state is not kept: {when} the program starts from its own checkpoint, or at step 0")
     if standbys == 0:
-        then = _NO_STANDBY[policy.recovery.on_no_standby if policy is not None else "wait"]
+        choice = policy.recovery.on_no_standby if policy is not None else "wait"
+        then = "its replica is missing until one joins" if is_quorum and choice != "fail" else _NO_STANDBY[choice]
         lines.append(f"there is no standby: if a node is lost, {then}")
     return lines

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 
 from lmres.observer.run import has_made_no_step, recoveries
 from lmres.rendezvous.protocol.levels import LEVELS, lowest
-from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import WayBackCost
 from lmres.rendezvous.protocol.view import View
 
@@ -59,7 +58,7 @@ def _last_try(view: View) -> WayBack:
                 steps_lost=max((r.steps_lost for r in reports if r.steps_lost is not None), default=None),
                 reason=worst.reason,
             )
-        following = view.get(Plan, plan.generation + 1)
+        following = next(iter(view.plans_after(plan.generation)), None)
         if plan.recovery_step and following is not None and has_made_no_step(view, plan.generation):
             reason = following.cause.headline() if following.cause is not None else following.reason
             return WayBack(level="failed", generation=plan.generation, reason=reason)

@@ -79,7 +79,11 @@ def fault_note(
 
 def plan_note(plan: Plan) -> Note:
     """Return a ``plan_committed`` event. A plan for one replica follows the last plan for that replica."""
-    parts = [{"replica": p.group, "from_generation": p.from_generation, "starts": p.starts} for p in plan.parts]
+    parts = [
+        {"replica": p.group, "from_generation": p.from_generation, "starts": p.starts}
+        | {"slots": [p.first_slot + node.slot for node in p.active]}
+        for p in plan.parts
+    ]
     return Note(
         event="plan_committed",
         fields={

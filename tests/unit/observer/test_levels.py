@@ -8,7 +8,6 @@ import pytest
 from lmres.cli import incidents
 from lmres.observer.events import incidents_of_events, parse_event
 from lmres.observer.metrics import Figures
-from lmres.observer.status import status_of_replicas
 from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.events import plan_note
@@ -79,8 +78,6 @@ def test_an_attempt_without_a_step_is_not_called_recovered():
     run.reports("a", "own_checkpoint", reason="it failed", lost=7)
     assert [shown(i) for i in run.incidents()] == [("failed", None, None), ("restarted", "own_checkpoint", 7)]
     assert not any("recovered" in line for i in run.incidents() for line in incidents.render_timeline(i, 100))
-    replicas = status_of_replicas({0: Protected().status(), 1: run.status()}, 0, {})
-    assert replicas.way_back.level == "own_checkpoint"
 
 
 def test_a_start_from_files_is_a_try_and_no_incident():
@@ -92,8 +89,7 @@ def test_a_node_without_protection_is_not_covered_until_captures_or_new_workers_
     run = Protected()
     before = run.status().not_covered
     run.write(Unprotected(generation=1, node_id="b", reason=f"NaN at step 20 {EVIL}"))
-    for status in (run.status(), status_of_replicas({0: run.status()}, 1, {})):
-        assert "step 20" in status.not_covered[0] and " b:" in status.not_covered[0]
+    assert "step 20" in run.status().not_covered[0] and " b:" in run.status().not_covered[0]
     run.write(Unprotected(generation=1, node_id="b", reason=""))
     assert run.status().not_covered == before
     run.write(Unprotected(generation=1, node_id="a", reason="no memory"))

@@ -6,7 +6,7 @@ import pytest
 
 from lmres.observer.client import RunAddress
 from lmres.observer.live import live_view
-from lmres.observer.status import status_of_replicas, total_losses
+from lmres.observer.status import total_losses
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.protocol.records import Lease, VaultSummary
 from tests.unit.observer.test_levels import Protected
@@ -55,12 +55,6 @@ def test_steps_count_although_a_worker_without_an_optimizer_holds_up_the_report(
     run = beats(Protected(), 60, 58).restarts(50)
     run.plan(replace(run.observer.read().view.head(), steps_made=52))
     assert shown(run) == (60, 58, 58)
-
-
-def test_a_new_replica_is_not_at_step_0():
-    found = {0: beats(Protected(), 40, 30).status(), 1: beats(Protected(), 0, None).status()}
-    status = status_of_replicas(found, 1, {}, ["a loss"])
-    assert [n.step for n in status.nodes] == [40, 40, None, None] and status.not_covered == ("a loss",)
 
 
 def test_the_loss_of_the_job_and_of_the_host_of_the_store_are_not_covered():

@@ -1,37 +1,231 @@
-"""The incidents of a run in ``mode: quorum``, from its events."""
+"""A run in ``mode: quorum`` as status, drain and incidents show it. The planner makes its plans."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
+import pytest
+
+from lmres.cli import incidents, top
+from lmres.fleet.history import measured
 from lmres.observer.events import choose_run, incidents_of_events, parse_event
-from lmres.rendezvous.protocol.events import fault_note, plan_note
-from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.rounds import Note
-from tests.golden.story import Story
+from lmres.observer.live import live_view
+from lmres.observer.rehearsal import rehearse
+from lmres.observer.run import run_policy
+from lmres.rendezvous.protocol.events import EventDeriver
+from lmres.rendezvous.protocol.planner.decide import Commit, Observed
+from lmres.rendezvous.protocol.planner.replicas import decide_run
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import (
+    Begun,
+    Done,
+    Epoch,
+    EpochMember,
+    Evidence,
+    Finished,
+    Gone,
+    GroupFormed,
+    Lease,
+    LeaveRequest,
+    Ready,
+    Stepped,
+    Unprotected,
+)
+from tests.messages import mentions
+from tests.unit.test_cli_run import CRASH, KEYS, Run
+
+STEP = 88
 
 
-def start(node_id: str) -> Note:
-    return plan_note(Story(min_nodes=1).joins(node_id).commits())
+class Replicas(Run):
+    """All replicas train at ``STEP``. ``lines``: the events of an agent that has read every record."""
+
+    def __init__(self, nodes: str, active: int = 2, **quorum: object) -> None:
+        policy = {"mode": "quorum", "quorum": quorum, "checkpoint": {"enabled": False}, "detection": {"enabled": False}}
+        super().__init__(active=active, policy=json.dumps(policy), maximum=6)
+        self.deriver, self.lines, self.epoch = EventDeriver(watched=False), [], 0
+        for node in nodes:
+            self.join(node)
+        self.write(Begun(has_begun=True))
+        self.started = [part.group for part in self.settle().parts if part.starts]
+        self.trains(*self.started)
+
+    @property
+    def view(self):
+        return self.observer.read().view
+
+    def write(self, record):
+        self.put(KEYS.of_record(record), record)
+        self.deriver.read(self.view)
+        for note in self.deriver.take():
+            self.emit(note.event, **note.fields)
+        return self
+
+    def emit(self, event, **fields):
+        common = {"time": len(self.lines), "run_id": "demo", "node_id": "n", "generation": 1, "run_token": "t"}
+        self.lines.append(json.dumps({"event": event, **common, "replica": 0, **fields}).encode())
+
+    def settle(self):
+        view = self.view
+        policy = run_policy(view.config)
+        found = decide_run(view, policy.quorum, policy.recovery, lambda _: Observed(step=STEP), Checkpointing())
+        plan = next(decision.plan for decision in found.values() if isinstance(decision, Commit))
+        self.write(plan)
+        for part in plan.parts:
+            self.write(GroupFormed(generation=plan.generation, group=part.group, master_address="x", master_port=1))
+        return plan
+
+    def nodes(self, group):
+        head = self.view.head()
+        size = len(head.active) // len(head.generations)
+        return head.generations[group], [n.node_id for n in head.active[group * size : (group + 1) * size]]
+
+    def members(self, *groups):
+        self.epoch += 1
+        members = tuple(EpochMember(slot=group, life=str(group), pulses=("h 1",)) for group in groups)
+        return self.write(Epoch(number=self.epoch, members=members))
+
+    def trains(self, *groups):
+        for generation, nodes in map(self.nodes, groups):
+            for node in nodes:
+                self.write(Stepped(generation=generation, node_id=node, incarnation=f"{node}1", step=1))
+                self.beats(node, STEP)
+                if generation > 1:
+                    self.recovered(generation, node, 1.0)
+                    self.emit("recovery_completed", generation=generation, node_id=node, total_s=1.0)
+        return self.members(*groups)
+
+    def beats(self, node, step, **more):
+        self.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, step=step, **more))
+        return self
+
+    def loses(self, node):
+        return self.write(Gone(node_id=node, incarnation=f"{node}1", how="lost", reason="no heartbeat", by="x"))
+
+    def crashes(self, group):
+        generation, (node, *_) = self.nodes(group)
+        me = {"generation": generation, "incarnation": f"{node}1"}
+        self.write(Ready(**me, node_id=node, address="", master_port=1, restarts_left=3))
+        cause = replace(CRASH, node_id=node, incarnation=f"{node}1", rank=group, step=STEP + generation)
+        return self.write(Evidence(**me, reporter=node, weight="primary", cause=cause, boot_id="boot", at_ms=1))
+
+    def states(self):
+        status = self.status()
+        return status.state, [(replica.state, replica.starts) for replica in status.replicas]
+
+    def from_events(self):
+        return choose_run([e for e in map(parse_event, self.lines) if e.is_relevant], None)[1]
+
+    def both(self):
+        """Return the incidents, which must be the same from the store and from the events."""
+        found = self.incidents(), incidents_of_events(self.from_events())
+        stored, told = ([(i.name, i.kind, i.action, i.cause, i.moves, i.standby, i.result) for i in f] for f in found)
+        assert stored == told
+        return found[0]
 
 
-def fault(node_id: str, failure_class: str) -> Note:
-    cause = Cause(failure_class=failure_class, node_id=node_id, incarnation="", host="h", detail="broken")
-    return fault_note(cause, "primary", node_id, 1)
-
-
-def test_the_start_of_a_replica_is_no_new_run() -> None:
-    notes = [
-        ("earlier", 0, start("x")),
-        ("earlier", 0, fault("x", "hang")),
-        ("now", 0, start("a")),
-        ("now", 1, fault("b", "node_lost")),  # the events of b are lost with it
-        ("now", 0, fault("a", "node_unhealthy")),
-        ("now", 0, start("s")),
+def test_the_status_follows_a_replica_through_a_crash():
+    run = Replicas("abs")
+    status = run.status()
+    assert (status.mode, status.epoch, status.step, status.world_size, status.standbys) == ("quorum", 1, STEP, 2, 1)
+    assert [(n.node_id, n.role, n.replica) for n in status.nodes] == [
+        ("a", "active", 0),
+        ("b", "active", 1),
+        ("s", "standby", None),
     ]
-    events = []
-    for time, (token, replica, note) in enumerate(notes):
-        common = {"time": time, "run_id": "r", "node_id": "n", "run_token": token, "replica": replica}
-        events.append(parse_event(json.dumps({"event": note.event, **common, **note.fields}).encode()))
-    found = [(i.name, i.failure_class, i.action) for i in incidents_of_events(choose_run(events, "r")[1])]
-    assert found == [("0.2", "node_unhealthy", "replace"), ("1.2", "node_lost", "pending")]
+    assert run.members(0).states() == ("running", [("training", 1), ("left_out", 1)])
+    assert run.crashes(1).states() == ("running", [("training", 1), ("recovering", 1)])
+    run.settle()
+    assert run.states() == ("running", [("training", 1), ("starting", 2)])
+    assert [n.step for n in run.status().nodes] == [STEP, None, None], "the lease is still that of the old workers"
+    assert run.members(0, 1).states() == ("running", [("training", 1), ("healing", 2)])
+    assert "active slot 1" not in run.text()
+    assert run.trains(0, 1).states() == ("running", [("training", 1), ("training", 2)])
+
+
+@pytest.mark.parametrize(("least", "state"), [(1, "running"), (2, "waiting_for_standby")])
+def test_the_node_of_a_lost_replica_is_not_active(least, state):
+    run = Replicas("abcd", active=4, replica_nodes=2, min_replicas=least).loses("c").members(0)
+    assert run.states() == (state, [("training", 1), ("lost", 1)])
+    assert run.roles()["c"] == "gone" and mentions(run.text(), "lost slot 3", "waiting for a standby")
+    shown = "\n".join(line for line, _ in top.render(live_view("demo", "h:1", run.status(), None, 1), [], 100, 50))
+    assert mentions(shown, "quorum", "lost slot 3") and "is running" not in shown + run.text()
+
+
+def test_the_run_recovers_while_too_few_replicas_train():
+    assert Replicas("ab", min_replicas=2).crashes(0).status().state == "recovering"
+    assert Replicas("ab").crashes(0).crashes(1).status().state == "recovering"
+
+
+def test_a_replica_that_runs_by_an_older_plan_keeps_its_records():
+    run = Replicas("ab").write(Unprotected(generation=1, node_id="a", reason="no memory")).crashes(1)
+    run.settle()
+    status = run.status()
+    assert "no memory" in status.not_covered[0] and [n.strikes for n in status.nodes] == [0, 1]
+
+
+def test_slots_that_were_never_used_are_no_replicas():
+    status = Replicas("abc", world="dynamic").status()
+    assert (len(status.replicas), status.world_size, status.state) == (3, 3, "running")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "least", "dead", "heir", "words"),
+    [
+        ("abs", 1, "", "s", "after a step"),
+        ("ab", 1, "", None, "slot 0 is empty after a step"),
+        ("ab", 2, "", None, "keeps slot 0"),
+        ("abs", 1, "b", None, "keeps slot 0"),  # it has the only state, and the standby goes to the lost replica
+    ],
+)
+def test_a_drain_says_what_the_agents_will_do(nodes, least, dead, heir, words):
+    run = Replicas(nodes, min_replicas=least)
+    if dead:
+        run.loses(dead).members(0)
+    result = run.drain("a")
+    assert result.replaced_by == heir and words in result.message
+    if "keeps" not in words:
+        assert run.write(LeaveRequest(generation=1, group=0)).states()[1][0] == ("leaving", 1)
+        assert run.members(1).settle().active[0].node_id == (heir or "")
+        assert run.roles()["a"] == "drained" and run.both()[0].name == "0.2"
+        assert ("takes slot 0" in run.readmit("a").message) == (heir is None)
+
+
+def test_one_standby_is_not_promised_to_two_drained_nodes():
+    run = Replicas("abcs", active=3)
+    assert run.drain("b").replaced_by == "s"
+    assert run.write(LeaveRequest(generation=1, group=1)).drain("a").replaced_by is None
+
+
+def test_each_replica_has_its_incidents_and_none_is_forgotten():
+    run = Replicas("abst").loses("a").members(1)
+    assert [(i.name, i.action) for i in run.incidents()] == [("0.2", "pending")]
+    run.settle()
+    run.trains(0, 1).crashes(1).settle()
+    run.trains(0, 1).loses("s").settle()
+    first, second, third = found = run.both()
+    assert [i.name for i in found] == ["0.2", "1.3", "0.4"]
+    assert [(m.slot, m.before, m.after) for m in (*first.moves, *second.moves)] == [(0, "a", "s"), (1, "b", "b")]
+    assert first.standby == ("t",) and [o.node_id for o in third.evidence] == ["s"]
+    assert incidents.choose(found, "1.3") == incidents.choose(found, "3") == [second]
+    rates, _ = measured(run.from_events())
+    assert rates["node_lost"] == pytest.approx(2 * rates["process_crash"])
+
+
+def test_a_plan_for_another_replica_does_not_end_an_attempt():
+    run = Replicas("abc", active=3)
+    for group in (0, 1, 0):
+        run.crashes(group).settle()
+    assert [i.result for i in run.both()] == ["failed", None, None]
+
+
+def test_a_replica_that_is_never_replaced_stays_an_incident():
+    run = Replicas("ab").loses("b").members(0).write(Done(generation=1, node_id="a", incarnation="a1"))
+    run.write(Finished(outcome="succeeded", exit_code=0, reason="done", generation=1)).emit("run_finished")
+    assert [(i.name, i.failure_class) for i in run.both()] == [("1.2", "node_lost")]
+
+
+def test_a_rehearsal_is_refused_at_once():
+    result = rehearse(Replicas("ab").observer, "why", 1.0)
+    assert not result.restarted and "quorum" in result.reason

@@ -15,7 +15,6 @@ from lmres.rendezvous.protocol.view import View
 
 BY_POLICY = 0
 """The number of the rehearsal that the policy asks for. Those of the operator count from 1."""
-NOT_IN_QUORUM = "a run in mode: quorum can not be rehearsed"
 
 
 def requested(view: View) -> Rehearsal | None:
@@ -52,7 +51,7 @@ def due(view: View, head: Plan, at_step: int | None, step: int) -> Rehearsal | N
 def obstacle(view: View, head: Plan, kept: Checkpointing) -> str:
     """Return why these workers can not restart without a loss, or ""."""
     if kept.is_replica:
-        return NOT_IN_QUORUM
+        return "a run in mode: quorum can not be rehearsed; lmres drain lets a standby show how a replica comes back"
     if not kept.enabled:
         return "the state is not protected: no policy is given, or it switches checkpoint or workers.resume off"
     if head.fallback.hands_off:

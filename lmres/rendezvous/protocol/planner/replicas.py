@@ -102,7 +102,7 @@ class _Run:
         """Return the groups that train, and were neither asked to leave nor told to end."""
 
         def stays(own: View) -> bool:
-            return not _was_asked(own) and not preemption.told_to_leave(own, _head(own))
+            return not was_asked(own) and not preemption.told_to_leave(own, _head(own))
 
         view = self.view
         return view.derived("staying", lambda: tuple(n for n in training(view) if stays(group_view(view, n))))
@@ -176,7 +176,7 @@ class _GroupRules(Rules):
     def _let_leave(self, head: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
         """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
         why = (*going, *slots.filled, *slots.kept, *slots.empty)[0].reason
-        if _was_asked(self.view):
+        if was_asked(self.view):
             return Wait(reason=f"{why}; its replica leaves after a step") if self.is_member else None
         least = self.run.quorum.min_replicas if going else 1
         if not (going or slots.filled) or self.view.by_node(Done, head.generation):
@@ -217,7 +217,7 @@ def _head(own: View) -> Plan:
     return head
 
 
-def _was_asked(own: View) -> bool:
+def was_asked(own: View) -> bool:
     return own.group is not None and own.get(LeaveRequest, own.generation, own.group) is not None
 
 
@@ -357,10 +357,10 @@ def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
         if have_all(own, Stepped) or epoch is None or epoch.is_last:
             return Wait(reason=f"replica {group} has ended the program")
         return rules.start_again("it took the training for complete, but the others start again")
-    if _was_asked(own) and not rules.is_member:
+    if was_asked(own) and not rules.is_member:
         return rules.start_again("it has left the training, and its node stays after all")
     decision = recover(rules, head, frozenset(own.by_node(Done, head.generation)))
-    if isinstance(decision, Wait) and decision.is_steady and not _was_asked(own):
+    if isinstance(decision, Wait) and decision.is_steady and not was_asked(own):
         steady.append(decision)
     return decision
 
