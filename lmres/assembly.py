@@ -87,7 +87,6 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
 EXTENSIONS = Extensions(start_metrics=_start_metrics)
 
 _NOT_IN_QUORUM = (
-    "detection.corruption.",
     "detection.straggler.action",
     "recovery.rehearse_at_step",
     "workers.resume",

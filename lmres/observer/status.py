@@ -27,6 +27,7 @@ from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.corruption import why_not_compared
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import missing
 from lmres.rendezvous.protocol.records import Epoch, Member, Ready, Refused, Unprotected, VaultSummary
@@ -336,8 +337,8 @@ def _not_covered(policy: Policy | None, standbys: int) -> list[str]:
     keeps_state, is_quorum = Checkpointing.of(policy).enabled, policy is not None and policy.mode == "quorum"
     if policy is None or not policy.detection.enabled:
         lines.append("hangs, stragglers, silent corruption and unhealthy hosts are not detected (detection is off)")
-    elif not keeps_state and not is_quorum:
-        lines.append("silent corruption is not detected, because the check needs captured states (checkpoint is off)")
+    elif why := why_not_compared(policy):
+        lines.append(f"silent corruption is not detected, because {why}")
     if policy is None:
         lines.append(
             "no policy was given: lmres is not active inside the workers, and does not see exceptions and steps"

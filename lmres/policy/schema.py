@@ -119,7 +119,8 @@ class Checkpoint(Section):
         AUTO, "Optimizer steps between two captures; auto: as few as overhead_budget allows, at most 5 s of steps."
     )
     overhead_budget: Fraction = setting(
-        0.01, "Share of the step time that protection should cost. It sets only how often the state is captured."
+        0.01,
+        "Share of the step time that protection should cost. It sets how often the state is captured and compared.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
         2, "Copies of each state in host memory, in different failure domains; the host's own copy counts."

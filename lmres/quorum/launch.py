@@ -6,6 +6,7 @@ from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE
 from lmres.errors import ConfigError
 from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
+from lmres.quorum.corruption.search import SearchSettings
 from lmres.quorum.endpoint import ADDRESS, CONF, ENDPOINT, RUN
 from lmres.quorum.transparent.worker import ReplicaSettings
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions
@@ -50,6 +51,7 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
         timeout_s=policy.heartbeat.timeout_s,
         adapter=policy.adapter,
         log_level=policy.observe.log_level,
+        search=SearchSettings.of(policy),
     )
     return {REPLICA_VARIABLE: settings.encode(), **first}
 

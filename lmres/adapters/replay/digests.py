@@ -13,7 +13,7 @@ import xxhash
 
 from lmres.adapters.capture import checksum
 from lmres.adapters.capture.arriving import Arriving
-from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.capture.tensors import borrowed
 
 
 def digest_of(tensors: Sequence[Any]) -> str:
@@ -24,7 +24,8 @@ def digest_of(tensors: Sequence[Any]) -> str:
             if tensor is None:
                 hasher.update(b"none")
                 continue
-            hasher.update(as_bytes(tensor.detach().resolve_conj().resolve_neg().contiguous().cpu()) or b"empty")
+            plain = tensor.detach().resolve_conj().resolve_neg().contiguous().cpu()
+            hasher.update(borrowed(plain) or b"empty")
     return hasher.hexdigest()
 
 

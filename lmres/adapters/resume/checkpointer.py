@@ -148,6 +148,20 @@ class Checkpointer:
         """Return the objects that the program has added, by name."""
         return self._contents.added
 
+    @property
+    def saved_step(self) -> int:
+        """The newest step that this process has handed to the vault, -1 before the first."""
+        return self._saved_step
+
+    @property
+    def interval(self) -> int:
+        """The steps between two captures."""
+        return self._pace.interval
+
+    def replay_with(self, player: Player) -> None:
+        """Run the replays of a player whose owner sets their interval and compares their results."""
+        self._player, self._replay_every = player, 0
+
     def prepare(self) -> None:
         """Prepare before any code of the program runs. Raises StateError."""
         if self._restored is None:
@@ -397,7 +411,7 @@ class Checkpointer:
         if (interval, replays) != self._intervals:
             self._intervals = interval, replays
             self._pace.interval = interval
-            if self._player is not None:
+            if self._player is not None and self._replay_every:
                 self._player.every = interval * -(-max(self._replay_every, replays) // interval)
 
     def _replay(self, player: Player, step: int, arguments: tuple[Any, Any]) -> None:

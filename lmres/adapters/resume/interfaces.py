@@ -5,7 +5,7 @@ As in ``spi.engine``, on which these build, all state is read-only. ``ResumeEngi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from lmres.adapters.capture.state import ProgramSnapshot
@@ -131,6 +131,16 @@ class ForecastEngine(Memory, Protocol):
 
 class SharedState(KeptState, Protocol):
     """What quorum mode sees of the checkpointer: replicas hand their state to each other."""
+
+    @property
+    def saved_step(self) -> int: ...
+
+    @property
+    def interval(self) -> int: ...
+
+    def replay_with(self, player: Any) -> None: ...
+
+    def before_step(self, void: Sequence[int]) -> None: ...
 
     def counted(self) -> Counted: ...
 

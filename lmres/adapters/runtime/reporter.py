@@ -96,5 +96,14 @@ class Reporter:
         detail = reason[:2000] or "all modules that were called"
         self._send({"kind": "protection", "armed": covered > 0, "adapter": "pytorch", "parts": parts, "reason": detail})
 
+    def compared(self, reason: str, *, armed: bool) -> None:
+        """Report that this rank is compared with other replicas, or why it is not."""
+        what = {"adapter": "replicas", "parts": ["corruption"]}
+        self._send({"kind": "protection", "armed": armed, **what, "reason": reason[:2000]})
+
+    def differs(self, **found: Any) -> None:
+        """Report a difference between replicas. ``planner.corruption.Difference`` describes the values."""
+        self._send({"kind": "differs", **found})
+
     def _send(self, message: dict[str, Any]) -> None:
         self._session.send(json.dumps(message).encode())

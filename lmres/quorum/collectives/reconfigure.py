@@ -73,8 +73,9 @@ def exchange(
 ) -> tuple[MemberProgress, ...]:
     """Return the progress of all members. Raises GroupBroken. ``meanwhile``: see ``GlooGroup.wait``."""
     counts = [*mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
+    place = mine.holds, mine.can_give, mine.step, mine.log_bytes
     row = torch.tensor(
-        [mine.holds, mine.can_give, mine.step, mine.log_bytes, mine.needs_step, mine.precopy, *counts],
+        [*place, mine.needs_step, mine.precopy, mine.compares_every, *counts],
         dtype=torch.int64,
         device="cpu",  # the program may have made a GPU the default
     )
@@ -88,7 +89,8 @@ def exchange(
             log_bytes=log_bytes,
             needs_step=bool(needs_step),
             precopy=PreCopy(precopy),
+            compares_every=every,
             finished=tuple(finished),
         )
-        for holds, can_give, step, log_bytes, needs_step, precopy, *finished in (t.tolist() for t in everyone)
+        for holds, can_give, step, log_bytes, needs_step, precopy, every, *finished in (t.tolist() for t in everyone)
     )

@@ -117,6 +117,10 @@ class Replicas:
         """The number of members without which training waits."""
         self.enters_every = 1
         """Newcomers enter only after so many steps."""
+        self.compares_every = 1
+        """The interval of the search for corruption. A newcomer gets it with the state."""
+        self.before_giving: Callable[[int], None] = lambda step: None
+        """Called between two steps, before the members meet a replica that does not take part yet."""
         self.nccl: NcclUse | None = None
         """Set if the tensors of GPUs are reduced with NCCL."""
         self.secret = secret
@@ -197,6 +201,19 @@ class Replicas:
     def epoch(self) -> int:
         return self._now.epoch.number
 
+    @property
+    def current(self) -> Reconfiguration:
+        """The epoch whose groups the program uses."""
+        return self._now
+
+    def has_ended(self, now: Reconfiguration) -> bool:
+        """Return whether this process has left an epoch that was current, or a member has."""
+        return self._now is not now or has_lost(now.epoch, self._newest.epoch) or self._leaving.is_set()
+
+    def connect_beside(self, now: Reconfiguration, name: str) -> GlooGroup:
+        """Return a new group of the members that take part, which the caller must end. Raises GroupBroken."""
+        return self._connect(now, name, GlooGroup, now.present.index(now.control.rank), len(now.present))
+
     def is_missing(self, slot: int) -> bool:
         """Return whether the others train without a replica in this slot. A newcomer has none of them yet."""
         return self._now.takes_part and slot not in self.slots
@@ -247,7 +264,7 @@ class Replicas:
     def take_part(self) -> None:
         """Use the groups of the others from now on. This process has their state."""
         assert self._place is not None
-        self._now, self.log_bytes = self._met, -1
+        self._now, self.log_bytes, self.compares_every = self._met, -1, self._place.compares_every
         for reconfiguration in self._watched:
             self._leave(reconfiguration)
         self._watched.clear()
@@ -552,12 +569,15 @@ class Replicas:
         with self.presence:
             self.can_give, self._owes_step = is_due and self._met is met, False
             if self.can_give:
+                if len(newest.epoch.members) > len(self.slots):
+                    self.before_giving(step)
                 self.meet()
             self._leave_if_asked(have_met=self.can_give)
             while self._vote_on_waiting(step):
                 log.info("waiting for other replicas; training needs %d", self.least)
                 self.can_give = True
                 self._cut_link()  # a pre-copy needs steps
+                self.before_giving(step)
                 self.meet()
             self.contributors.slots = self.slots
 
@@ -808,6 +828,7 @@ class Replicas:
             step=self.step,
             log_bytes=self.log_bytes,
             needs_step=self.needs_step,
+            compares_every=self.compares_every,
             precopy=self._offer() if holds is Holds.TRAINED else self.precopy,
             finished=tuple(units.finished for units in self.units),
         )

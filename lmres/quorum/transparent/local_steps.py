@@ -44,6 +44,7 @@ class LocalSteps:
         self._is_diloco, self._every = algorithm == "diloco", every
         self._outer: Any = WeakTensorKeyDictionary()
         """For each parameter its last common value, and its momentum. They are on the host: a GPU may have no room."""
+        self._ages: tuple[int, ...] = ()
         replicas.trains_alone, replicas.enters_every = True, every
 
     def state_dict(self) -> dict[str, Any]:
@@ -55,6 +56,10 @@ class LocalSteps:
             if place in state:
                 self._outer[parameter] = tuple(state[place])
 
+    def averaged(self) -> list[torch.nn.Module]:
+        """Return the models that were averaged at this boundary."""
+        return [model for age, model in self._models().items() if age in self._ages]
+
     def at_boundary(self, step: int) -> None:
         """Average if it is time to. ``step`` steps are over."""
         with torch.no_grad():
@@ -64,6 +69,7 @@ class LocalSteps:
         if step == 0 or step % self._every:
             return
         models = self._trained()
+        self._ages = tuple(models)
         parameters = list(_tensors("parameters", models).values())
         buffers = [each for each in _tensors("buffers", models).values() if each.is_floating_point()]
         tensors = [local_part(each) for each in (*parameters, *buffers)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import logging
 import os
 import uuid
@@ -12,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
 from lmres.adapters.resume.pace import FIRST_OF_REPLICA
@@ -26,12 +28,15 @@ from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.replicas import NOT_FIT
 from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.corruption.search import CorruptionSearch, SearchSettings
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.healing.loop_start import LoopStart
 from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
 from lmres.quorum.healing.sender import give
 from lmres.quorum.kept_state import RARELY
+from lmres.quorum.membership.membership import Membership
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import Equality
 from lmres.quorum.transparent.local_steps import STATE, Algorithm, LocalSteps
@@ -56,7 +61,7 @@ class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
     """What the agent tells its workers. ``run``: its id as a key. ``nodes``: those of a replica. ``address``: this
     host's, for the other replicas. ``ports``: the range for a port there. ``least``: without so many replicas training
     waits. ``sync_every``: the steps between two averages. ``timeout_s``: how long one may be silent. ``adapter``: the
-    user's own one for a framework."""
+    user's own one for a framework. ``search``: None if corruption is not looked for."""
 
     run: str
     nodes: int
@@ -70,13 +75,14 @@ class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: float
     adapter: str | None
     log_level: str
+    search: SearchSettings | None
 
     def encode(self) -> str:
         """Return the value of ``REPLICA_VARIABLE``, which also names the function that attaches the worker."""
         return f"{attach.__module__}:{attach.__name__} {msgspec.json.encode(self).decode()}"
 
 
-def attach(text: str, state: str | None, session: WorkerSession, counter: StepCounter) -> None:
+def attach(text: str, state: str | None, session: WorkerSession, counter: StepCounter) -> None:  # noqa: PLR0915
     """Take part in the training with the rank that torchrun has given. ``text``: the ``ReplicaSettings`` as JSON.
     ``state``: the encoded ``ResumeSettings``, None if no states are kept."""
     settings = msgspec.json.decode(text, type=ReplicaSettings)
@@ -127,14 +133,18 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         checkpoint_loads.watch(engine)
     replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
     loop_start = LoopStart(engine, program, rank, replicas.first_results)
-    before = [loop_start.at_boundary]
+    before, averaged = [loop_start.at_boundary], None
     if settings.algorithm != "ddp":
         steps = LocalSteps(engine, replicas, settings.algorithm, settings.sync_every)
-        before.append(steps.at_boundary)
+        before, averaged = [*before, steps.at_boundary], steps.averaged
         if settings.algorithm == "diloco":
             attachment.checkpointer.states[STATE] = steps
     elif not is_new:
         before.append(Equality(engine, replicas, program).at_boundary)
+    if settings.search is not None and replicas.size > 1:
+        end = functools.partial(_end_as_wrong, session, membership)
+        search = CorruptionSearch(engine, replicas, program, reporter, settings.search, leave=end, averaged=averaged)
+        before.append(search.at_boundary)
     give(engine, replicas, *before)
     receiver = HealReceiver(engine, replicas, membership, vault, begun, loop_start, stored)
     if is_new:
@@ -146,6 +156,14 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     ProgramGroup.replicas = replicas
     interpose.install(engine, program, rank, size)
     atexit.register(leave, replicas, membership)
+
+
+def _end_as_wrong(session: WorkerSession, membership: Membership) -> None:
+    """Let the others go on at once, and wait for the plan like a crashed worker. The agent knows the cause."""
+    session.crashing = True
+    membership.leave(has_finished=False)
+    crash.hold(session)
+    os._exit(NOT_FIT)
 
 
 class _SayingHandler(logging.Handler):

@@ -208,7 +208,7 @@ class VaultController:
             interval_steps=interval if isinstance(interval, int) else 0,
             overhead_budget=checkpoint.overhead_budget,
             topology=topology_text(nodes=len(plan.active), local_world_size=self._context.local_world_size),
-            replay_every=replays(self._context.policy.detection),
+            replay_every=replays(self._context.policy),
             steps_made=plan.fallback.steps_made,
             hands_off=plan.fallback.hands_off,
             adapter=self._context.policy.adapter,

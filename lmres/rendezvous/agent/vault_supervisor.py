@@ -17,7 +17,7 @@ from lmres.errors import VaultError
 from lmres.gemini.client.agent import END_S, Vault
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.policy.paths import local_path
-from lmres.policy.schema import Detection, Policy
+from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.system.backoff import Retry
@@ -86,8 +86,8 @@ class VaultSupervisor:
                 durable_directory=directory,
                 durable_every=checkpoint.durable.interval_steps if directory is not None else None,
                 durable_keep=checkpoint.durable.keep,
-                compare=_compare(self._policy.detection),
-                anchors=replays(self._policy.detection) > 0,
+                compare=_compare(self._policy),
+                anchors=replays(self._policy) > 0,
                 secret_file=self._context.secret_file,
                 ports=self._context.ports,
             )
@@ -167,14 +167,15 @@ def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
     return (*found, str(Path(home, ASIDE_NAME, name)))
 
 
-def _compare(detection: Detection) -> Literal["off", "report", "hold"]:
-    """Return what the vault does with a state that differs between replicas: hold it back if the policy acts on it."""
-    if not detection.enabled:
+def _compare(policy: Policy) -> Literal["off", "report", "hold"]:
+    """Return what the vault does with a state that differs between replicas: hold it back if the policy acts on it. In
+    ``mode: quorum`` the workers compare (``lmres.quorum.corruption``)."""
+    if not policy.detection.enabled or policy.mode == "quorum":
         return "off"
-    return "hold" if detection.corruption.action == "replace" else "report"
+    return "hold" if policy.detection.corruption.action == "replace" else "report"
 
 
-def replays(detection: Detection) -> int:
-    """Return the number of steps between two replays; 0 without replays."""
-    corruption = detection.corruption
-    return corruption.interval_steps if detection.enabled and corruption.replay else 0
+def replays(policy: Policy) -> int:
+    """Return the number of steps between two replays that the vaults compare; 0 without those."""
+    corruption = policy.detection.corruption
+    return corruption.interval_steps if _compare(policy) != "off" and corruption.replay else 0

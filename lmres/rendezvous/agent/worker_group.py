@@ -21,11 +21,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+import msgspec
+
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.adapters.runtime.modules import unpack
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
+from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
@@ -407,7 +410,25 @@ class WorkerGroup:
                 self._exception(worker, message)
             case "nonfinite":
                 self._ban_nonfinite(worker, message)
+            case "differs":
+                self._differs(worker, message)
         self._on_note(worker, message)
+
+    def _differs(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        place = worker.place
+        if self._stopping or place.generation != self.generation:
+            return
+        try:
+            found = msgspec.convert(message, Difference)
+            charge = charge_of_replica(
+                found, self._context.me, rank=place.rank, local_rank=place.local_rank, pid=worker.training_pid
+            )
+        except (ValueError, msgspec.ValidationError) as error:
+            log.warning("rank %d has reported a difference that cannot be read: %s", place.rank, error)
+            return
+        worker.reported.failed |= found.leaves  # its exit is no second fault
+        more = {"reaction": charge.reaction, "evict": charge.evict, "attributed": charge.attributed}
+        self.add_evidence(charge.cause, "primary", now_ms(), generation=place.generation, **more)
 
     def _ban_unreadable(self, message: dict[str, Any]) -> None:
         restored = self._restored

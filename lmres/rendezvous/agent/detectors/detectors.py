@@ -21,7 +21,6 @@ from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.rounds import Outcome
 from lmres.scout.hangs.report import RankPace
 from lmres.scout.hangs.timeout import History
@@ -46,8 +45,8 @@ class Detectors:
 
     def start(self) -> None:
         """Start the health checks. Returns after the first check of the host, or after a limited time."""
-        if self._on and not Checkpointing.of(self._policy).enabled:
-            reason = "replicas are not compared, because no states are captured (see checkpoint, workers.resume)"
+        if self._on and (why := corruption.why_not_compared(self._policy)):
+            reason = f"replicas are not compared, because {why}"
             self._context.events.emit("protection_off", 0, adapter="corruption", parts=["corruption"], reason=reason)
         if self._health_monitor is not None:
             self._health_monitor.start()

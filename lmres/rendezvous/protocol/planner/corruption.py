@@ -23,7 +23,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.consensus import Opinion, judge, ranks
@@ -39,6 +41,13 @@ class Charge:
     evict: bool = False
     attributed: bool = False
     trusted: tuple[int, int] | None = None
+
+
+def why_not_compared(policy: Policy) -> str:
+    """Return why a run with this policy cannot compare its replicas, or an empty string."""
+    if policy.mode == "quorum":
+        return "the program has its state to itself (quorum.world: dynamic)" if policy.quorum.world == "dynamic" else ""
+    return "" if Checkpointing.of(policy).enabled else "no states are captured (see checkpoint, workers.resume)"
 
 
 def charges(
@@ -77,8 +86,7 @@ def charges(
             if place.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
         )
     if check == "once":
-        detail = f"{ranks(found['ranks'])} got two different results in {what}, and then equal ones; no rank is accused"
-        return (Charge(cause=_nobody(me, detail, step), reaction="report"),)
+        return (Charge(cause=_nobody(me, _once(found["ranks"], what), step), reaction="report"),)
     before = view.get(Plan, plan.from_generation)
     replaced = _replaced(plan, before)
     if check == "cleared":
@@ -92,8 +100,7 @@ def charges(
         opinion = _third(found["groups"], replaced.slot, local_world_size) or opinion
     doubt = _doubt(found, trusted)
     if not opinion.attributed:
-        sides = " against ".join(ranks(group) for group in found["groups"])
-        detail = f"{sides} in {what}, after step {step}: it is not known which is wrong{doubt}"
+        detail = _undecided(found["groups"], what, step) + doubt
         two = check == "replay" and replace
         suspects = tuple(
             Suspect(node_id=plan.active[rank // local_world_size].node_id, rank=rank)
@@ -120,6 +127,50 @@ def charges(
         )
         for rank in _one_per_node(opinion.wrong, plan, local_world_size)
     )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Difference:
+    """What a worker of ``mode: quorum`` has found (``lmres.quorum.corruption``). ``rank``: its own. ``groups``: the
+    ranks that agree with each other. ``what``: the part that was replayed. ``leaves``: it has left the training."""
+
+    check: Literal["state", "replay", "once"]
+    step: int
+    what: str
+    groups: tuple[tuple[int, ...], ...]
+    rank: int
+    leaves: bool
+
+
+def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: int, pid: int) -> Charge:
+    """Return the evidence that follows from the report of this node's worker. A worker reports no other one."""
+    what = _what({"check": found.check, "what": found.what, "ranks": ()})
+    reaction: Literal["recover", "report"] = "recover" if found.leaves else "report"
+    if found.check == "once":
+        return Charge(cause=_nobody(me, _once((found.rank,), what), found.step), reaction="report")
+    opinion = judge(found.groups)
+    if not opinion.attributed:
+        return Charge(cause=_nobody(me, _undecided(found.groups, what, found.step), found.step), reaction=reaction)
+    cause = Cause(
+        failure_class="silent_corruption",
+        node_id=me.node_id,
+        incarnation=me.incarnation,
+        host=me.host,
+        detail=f"differs from {ranks(opinion.right)} in {what}",
+        rank=rank,
+        local_rank=local_rank,
+        pid=pid,
+        step=found.step,
+    )
+    return Charge(cause=cause, reaction=reaction, evict=found.leaves, attributed=True)
+
+
+def _once(unsteady: Any, what: str) -> str:
+    return f"{ranks(unsteady)} got two different results in {what}, and then equal ones; no rank is accused"
+
+
+def _undecided(groups: Any, what: str, step: int) -> str:
+    return f"{' against '.join(map(ranks, groups))} in {what}, after step {step}: it is not known which is wrong"
 
 
 def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:

@@ -1,0 +1,78 @@
+"""Gather one row of numbers from each rank of a lane, beside the program's collectives.
+
+It is no unit, and its caller waits only for a limited time. One rank may reach a boundary alone, for example to
+evaluate the model while the others wait in a barrier: a collective that must finish would then wait for ever. After a
+death some ranks may have the rows and others not, which only costs one comparison.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import torch
+
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.reconfigure import Reconfiguration
+from lmres.quorum.collectives.replicas import Replicas
+
+log = logging.getLogger("lmres")
+
+_POLL = timedelta(milliseconds=20)
+
+
+@dataclass(slots=True)
+class Gathering:
+    """``rows``: by slot, once it is ``over``. Empty if the epoch has ended before."""
+
+    over: threading.Event = field(default_factory=threading.Event)
+    rows: dict[int, list[int]] = field(default_factory=dict)
+
+
+class LaneExchange:
+    """Has a group of its own in each epoch. The next gathering may start when the last one is over."""
+
+    def __init__(self, replicas: Replicas) -> None:
+        self._replicas = replicas
+        self._connected_in: Reconfiguration | None = None
+        self._group: GlooGroup | None = None
+
+    def start(self, row: Sequence[int]) -> Gathering:
+        gathering, mine = Gathering(), torch.tensor(row, dtype=torch.int64, device="cpu")
+        gather = functools.partial(self._gather, self._replicas.current, mine, gathering)
+        self._replicas.start_thread(gather, "lmres-compare")
+        return gathering
+
+    def _gather(self, now: Reconfiguration, mine: torch.Tensor, gathering: Gathering) -> None:
+        try:
+            if self._connected_in is not now:
+                self._drop()
+                self._connected_in = now
+                self._group = self._replicas.connect_beside(now, "compare")
+            if (group := self._group) is not None:
+                rows = [torch.zeros_like(mine) for _ in range(group.size)]
+                work = group.start("allgather", [rows], [mine])
+                while not work.is_completed():  # ``wait`` would count as progress, and could hide a hang
+                    if group.is_broken or self._replicas.has_ended(now):
+                        group.cut()
+                        break
+                    with contextlib.suppress(RuntimeError):  # not over yet; ``wait`` below raises a real error
+                        work.wait(_POLL)
+                group.wait([work])
+                gathering.rows = {now.epoch.slots[i]: row.tolist() for i, row in zip(now.present, rows, strict=True)}
+        except (GroupBroken, RuntimeError) as error:
+            log.debug("a comparison in epoch %d was interrupted: %s", now.epoch.number, error)
+            self._drop()
+        finally:
+            gathering.over.set()
+
+    def _drop(self) -> None:
+        group, self._group = self._group, None
+        if group is not None:
+            group.leave()
+            self._replicas.start_thread(group.free, "lmres-free")

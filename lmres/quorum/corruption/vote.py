@@ -1,0 +1,95 @@
+"""Decide what the digests of a lane mean, and how often its ranks compare them. Pure.
+
+A check has a *subject*: the state, or one part of the model that is replayed. A difference is taken for the program's
+own, and has no effect, if
+
+- three or more replicas all differ from each other;
+- no majority exists, and the replicas have never agreed on the subject;
+- a rank differs again although it was removed for that, and its node cannot be the cause (``Removal``).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from lmres.scout.consensus import judge
+
+STATE_SHARE, REPLAY_SHARE = 0.5, 0.25
+"""The parts of the overhead budget for digests and for replays. Captures take a tenth."""
+
+
+class Ballot(NamedTuple):
+    """What one rank has found. Only ballots of the same ``kind`` are compared; 0: this rank has nothing to compare.
+    ``was_equal``: this process has seen the replicas agree on the subject. ``is_excused``: see ``Removal``."""
+
+    kind: int = 0
+    digest: int = 0
+    was_equal: int = False
+    is_excused: int = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tally:
+    """The result for one replica. ``alone``: no other one is comparable. ``program``: the program makes the difference.
+
+    ``groups``: the slots that agree with each other. ``wrong``: those outside of the majority."""
+
+    result: Literal["alone", "equal", "program", "majority", "tie"]
+    groups: tuple[tuple[int, ...], ...] = ()
+    wrong: tuple[int, ...] = ()
+    was_equal: bool = False
+
+
+def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
+    """Return what the ballots of a lane, by slot, mean for the replica in ``slot``."""
+    mine = ballots[slot]
+    peers = {other: ballot for other, ballot in sorted(ballots.items()) if mine.kind and ballot.kind == mine.kind}
+    if len(peers) < 2:
+        return Tally(result="alone")
+    if len({ballot.digest for ballot in peers.values()}) == 1:
+        return Tally(result="equal", groups=(tuple(peers),))
+    by_digest: dict[int, list[int]] = {}
+    for other, ballot in peers.items():
+        if not ballot.is_excused:
+            by_digest.setdefault(ballot.digest, []).append(other)
+    groups, voters = tuple(map(tuple, by_digest.values())), sum(map(len, by_digest.values()))
+    if mine.is_excused or voters == 1 or len(groups) == voters > 2:
+        return Tally(result="program")
+    if len(groups) == 1:
+        return Tally(result="equal", groups=groups)
+    was_equal = any(ballot.was_equal for ballot in peers.values())
+    if wrong := judge(groups).wrong:
+        return Tally(result="majority", groups=groups, wrong=wrong, was_equal=was_equal)
+    return Tally(result="tie", groups=groups, was_equal=True) if was_equal else Tally(result="program")
+
+
+def leaving(found: Tally, *, can_go_back: bool) -> tuple[int, ...]:
+    """Return the slots that give up their state, so that the run has one result again.
+
+    In a tie all do, if each has stored a state on which they agreed. Otherwise the largest group keeps its state: to
+    begin the program again would lose all work."""
+    if found.result != "tie":
+        return found.wrong
+    kept = () if can_go_back else max(found.groups, key=len)
+    return tuple(sorted(slot for group in found.groups for slot in group if slot not in kept))
+
+
+class Removal(NamedTuple):
+    """A rank was removed for a difference after ``step``, and has not agreed at a later step since. ``node_id``: the
+    node that was accused; empty in a tie, and if the replicas had never agreed."""
+
+    step: int
+    node_id: str
+
+    def excuses(self, node_id: str) -> bool:
+        """Return whether the program is the cause if the rank differs again on this node."""
+        return self.node_id != node_id
+
+
+def interval_for(cost_s: float, step_s: float, share: float, least: int) -> int:
+    """Return the shortest interval of at least ``least`` steps in which work of ``cost_s`` takes at most ``share`` of
+    the time. It is a power of two, as that of the captures, so captured steps are compared steps."""
+    return 1 << math.ceil(math.log2(max(cost_s / (share * step_s), least, 1)))
