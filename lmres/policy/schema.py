@@ -120,7 +120,7 @@ class Checkpoint(Section):
     )
     overhead_budget: Fraction = setting(
         0.01,
-        "Share of the step time that protection should cost. It sets how often the state is captured and compared.",
+        "Share of the step time that protection should cost. It sets how often states are captured and compared.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
         2, "Copies of each state in host memory, in different failure domains; the host's own copy counts."

@@ -98,7 +98,7 @@ class Reporter:
 
     def compared(self, reason: str, *, armed: bool) -> None:
         """Report that this rank is compared with other replicas, or why it is not."""
-        what = {"adapter": "replicas", "parts": ["corruption"]}
+        what = {"adapter": "corruption", "parts": ["corruption"]}
         self._send({"kind": "protection", "armed": armed, **what, "reason": reason[:2000]})
 
     def differs(self, **found: Any) -> None:
