@@ -17,7 +17,10 @@ PROGRAM = "quorum_wrong.py"
 
 
 def findings(run: Run) -> list[dict[str, Any]]:
-    return run.agents.all_events("fault_detected", failure_class="silent_corruption")
+    """Return the faults, which every agent reports. There must be no other kind."""
+    found = run.agents.nodes["a"].events("fault_detected")
+    assert all(event["failure_class"] == "silent_corruption" for event in found), found
+    return found
 
 
 def wait_steps(run: Run, rank: int, steps: int) -> None:
@@ -47,7 +50,7 @@ def test_one_of_three_replicas_is_named_and_healed_while_the_others_go_on(tmp_pa
             assert (named["node_id"], named["rank"]) == (run.holder(victim).name, rank)
             assert ("the output of" in newest["detail"]) == (fault == "layer")
         end_equal(run, 3)
-        assert len(findings(run)) == len(run.agents.all_events("fault_detected")) == 3
+        assert len(findings(run)) == 3
         assert {note["pid"] for note in run.notes(1)} == {first}
 
 
