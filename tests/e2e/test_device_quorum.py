@@ -29,7 +29,7 @@ def on_gpus(folder: Path, kind: str, quorum: str, *, names: str = "ab", policy: 
         *names,
         nproc=2 if kind == "hsdp" else 1,
         program=PROGRAM,
-        policy=f"quorum: {{{quorum}}}\n{policy}",
+        policy=f"quorum: {{{quorum}}}\ncheckpoint: {{interval_steps: 10}}\n{policy}",  # simulated digests are slow
         env={**kit.ON_DEVICE, "KIND": kind, "FAKECUDA_LAG_S": "0.002", **env},
     ) as run:
         yield run
