@@ -88,7 +88,6 @@ EXTENSIONS = Extensions(start_metrics=_start_metrics)
 
 _NOT_IN_QUORUM = (
     "detection.straggler.action",
-    "recovery.rehearse_at_step",
     "workers.resume",
 )
 

@@ -115,15 +115,18 @@ def result_of(view: View, request: Rehearsal, run_id: str) -> RehearsalResult | 
         return refused(run_id, declined.reason)
     if plans and not plans[0].rehearsal:
         return refused(run_id, f"another plan came first: {plans[0].reason}")
+    group = plans[0].parts[0].group if plans and plans[0].parts else None  # other replicas have their own plans
+    plans = tuple(plan for plan in plans if group is None or plan.generations[group] == plan.generation)
     for attempts, plan in enumerate(plans, start=1):
         reports = recoveries(view, plan.generation)
         worst = lowest(reports)
-        if worst is None or len(reports) < len(plan.active):
+        if worst is None or len(reports) < len((plan.parts or (plan,))[0].active):
             continue
         total_s = max((s for r in reports if (s := r.phases.get("total_s")) is not None), default=None)
         lost = max((r.steps_lost for r in reports if r.steps_lost is not None), default=None)
         how = f"at the level {worst.level}" if worst.level else "at a level that is not known"
-        message = f"the workers restarted at step {plans[0].recovery_step} and came back {how}"
+        who = "the workers" if group is None else f"the workers of replica {group}"
+        message = f"{who} restarted at step {plans[0].recovery_step} and came back {how}"
         message += f" in {total_s:.1f} s" if total_s is not None else ""
         message += f", at attempt {attempts} (see lmres incidents)" if attempts > 1 else ""
         message += f"; {lost} steps are repeated" if lost else ""

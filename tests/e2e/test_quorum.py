@@ -30,6 +30,12 @@ from tests.messages import mentions
 pytestmark = pytest.mark.e2e
 
 
+def has_ended(pid: int) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    return True
+
+
 def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Path) -> None:
     with training(tmp_path) as run:
         for name in "ab":
@@ -78,6 +84,19 @@ def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path
         run.end()
         assert "process has not answered" in run.holder(first).log, "the heartbeat finds a frozen replica"
         assert {note["pid"] for note in run.notes(0)} == {first}
+
+
+def test_one_replica_rehearses_its_way_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Once for the policy, and once for the operator."""
+    with training(tmp_path, "a", "b", policy="recovery: {rehearse_at_step: 30}\n") as run:
+        first = run.pid(0)
+        wait_until("the rehearsal of the policy", lambda: run.agents.all_events("recovery_completed"))
+        assert main(["rehearse", "--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id]) == 0
+        assert "replica 1" in capsys.readouterr().out
+        run.end()
+        assert [len({note["pid"] for note in run.notes(slot)}) for slot in (0, 1)] == [1, 3]
+        assert len(run.holder(first).events("plan_committed", rehearsal=True, replica=1)) == 2
+        assert not run.agents.all_events("fault_detected")
 
 
 def test_newcomers_die_while_they_join(tmp_path: Path) -> None:
@@ -285,7 +304,7 @@ def test_a_replica_that_dies_after_the_others_have_ended_does_not_train_alone(tm
         victim, other, notes = run.pid(slot), run.pid(1 - slot), tmp_path / "notes"
         (notes / f"{slot} saves").touch()
         run.stop()
-        wait_until("the end of the other worker", lambda: not psutil.pid_exists(other))
+        wait_until("the end of the other worker", lambda: has_ended(other))
         os.kill(victim, signal.SIGKILL)
         (notes / f"{slot} saves").unlink()
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]

@@ -17,7 +17,6 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import (
     PLACES,
     Banned,
-    Declined,
     Done,
     Epoch,
     Evidence,
@@ -38,7 +37,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import Stored, View
 
-_OF_ALL = (RunConfig, Finished, Removed, StopRequest, Banned, Declined)
+_OF_ALL = (RunConfig, Finished, Removed, StopRequest, Banned)
 _OF_NODE = (Member, Gone, Hold, PreemptionNotice, HostHealth)
 _Entries = list[tuple[str, Stored]]
 

@@ -747,10 +747,13 @@ class Stepped:
 @stored("reg/asked/{generation}/{group}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaveRequest:
-    """The workers of this group were asked to leave the training. It is written together with the epoch that asks."""
+    """The workers of this group were asked to leave the training. It is written together with the epoch that asks.
+
+    ``rehearsal``: the reason, if they only leave to prove the way back."""
 
     generation: int
     group: int
+    rehearsal: str = ""
 
 
 DETAILS = tuple(kind for kind, place in PLACES.items() if place.path.startswith("reg/") and place.is_of_generation)

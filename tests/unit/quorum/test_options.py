@@ -30,4 +30,4 @@ def test_settings_without_effect_are_named(monkeypatch: pytest.MonkeyPatch, mode
     monkeypatch.setattr(assembly.log, "warning", lambda text, names: named.extend(names.split(", ")))
     more = "recovery: {on_no_standby: fail, rehearse_at_step: 5}\ncheckpoint: {replicas: 3}\nquorum: {min_replicas: 2}"
     assembly.warn_of_idle_settings(parse_policy(f"schema_version: 1\nmode: {mode}\n{more}", source="test"))
-    assert named == ["recovery.rehearse_at_step" if mode == "quorum" else "quorum.min_replicas"]
+    assert named == ([] if mode == "quorum" else ["quorum.min_replicas"])

@@ -477,7 +477,7 @@ def _run_on(rules: Rules, head: Plan) -> Decision:
     request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
     if request is not None:
         return _rehearse(rules, head, request)
-    can_pause = rules.checkpointing.enabled and not rules.checkpointing.is_replica
+    can_pause = rules.checkpointing.enabled
     view, reason = rules.view, f"generation {head.generation} is running"
     is_open = view.formed(head.generation) is None or at_step is not None or rehearsal.requested(view) is not None
     is_steady = not (is_open or view.problems or preemption.told_to_leave(view, head))

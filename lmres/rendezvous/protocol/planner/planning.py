@@ -222,6 +222,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         dismissed=main.dismissed,
         exit_code=main.exit_code,
         steps_made=joins_at or main.steps_made,
+        rehearsal=main.rehearsal,
         writers=writers,
         parts=tuple(kept),
         generations=tuple(generation if head is None or n in parts else head.generations[n] for n in range(groups)),

@@ -3,6 +3,8 @@
 The operator asks for one with a ``Rehearsal`` record, the policy with ``recovery.rehearse_at_step``. All workers pause
 at one step (``pausing``), and the plan restores exactly that step. If that is not possible, an agent writes
 ``Declined``, the workers continue, and nothing restarts. The plan and that record exclude each other.
+
+In ``mode: quorum`` one replica leaves and comes back instead (``replicas.py``).
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ def appointment(view: View, head: Plan, at_step: int | None) -> int | None:
 
 def due(view: View, head: Plan, at_step: int | None, step: int) -> Rehearsal | None:
     """Return the rehearsal that begins now, or None. ``at_step``: the appointment. ``step``: the newest one made."""
-    if view.formed(head.generation) is None:
+    if view.formed(head.generation) is None and not head.parts:
         return None
     request = requested(view)
     if request is not None and step > head.recovery_step:
@@ -50,8 +52,6 @@ def due(view: View, head: Plan, at_step: int | None, step: int) -> Rehearsal | N
 
 def obstacle(view: View, head: Plan, kept: Checkpointing) -> str:
     """Return why these workers can not restart without a loss, or ""."""
-    if kept.is_replica:
-        return "a run in mode: quorum can not be rehearsed; lmres drain lets a standby show how a replica comes back"
     if not kept.enabled:
         return "the state is not protected: no policy is given, or it switches checkpoint or workers.resume off"
     if head.fallback.hands_off:

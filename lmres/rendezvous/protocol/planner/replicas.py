@@ -20,7 +20,7 @@ from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
-from lmres.rendezvous.protocol.planner import blame, fallback, preemption
+from lmres.rendezvous.protocol.planner import blame, fallback, preemption, rehearsal
 from lmres.rendezvous.protocol.planner.decide import (
     Commit,
     Decision,
@@ -39,7 +39,7 @@ from lmres.rendezvous.protocol.planner.decide import (
 from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
-from lmres.rendezvous.protocol.records import Begun, Done, Epoch, Finished, LeaveRequest, Stepped
+from lmres.rendezvous.protocol.records import Begun, Declined, Done, Epoch, Finished, LeaveRequest, Stepped
 from lmres.rendezvous.protocol.view import View
 
 Decisions: TypeAlias = dict[int | None, Decision]
@@ -90,7 +90,7 @@ class _Run:
         return _GroupRules(
             view=group_view(self.view, group),
             config=whole.config,
-            policy=whole.policy,
+            policy=replace(whole.policy, rehearse_at_step=None),
             observed=self.observed(group),
             checkpointing=whole.checkpointing,
             watched=whole.watched,
@@ -195,7 +195,7 @@ class _GroupRules(Rules):
             return replace(decision, reason=f"{decision.reason}, while the other replicas go on", for_standby=False)
         return decision
 
-    def start_again(self, why: str) -> Decision:
+    def start_again(self, why: str, *, is_rehearsal: bool = False) -> Decision:
         """Decide for workers that have ended or left without a failure."""
         head = _head(self.view)
         if blame.witnesses(self.view, head, frozenset()):
@@ -207,7 +207,8 @@ class _GroupRules(Rules):
         )
         decision = self.fill(head, replace(case, streak=head.streak), has_ended=True)
         if isinstance(decision, Commit) and decision.plan.action == "restart":
-            return replace(decision, plan=replace(decision.plan, reason=f"{why}; {decision.plan.reason}".strip("; ")))
+            reason = f"{why}; {decision.plan.reason}".strip("; ")
+            return replace(decision, plan=replace(decision.plan, reason=reason, rehearsal=is_rehearsal))
         return decision
 
 
@@ -341,10 +342,22 @@ def _recover(run: _Run, head: Plan) -> Decisions:
             taken |= set(decision.takes)
         found[group] = decision
     is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in found.values())
-    return {
-        None: Wait(reason=f"{len(training(run.view))} of {len(views)} replicas train", is_steady=is_steady),
-        **found,
-    }
+    wait = Wait(reason=f"{len(training(run.view))} of {len(views)} replicas train", is_steady=is_steady)
+    return {None: _with_rehearsal(run, head, wait), **found}
+
+
+def _with_rehearsal(run: _Run, head: Plan, wait: Wait) -> Wait:
+    """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
+    view, staying, least = run.view, run.staying(), run.quorum.min_replicas
+    at_step = rehearsal.appointment(view, head, run.whole.policy.rehearse_at_step)
+    request = rehearsal.due(view, head, at_step, run.whole.observed.step)
+    if request is None or len(staying) < sum(map(is_complete, group_views(view))):
+        return replace(wait, is_steady=wait.is_steady and at_step is None and rehearsal.requested(view) is None)
+    if len(staying) <= least:
+        reason = f"one replica must leave while {least} go on, but only {len(staying)} train"
+        return Wait(reason=wait.reason, declined=Declined(number=request.number, reason=reason))
+    why, group = f"a rehearsal of the way back ({request.reason})", staying[-1]
+    return Wait(reason=why, leave=LeaveRequest(generation=head.generations[group], group=group, rehearsal=why))
 
 
 def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
@@ -357,8 +370,9 @@ def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
         if have_all(own, Stepped) or epoch is None or epoch.is_last:
             return Wait(reason=f"replica {group} has ended the program")
         return rules.start_again("it took the training for complete, but the others start again")
-    if was_asked(own) and not rules.is_member:
-        return rules.start_again("it has left the training, and its node stays after all")
+    if (asked := own.get(LeaveRequest, head.generation, group)) is not None and not rules.is_member:
+        why = asked.rehearsal or "it has left the training, and its node stays after all"
+        return rules.start_again(why, is_rehearsal=bool(asked.rehearsal))
     decision = recover(rules, head, frozenset(own.by_node(Done, head.generation)))
     if isinstance(decision, Wait) and decision.is_steady and not was_asked(own):
         steady.append(decision)

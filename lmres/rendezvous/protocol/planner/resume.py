@@ -38,14 +38,12 @@ class Checkpointing:
     """Whether and how states are kept. ``replicas``: as in the policy.
 
     ``exact``: end the run if it can not continue from its exact step. ``directory``: for files, None if there are none.
-    ``is_replica``: each group of the run is a replica of ``mode: quorum``.
     """
 
     enabled: bool = False
     replicas: int = 2
     exact: bool = False
     directory: str | None = None
-    is_replica: bool = False
 
     @staticmethod
     def of(policy: Policy | None) -> Checkpointing:
@@ -58,7 +56,6 @@ class Checkpointing:
             replicas=policy.checkpoint.replicas,
             exact=policy.workers.resume == "exact",
             directory=policy.checkpoint.durable.directory if wanted else None,
-            is_replica=policy.mode == "quorum",
         )
 
 
