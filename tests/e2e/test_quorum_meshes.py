@@ -11,6 +11,7 @@ import pytest
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import Run, training
 from tests.e2e.test_frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
+from tests.messages import mentions
 
 pytestmark = pytest.mark.e2e
 
@@ -30,8 +31,7 @@ def test_a_replica_with_shards_and_tensor_parallel_comes_back(tmp_path: Path) ->
     """Rank 7 dies when its replica has given the gradients of rank 6. So ranks 2 and 3 get different means for the
     parameters of which both have a copy."""
     folder = tmp_path / "notes"
-    imported = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor.parallel")
-    with training(tmp_path, "a", "b", nproc=4, program="quorum_mesh.py", imported=imported) as run:
+    with training(tmp_path, "a", "b", nproc=4, program="quorum_mesh.py") as run:
         pids = [run.pid(rank) for rank in range(8)]
         (folder / "hold").touch()
         held = wait_until("rank 7 waits", lambda: (folder / "held").exists() and (folder / "held").read_text())
@@ -52,6 +52,17 @@ def test_a_replica_with_shards_and_tensor_parallel_comes_back(tmp_path: Path) ->
             assert [4 * note["mean"], *note["sums"]] == pytest.approx([sum(losses), sum(losses), 2 * sum(losses)])
     alone = run.notes(0)[int(held)]
     assert alone["losses"][:2] == alone["losses"][2:], "the first replica plays the missing one"
+
+
+@pytest.mark.parametrize(
+    ("program", "says"), [("quorum_hsdp.py", "quorum.replica_nodes"), ("quorum_pipeline.py", "a pipeline (2 ranks)")]
+)
+def test_what_cannot_work_is_refused_before_the_first_step(tmp_path: Path, program: str, says: str) -> None:
+    """The first program has two shards, and a replica has one rank."""
+    with training(tmp_path, "a", "b", program=program, max_restarts=0) as run:
+        assert all(node.wait_exit() != 0 for node in run.agents.nodes.values())
+        assert any(mentions(node.log, "ProgramError", says) for node in run.agents.nodes.values())
+        assert run.notes(0) == run.notes(1) == []
 
 
 @pytest.mark.frameworks

@@ -317,6 +317,6 @@ def refuse_other_collectives(kind: type, message: str) -> None:
 refuse_other_collectives(
     ProgramGroup,
     "mode: quorum does not support the collective {!r} between replicas. Each replica must hold the whole model: make"
-    " replication the first dimension of the mesh, and keep shards, tensor, context, expert and pipeline parallelism"
-    " within the quorum.replica_nodes nodes of a replica. Or use mode: restart",
+    " replication the first dimension of the mesh, and keep shards and tensor parallelism within the"
+    " quorum.replica_nodes nodes of a replica. For a pipeline, use mode: restart",
 )

@@ -16,6 +16,7 @@ from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.runtime.untraced import untraced
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
@@ -58,6 +59,22 @@ def _hide_from_compiler() -> None:
     for kind in (ProgramGroup, GradientGroup, Reductions, LaterWork):
         for method in filter(inspect.isfunction, vars(kind).values()):
             untraced(inspect.unwrap(method).__code__, all_below=True)
+
+
+def _refuse_pipelines(module: Any) -> None:
+    """The ranks of a new replica meet before their forward, where a later stage still waits for an earlier one."""
+    create = module._PipelineStageBase.__init__
+
+    @functools.wraps(create)
+    def create_alone(self: Any, *args: Any, **settings: Any) -> None:
+        create(self, *args, **settings)
+        if self.group_size > 1:
+            raise ProgramError(
+                f"mode: quorum does not support a pipeline ({self.group_size} ranks): a lost replica could not come"
+                " back. Divide the model of a replica with shards or tensor parallelism, or use mode: restart"
+            )
+
+    module._PipelineStageBase.__init__ = create_alone
 
 
 def _use_store(store: dist.Store, rank: int, size: int) -> None:
@@ -147,6 +164,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
     _allow_copies()
     _replace_builtin_hooks()
     _hide_from_compiler()
+    when_imported("torch.distributed.pipelining.stage", _refuse_pipelines, "a pipeline is not refused")
     dcp.install()
     ddp_join.install(engine, replicas)
 
