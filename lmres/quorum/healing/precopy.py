@@ -39,9 +39,9 @@ from lmres.quorum.healing.updates import (
     Update,
     UpdateSource,
     UpdateTarget,
-    is_repeatable,
     largest_update,
     repeatable_bytes,
+    repeatable_parts,
 )
 
 log = logging.getLogger("lmres")
@@ -149,18 +149,18 @@ class PreCopySender:
 
     def before_step(self, optimizer: Any) -> None:
         """Send the step that this optimizer makes next."""
-        if self.is_over or not self._updated_steps or not is_repeatable(optimizer):
+        if self.is_over or not self._updated_steps:
             return
         with self.guarded(), self._engine.ours:
-            began_s = time.monotonic()
-            if not self._is_free.wait(self._patience_s):
-                raise TimeoutError("the new replica, or the network to it, is slower than the training")
-            self._patience_s -= time.monotonic() - began_s
-            memory = self._memory
-            if memory is not None:
-                self._is_free.clear()
-                number = self._engine.optimizers.use(optimizer, self._engine.steps)
-                self._waiting.put_nowait(transport.pack(self._source.update(number, optimizer)).copied(memory))
+            for number, part in repeatable_parts(optimizer, self._engine.optimizers).items():
+                began_s = time.monotonic()
+                if not self._is_free.wait(self._patience_s):
+                    raise TimeoutError("the new replica, or the network to it, is slower than the training")
+                self._patience_s -= time.monotonic() - began_s
+                memory = self._memory
+                if memory is not None:
+                    self._is_free.clear()
+                    self._waiting.put_nowait(transport.pack(self._source.update(number, part)).copied(memory))
 
     def at_reconfiguration(self, epoch: int) -> None:
         """Report that this replica enters an epoch. Call it within ``guarded``."""

@@ -53,6 +53,16 @@ def is_repeatable(optimizer: Any) -> bool:
     return is_of_torch and not isinstance(optimizer, (torch.optim.LBFGS, torch.optim.SparseAdam))
 
 
+def repeatable_parts(optimizer: Any, known: WeakRegistry) -> dict[int, Any]:
+    """Return the repeatable optimizers that make this one's step, by their numbers: itself, or those that have its
+    parameters, as in TorchTitan's container."""
+    if is_repeatable(optimizer):
+        return {number: each for number, _, each in known.all() if each is optimizer}
+    own = set(map(id, _trained(optimizer).values()))
+    inner = {number: each for number, _, each in known.all() if own.issuperset(map(id, _trained(each).values()))}
+    return {number: each for number, each in inner.items() if is_repeatable(each)}
+
+
 def repeatable_bytes(optimizers: Iterable[Any]) -> int:
     """Return the size of the parameters and their optimizer state that updates can bring to a newcomer."""
     return sum(sum(_sizes(each)) for each in optimizers if is_repeatable(each))
