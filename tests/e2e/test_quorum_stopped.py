@@ -8,6 +8,7 @@ import signal
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.e2e.cluster import wait_until
@@ -20,11 +21,16 @@ SUSPEND_S = float(os.environ.get("SUSPEND_S", "15"))
 """Three times the heartbeat timeout. With 70 it is longer than all other limits too."""
 
 
-def test_a_suspended_job_goes_on_without_a_plan(tmp_path: Path) -> None:
+@pytest.mark.parametrize("stopped", ["all", "all but the store", "workers"])
+def test_a_suspended_job_goes_on_without_a_plan(tmp_path: Path, stopped: str) -> None:
     with training(tmp_path, "a", "b", nproc=2) as run:
         pids = [run.pid(rank) for rank in range(4)]
         before = {name: len(run.agents.all_events(name)) for name in ("plan_committed", "fault_detected")}
-        processes = run.agents.processes()
+        agents = [psutil.Process(node.process.pid) for node in run.agents.nodes.values()]
+        found = {*agents, *run.agents.processes(), *(each for one in agents for each in one.children(recursive=True))}
+        if stopped == "all but the store":
+            found = {each for each in found if all(each.pid != node.store_pid() for node in run.agents.nodes.values())}
+        processes = sorted(map(psutil.Process, pids) if stopped == "workers" else found, key=lambda each: each.pid)
         random.Random(0).shuffle(processes)
         with suspended(processes, spread_s=1.0):
             time.sleep(SUSPEND_S)

@@ -20,6 +20,7 @@ from lmres.quorum.collectives import replicas as replicas_module
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import Holds
+from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
 
@@ -31,7 +32,7 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
     store = TcpStore((HOST, port), client_id=uuid.uuid4().hex)
     link = gloo.GlooGroup(RunStore(store.clone(), f"{ROOT}link/"), slot, 2)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
-    members, here = join_replicas(place, store, ROOT, HOST, size=2, timeout_s=LIMIT_S)
+    members, here = join_replicas(place, store, Keys(run="test"), HOST, size=2, timeout_s=LIMIT_S)
     keys = RunStore(store.clone(), f"{ROOT}keys/")
     replicas_module.CONNECT_S = transport.PART_S = LIMIT_S
     torch_store._REQUEST_MS = round(LIMIT_S * 1000)

@@ -21,6 +21,7 @@ from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
+from lmres.rendezvous.protocol.records import Epoch
 from lmres.rendezvous.protocol.rounds import Outcome
 from lmres.scout.hangs.report import RankPace
 from lmres.scout.hangs.timeout import History
@@ -80,6 +81,9 @@ class Detectors:
         if self._health_monitor is not None and plan is not None:
             self._health_monitor.follow(plan.generation)
         hang_monitor = self._hang_monitor
+        if hang_monitor is not None and hang_monitor.frozen is not None:
+            epoch = self._agent.view.get(Epoch)
+            hang_monitor.frozen.is_in_epoch = epoch is not None and outcome.group in epoch.slots
         if (
             hang_monitor is not None
             and plan is not None

@@ -1,7 +1,8 @@
 """End a worker of a replica that is stopped (SIGSTOP, a debugger) for ``heartbeat.timeout_s``.
 
 The other replicas continue without it after that time, so it can never take part again. Its agent need not wait for the
-hang timeout. It gets no grace period either: a checkpoint of its state could replace a newer one.
+hang timeout. It gets no grace period either: a checkpoint of its state could replace a newer one. A replica that is
+still in the epoch is spared, because it may have the only training state.
 
 The other ranks of its replica end when they are left out, and that may be a moment before the time is over here. Their
 exit explains nothing, so the plan waits for a report on all workers. Half of the time is enough then.
@@ -28,6 +29,8 @@ class FrozenWorkers:
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context, self._worker_group = context, worker_group
+        self.is_in_epoch = True
+        """Set by the control thread."""
         self._stopped: dict[int, Silence] = {}
 
     def look(self, worker: WorkerProcess, at_ms: int, *, is_asked: bool) -> None:
@@ -38,7 +41,8 @@ class FrozenWorkers:
             return
         limit_ms = self._context.policy.heartbeat.timeout_s * 1000
         silence = self._stopped.setdefault(worker.pid, Silence(limit_ms=limit_ms, turn_ms=TURN_MS, looked_ms=at_ms))
-        if not (silence.is_over(at_ms) or (is_asked and 2 * silence.silent_ms >= limit_ms)):
+        is_over = silence.is_over(at_ms) or (is_asked and 2 * silence.silent_ms >= limit_ms)
+        if self.is_in_epoch or not is_over:
             return
         me = self._context.me
         cause = Cause(

@@ -107,7 +107,7 @@ class HangMonitor:
         self._judge = (
             StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows) if slot == 0 else None
         )
-        self._frozen = FrozenWorkers(context, worker_group) if context.policy.mode == "quorum" else None
+        self.frozen = FrozenWorkers(context, worker_group) if context.is_replica else None
         self._seen: dict[int, WatchedWorker] = {}
         self._reported_off: set[tuple[int, str]] = set()
         self._number = 0
@@ -194,8 +194,8 @@ class HangMonitor:
         seen.set_timeout(self._detection.hang_timeout_s)
         if not excused:
             seen.worker.is_overdue = seen.overdue
-            if self._frozen is not None:
-                self._frozen.look(seen.worker, at_ms, is_asked=self._asked.is_set())
+            if self.frozen is not None:
+                self.frozen.look(seen.worker, at_ms, is_asked=self._asked.is_set())
         self._report_unwatched(seen, at_ms)
 
     def _report_unwatched(self, seen: WatchedWorker, at_ms: int) -> None:
