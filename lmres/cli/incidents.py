@@ -175,7 +175,8 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
         lines.append(f"    the agents exit with code {incident.exit_code}")
     if incident.replica is not None and incident.moves and incident.starts_workers:
         nodes = listed([move.after for move in incident.moves])
-        lines += wrap(f"replica {incident.replica} is started again on {nodes}", width=width, indent="    ")
+        healed = "" if incident.healed_from is None else f", and got the state from replica {incident.healed_from}"
+        lines += wrap(f"replica {incident.replica} was started again on {nodes}{healed}", width=width, indent="    ")
     if incident.action != "stop":
         for move in incident.moves:
             changed = move.before is not None and move.before != move.after

@@ -75,11 +75,16 @@ def _summary(value: RunStatus, width: int) -> list[str]:
 
 
 def mode_text(value: RunStatus) -> str:
-    return value.mode if value.epoch is None else f"{value.mode}, epoch {value.epoch}"
+    epoch = f", epoch {value.epoch}" if value.epoch is not None else ""
+    if value.untrained_share is None:
+        return f"{value.mode}{epoch}"
+    return (
+        f"{value.mode}{epoch}; {value.untrained_share:.1%} of the batches were not trained ({value.untrained_batches})"
+    )
 
 
 def replica_text(replica: ReplicaStatus) -> str:
-    return replica.state.replace("_", " ")
+    return replica.state.replace("_", " ") + (f" from {replica.heals_from}" if replica.heals_from is not None else "")
 
 
 def replica_lines(value: RunStatus, width: int) -> list[str]:

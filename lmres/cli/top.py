@@ -21,7 +21,7 @@ from lmres.cli.command import Command, CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.live import LiveRun
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.status import age_text, lag_text, mode_text, ranks_text, role_text, way_back_text
+from lmres.cli.status import age_text, lag_text, mode_text, ranks_text, replica_text, role_text, way_back_text
 from lmres.cli.text import cut, table, wrap
 from lmres.errors import ConfigError
 from lmres.observer.incidents import Incident
@@ -56,7 +56,7 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
         problem = cut(f"not read for {view.silent_s:.0f} s: {view.problem}", 3 * width)
         lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
     lines += [("", ""), *((line, "") for line in _number_lines(view, width))]
-    lines += [(cut(f"mode {mode_text(status)}", width), "")] if status.replicas else []
+    lines += [(line, "") for line in wrap(f"mode {mode_text(status)}", width=width)] if status.replicas else []
     lines += [(cut(f"way back {way_back_text(status.way_back)}", width), "")]
     for text in unprotected_lines(status.nodes)[:1]:
         lines += [(line, "bold yellow") for line in wrap(cut(text, 3 * width), width=width)]
@@ -88,7 +88,9 @@ def _node_lines(status: RunStatus, width: int, room: int) -> list[tuple[str, str
     cells: dict[str, Callable[[NodeStatus], str]] = {"NODE": lambda n: n.node_id, "ROLE": role_text}
     cells |= {"STEP": lambda n: "-" if n.step is None else str(n.step), "HEARTBEAT": age_text}
     if replicas:
-        cells["REPLICA"] = lambda n: "-" if n.replica is None else str(n.replica)
+        cells["REPLICA"] = lambda n: (
+            f"{n.replica} {replica_text(replicas[n.replica])}" if n.replica in replicas else "-"
+        )
         cells["STARTS"] = lambda n: str(replicas[n.replica].starts) if n.replica in replicas else "-"
     if width >= (100 if replicas else 80):
         cells |= {"RANKS": lambda n: ranks_text(n.ranks), "HOST": lambda n: n.host}

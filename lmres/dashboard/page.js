@@ -93,7 +93,7 @@ function incidentList(incidents) {
 }
 
 function incidentItem(incident) {
-  const replica = known(incident.replica) ? ` of replica ${incident.replica}` : "";
+  const name = known(incident.replica) ? `${incident.replica}.${incident.id}` : incident.id;
   const when = known(incident.time) ? new Date(incident.time * 1000).toLocaleString() : "";
   const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
   const result = incident.rehearsal ? "rehearsal" : RESULTS[incident.action] || incident.action;
@@ -107,7 +107,7 @@ function incidentItem(incident) {
     h("summary", null,
       h("span.title", null, title),
       h("span.cause", null, incident.cause),
-      h("span.quiet", null, [`incident ${incident.id}${replica}`, ...level, after, when].filter(Boolean).join(" · "))),
+      h("span.quiet", null, [`incident ${name}`, ...level, after, when].filter(Boolean).join(" · "))),
     h("div.body", null, phases(incident), evidence(incident), activity(incident), rank0(incident),
       plan(incident)));
 }
@@ -188,7 +188,8 @@ function plan(incident) {
   const moved = incident.moves.filter((move) => known(move.before) && move.before !== move.after);
   const rows = [
     ["Decision", incident.reason],
-    ...moved.map((move) => [`Slot ${move.slot}`, `${move.before} → ${move.after}`]),
+    ...moved.map((move) => [`Slot ${move.slot}`, `${move.before} → ${move.after || "empty"}`]),
+    known(incident.healed_from) && ["Got the state from", `replica ${incident.healed_from}`],
     ...incident.quarantined.map((item) => [
       `${incident.failure_class === "drain" ? "Drained" : "Quarantined"} ${item.node_id}`,
       item.reason || "–",
@@ -231,8 +232,12 @@ function runParts(view, incidents, trouble) {
       ["Way back", words(back.level), h("small", null, tried.filter(Boolean).join(", "))],
       ["Standbys", run.standbys],
       ["Ranks", number(run.world_size)],
-    ]),
+      ["Mode", run.mode, h("small", null, known(run.epoch) && `epoch ${run.epoch}`)],
+      known(run.untrained_share) && ["Batches not trained", percent(run.untrained_share),
+        h("small", null, number(run.untrained_batches))],
+    ].filter(Boolean)),
     known(back.reason) && h("p.quiet", null, `The last try of the way back was not exact: ${back.reason}`),
+    replicaTable(run.replicas),
     nodeTable(view),
     incidentList(incidents),
     remarks("Reported", run.findings.map((item) => `${words(item.failure_class)}: ${item.detail}`)),
@@ -248,23 +253,40 @@ function remarks(title, texts) {
   return h("section", null, h("h2", null, title), h("ul", null, texts.map((text) => h("li", null, text))));
 }
 
-function nodeTable(view) {
-  const canHold = view.status.plan !== null && !view.ended; // in mode quorum there is no common plan
-  const head = ["Node", "Role", "Ranks", "Host", "Heartbeat", "Step", "Copies of state", "Strikes"];
-  if (canHold) head.push("Action");
-  return h("section", {"aria-labelledby": "nodes"}, h("h2", {id: "nodes"}, "Nodes"),
+const note = (text) => known(text) && h("div.quiet", null, text);
+
+// Each row is its class, its name and its other cells.
+function table(title, head, rows) {
+  const id = title.toLowerCase();
+  return h("section", {"aria-labelledby": id}, h("h2", {id}, title),
     h("table", null,
       h("thead", null, h("tr", null, head.map((name) => h("th", {scope: "col"}, name)))),
-      h("tbody", null, view.status.nodes.map((node) => nodeRow(node, head, canHold)))));
+      h("tbody", null, rows.map(([kind, name, ...cells]) => h(`tr.${kind}`, {id: `${head[0].toLowerCase()}-${name}`},
+        h("th", {scope: "row"}, name),
+        cells.map((cell, place) => h(cell === "–" ? "td.unknown" : "td", {"data-name": head[place + 1]}, cell)))))));
 }
 
-function nodeRow(node, head, canHold) {
-  const note = (text) => known(text) && h("div.quiet", null, text);
+function replicaTable(replicas) {
+  const rows = replicas.map((each) => [each.state, each.replica,
+    [words(each.state), known(each.heals_from) && ` from replica ${each.heals_from}`, note(each.reason)],
+    number(each.step), each.starts, each.nodes.join(", ") || "–"]);
+  return rows.length > 0 && table("Replicas", ["Replica", "State", "Step", "Starts", "Nodes"], rows);
+}
+
+function nodeTable(view) {
+  const canHold = view.status.plan !== null && !view.ended;
+  const head = ["Node", "Role", "Ranks", "Host", "Heartbeat", "Step", "Copies of state", "Strikes"];
+  if (canHold) head.push("Action");
+  return table("Nodes", head, view.status.nodes.map((node) => nodeRow(node, canHold)));
+}
+
+function nodeRow(node, canHold) {
   const {node_id: name, heartbeat_age_s: age, state} = node;
   const ranks = node.ranks.length > 1 ? `${node.ranks[0]}–${node.ranks.at(-1)}` : node.ranks.join("");
   const isLate = known(age) && age > FRESH_S;
+  const isAway = node.role === "active" && known(node.replica_state) && node.replica_state !== "training";
   const cells = [
-    [words(node.role), known(node.slot) && ` slot ${node.slot}`, note(node.reason)],
+    [words(isAway ? node.replica_state : node.role), known(node.slot) && ` slot ${node.slot}`, note(node.reason)],
     ranks || "–",
     node.host,
     known(age) ? [`${node.heartbeat_moved ? "" : "> "}${age.toFixed(0)} s ago `, isLate && tag("late", ".bad")] : "–",
@@ -273,8 +295,7 @@ function nodeRow(node, head, canHold) {
     node.strikes,
   ];
   if (canHold) cells.push(node.role !== "gone" && holdButton(node));
-  return h(`tr.${node.role}`, {id: `node-${name}`}, h("th", {scope: "row"}, name),
-    cells.map((cell, place) => h(cell === "–" ? "td.unknown" : "td", {"data-name": head[place + 1]}, cell)));
+  return [node.role, name, ...cells];
 }
 
 function holdButton({node_id: name, taken_out: isOut}) {
@@ -287,7 +308,7 @@ function holdButton({node_id: name, taken_out: isOut}) {
 const TOKEN = "lmres-token";
 const DENIED = "Reading this page needs the token. To enter it later, reload the page.";
 const DRAIN = "The node is taken out of use until it is readmitted. A standby takes its slot. "
-  + "Without a standby, the node trains on until one joins.";
+  + "Without a standby, the node trains on until one joins; in quorum mode it leaves if enough other replicas train.";
 const SILENT = "The dashboard does not answer. If it was ended, start it again and open the new address.";
 let asked = null; // what the dialog is about
 

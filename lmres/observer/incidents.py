@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Literal
 
+import msgspec
+
 from lmres.observer.run import has_made_no_step, next_decisions, reason_of, recoveries, replica_state
 from lmres.rendezvous.protocol.groups import group_view, group_views
 from lmres.rendezvous.protocol.joining import run_is_over
@@ -101,6 +103,7 @@ class NodePhases:
     level: str = ""
     reason: str = ""
     steps_lost: int | None = None
+    healed_from: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +118,7 @@ class Incident:
     ``result`` is what the workers have reported after a step, None until then. ``recovered``: they have restored the
     state. ``restarted``: they train without it. ``failed``: the next plan came before a step. ``level``: the lowest of
     all nodes, with ``level_reason`` if it is not ``exact``. ``steps_lost``: since the last failure of a generation that
-    trained, so it includes the attempts that failed.
+    trained, so it includes the attempts that failed. ``healed_from``: the replica that gave its state.
     """
 
     id: int
@@ -145,6 +148,7 @@ class Incident:
     level_reason: str = ""
     steps_lost: int | None = None
     rehearsal: bool = False
+    healed_from: int | None = None
 
     @property
     def kind(self) -> str:
@@ -209,6 +213,7 @@ def planned_incident(
         time=time,
         rank0_output=rank0_output,
         rehearsal=plan.rehearsal,
+        healed_from=next((p.healed_from for p in phases if p.healed_from is not None), None),
         replica=replica,
         result=_result(worst) if worst is not None else "failed" if has_failed else None,
         level=worst.level or None if worst is not None else None,
@@ -279,10 +284,7 @@ def _planned(view: View, plan: Plan) -> Incident:
     parts = plan.parts or (plan,)
     part = next((each for each in parts if each.cause == plan.cause), parts[0])
     own, replica = group_view(view, part.group), part.group if len(parts) == 1 else None
-    phases = tuple(
-        NodePhases(node_id=r.node_id, phases=r.phases, level=r.level, reason=r.reason, steps_lost=r.steps_lost)
-        for r in recoveries(view, plan.generation)
-    )
+    phases = tuple(msgspec.convert(r, NodePhases, from_attributes=True) for r in recoveries(view, plan.generation))
     return planned_incident(
         plan,
         view.get(Plan, plan.from_generation),

@@ -14,8 +14,8 @@ from typing import Any, Literal, get_args
 
 from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.levels import LEVELS
-from lmres.rendezvous.protocol.plan import Action
-from lmres.rendezvous.protocol.records import Recovered, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.plan import Action, Plan
+from lmres.rendezvous.protocol.records import Participation, Recovered, Stepped, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.rounds import Inputs, MemberProgress, Outcome
 from lmres.scout.evidence import FailureClass
 
@@ -26,6 +26,7 @@ CLASSES: tuple[str, ...] = get_args(FailureClass)
 ACTIONS = tuple(action for action in get_args(Action) if action not in ("start", "stop"))
 ROLES: tuple[str, ...] = get_args(MemberProgress)
 PHASES = tuple(name.removesuffix("_s") for name in phases.PHASES if name != "total_s")
+MODES = ("restart", "quorum")
 STEPS = ("new", "repeated")
 KEPT = ("restorable", "verified", "durable")
 SOURCES = ("steps", "captures", "replays", "beside")
@@ -47,9 +48,10 @@ class Metric:
 COMMON_LABELS = ("run_id", "node_id")
 METRICS = (
     # the node
+    Metric(name="lmres_mode", help="1 for the mode of the run, 0 for the other.", labels={"mode": MODES}),
     Metric(name="lmres_role", help="1 for the role that this node has, 0 for the others.", labels={"role": ROLES}),
     Metric(name="lmres_slot", help="Slot that this node holds; in quorum mode that of its replica."),
-    Metric(name="lmres_generation", help="Number of the newest recovery plan."),
+    Metric(name="lmres_generation", help="Number of the newest recovery plan; in quorum mode that for this replica."),
     Metric(name="lmres_restarts_left", help="Crashes of a worker that this agent can still survive."),
     Metric(name="lmres_heartbeat_age_seconds", help="Time since the store has answered this agent."),
     Metric(name="lmres_waiting_for_node", help="1 while the run waits for an agent to join."),
@@ -108,6 +110,10 @@ METRICS = (
     # quorum mode
     Metric(name="lmres_quorum_replicas", help="Replicas that take part in the training."),
     Metric(name="lmres_quorum_changes_total", help="Changes of the replicas that take part."),
+    Metric(name="lmres_quorum_epoch", help="Number of the newest epoch."),
+    Metric(name="lmres_quorum_starts", help="How often the workers of this replica were started."),
+    Metric(name="lmres_quorum_heals_from", help="The replica that gives this one its state now."),
+    Metric(name="lmres_quorum_untrained_ratio", help="Share of the batches whose replica was missing."),
 )
 
 
@@ -168,7 +174,7 @@ class Figures:
             if metric.kind == "counter"
         }
         self._gauges: Values = {"lmres_role": _chosen("joining")}
-        self._replicas: int | None = None
+        self._epoch: Values = {}
         self._classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
         self._rehearsals: set[int] = set()
@@ -181,8 +187,6 @@ class Figures:
     def add_event(self, event: Mapping[str, Any]) -> None:
         """Count an event of this agent."""
         match event["event"]:
-            case "agent_parked":  # in quorum mode a standby has no rounds
-                self._gauges["lmres_role"] = _chosen("standby" if event["reason"] == "standby" else "quarantined")
             case "training_resumed":
                 self._steps.resume(event["generation"], event["step"])
             case "fault_detected":
@@ -198,7 +202,7 @@ class Figures:
                     self._count("lmres_recovery_seconds_total", failure_class, phase, by=event[f"{phase}_s"] or 0.0)
                 self._count("lmres_steps_lost_total", by=event.get("steps_lost") or 0)
             case "quorum_changed":
-                self._replicas = len(event["members"])
+                self._epoch = _plain(lmres_quorum_replicas=len(event["members"]), lmres_quorum_epoch=event["quorum_id"])
                 self._count("lmres_quorum_changes_total")
 
     def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None:
@@ -232,6 +236,7 @@ class Figures:
                 lmres_step=lease.step if has_slot else None,
             ),
             **self._kept,
+            **(_of_replica(plan, inputs) if plan is not None else {}),
         }
 
     def values(self, now_ms: int) -> Values:
@@ -241,10 +246,10 @@ class Figures:
         return {
             **{name: dict(series) for name, series in self._counts.items()},
             **self._gauges,
+            **self._epoch,
             **_plain(
                 lmres_heartbeat_age_seconds=(now_ms - self._answered_ms) / 1000 if self._answered_ms else None,
                 lmres_goodput_ratio=min(1.0, new_s / active_s) if new_s and active_s else None,
-                lmres_quorum_replicas=self._replicas,
             ),
         }
 
@@ -264,6 +269,21 @@ def _chosen(role: str) -> dict[tuple[str, ...], float]:
 def _plain(**values: float | None) -> Values:
     """Return the values of metrics without labels, as far as they are known."""
     return {name: {(): float(value)} for name, value in values.items() if value is not None}
+
+
+def _of_replica(plan: Plan, inputs: Inputs) -> Values:
+    """Return the mode, and the metrics of this node's replica if it has one."""
+    mode, told = MODES[bool(plan.generations) or plan.group is not None], inputs.lease.participation or Participation()
+    has_stepped = any(isinstance(fact, Stepped) and fact.generation == plan.generation for fact in inputs.facts)
+    batches, missed = told.counts(inputs.lease.step or 0)
+    return {
+        "lmres_mode": {(each,): float(each == mode) for each in MODES},
+        **_plain(
+            lmres_quorum_starts=plan.starts,
+            lmres_quorum_heals_from=None if has_stepped else told.sender,
+            lmres_quorum_untrained_ratio=missed / batches if batches and told.replicas > 1 else None,
+        ),
+    }
 
 
 def _kept(keeping: VaultSummary, step: int | None) -> Values:

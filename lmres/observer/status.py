@@ -30,7 +30,7 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.corruption import why_not_compared
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import missing
-from lmres.rendezvous.protocol.records import Epoch, Member, Ready, Refused, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.records import Epoch, Member, Participation, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
 MAX_LOCAL_WORLD_SIZE = 4096
@@ -94,7 +94,7 @@ class NodeStatus:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaStatus:
     """One replica of ``mode: quorum``. ``reason``: what happens next, if something is wrong. ``starts``: how often its
-    workers were started. ``generation``: its newest plan."""
+    workers were started. ``generation``: its newest plan. ``heals_from``: the replica that gives it its state now."""
 
     replica: int
     state: ReplicaState
@@ -103,6 +103,7 @@ class ReplicaStatus:
     generation: int
     nodes: tuple[str, ...]
     step: int | None
+    heals_from: int | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +125,9 @@ class RunStatus:
     fixed. ``advice`` says how to bring a node that the run waits for. ``refused`` lists agents that could not join.
     ``not_covered`` lists the failures that the run is not protected from, with its settings, its standbys and
     its captures. ``lag``: the worst figures of the active nodes, None until a captured step is safe.
-    ``epoch`` counts the changes of the replicas that take part.
+
+    ``epoch`` counts the changes of the replicas that take part. ``untrained_batches``: those that were left out while
+    their replica was missing, None if the number of replicas is not fixed. ``untrained_share``: of all batches.
     """
 
     state: State
@@ -150,6 +153,8 @@ class RunStatus:
     mode: str = "restart"
     replicas: tuple[ReplicaStatus, ...] = ()
     epoch: int | None = None
+    untrained_batches: int | None = None
+    untrained_share: float | None = None
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -178,6 +183,9 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     mode = policy.mode if policy is not None else "restart"
     can_return = Checkpointing.of(policy).enabled or mode == "quorum" or config is None
     is_dynamic = mode == "quorum" and policy is not None and policy.quorum.world == "dynamic"
+    told = _participations(snapshot, nodes)
+    newest = max(told.values(), key=lambda each: each.step, default=Participation())
+    batches, missed = newest.counts(step or 0) if newest.replicas > 1 else (0, 0)
     return RunStatus(
         state=state.name,
         reason=state.reason,
@@ -204,8 +212,10 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         way_back=worst_way_back([way_back(own, step) for own in groups]) if can_return else WayBack(level="none"),
         lag=_lag(nodes),
         mode=mode,
-        replicas=_replicas(snapshot, states, nodes),
+        replicas=_replicas(view, states, nodes, told),
         epoch=epoch.number if epoch is not None else None,
+        untrained_batches=missed if batches else None,
+        untrained_share=missed / batches if batches else None,
     )
 
 
@@ -221,11 +231,23 @@ def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     )
 
 
+def _participations(snapshot: RunSnapshot, nodes: Sequence[NodeStatus]) -> dict[int | None, Participation]:
+    """Return what each replica that takes part has reported."""
+    there = (
+        n for n in nodes if n.role == "active" and n.replica_state in ("healing", "training", "leaving", "finished")
+    )
+    leases = ((n.replica, snapshot.leases[n.node_id].lease) for n in there if n.node_id in snapshot.leases)
+    return {replica: lease.participation for replica, lease in leases if lease is not None and lease.participation}
+
+
 def _replicas(
-    snapshot: RunSnapshot, states: Mapping[int, ReplicaState], nodes: Sequence[NodeStatus]
+    view: View,
+    states: Mapping[int, ReplicaState],
+    nodes: Sequence[NodeStatus],
+    told: Mapping[int | None, Participation],
 ) -> tuple[ReplicaStatus, ...]:
     """Return the replicas that were ever started."""
-    view, steps, found = snapshot.view, {n.node_id: n.step or 0 for n in nodes}, []
+    steps, found = {n.node_id: n.step or 0 for n in nodes}, []
     for group, state in states.items():
         own = group_view(view, group)
         if (head := own.head()) is None or not head.starts:
@@ -241,6 +263,7 @@ def _replicas(
                 generation=head.generation,
                 nodes=names,
                 step=max((steps.get(name, 0) for name in names), default=0) or None,
+                heals_from=told[group].sender if state == "healing" and group in told else None,
             )
         )
     return tuple(found)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import math
 import os
 import sys
 import uuid
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import timedelta
 
 import torch.distributed as dist
 
+from lmres.adapters.runtime import agent_link
 from lmres.errors import ConfigError
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device_group import DeviceGroup
@@ -23,7 +25,7 @@ from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys
+from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys, Participation
 from lmres.store.api import Store
 from lmres.system.auth import read_secret
 from lmres.system.listen import ANY, Ports
@@ -96,7 +98,7 @@ def join_replicas(
     def open_store(prefix: str) -> RunStore:
         return RunStore(store.clone(), groups + prefix)
 
-    return membership, Replicas(
+    replicas = Replicas(
         me,
         size,
         membership,
@@ -106,6 +108,13 @@ def join_replicas(
         secret=read_secret(secret_file),
         heartbeat=heartbeat,
     )
+    replicas.on_participation = _tell_agent
+    return membership, replicas
+
+
+def _tell_agent(participation: Participation) -> None:
+    if (session := agent_link.current()) is not None:
+        session.send(json.dumps({"kind": "participation", **asdict(participation)}).encode())
 
 
 def endpoint() -> str:

@@ -135,6 +135,7 @@ class MemberProgress:
     of a boundary between two steps, so that a newcomer can start from it. ``log_bytes``: how much of the others' log it
     has, if its program must repeat its loop up to their step; else -1. ``needs_step``: it must repeat one more step
     before it takes part. ``digests``: those of its tensors after a pre-copy, by name; only the sender gets them.
+    ``batches``, ``missed``: see ``Participation``; a newcomer counts on from those of its sender.
     ``compares_every``: the interval of the search for corruption.
     """
 
@@ -146,6 +147,8 @@ class MemberProgress:
     needs_step: bool = False
     compares_every: int = 1
     precopy: PreCopy = PreCopy.NONE
+    batches: int = 0
+    missed: int = 0
     digests: Mapping[str, str] = field(default_factory=dict)
 
 

@@ -19,6 +19,7 @@ from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.policy.load import load_policy
 from lmres.policy.schema import Policy
 from lmres.rendezvous.options import parse_endpoint
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.system import cgroups
 from lmres.system.addresses import (
     Lookup,
@@ -142,7 +143,7 @@ def check_memory(policy_file: str | None = None) -> CheckResult:
     found = f"{_gib(free)} free of {_gib(memory.total)}"
     if group is not None and group.limit < memory.total:
         found = f"{found}, limited to {_gib(group.limit)} by the control group"
-    if policy.checkpoint.enabled:
+    if Checkpointing.of(policy).enabled:
         found = f"{found}\n{_what_fits(free, policy)}"
     if free < MIN_FREE_BYTES:
         return CheckResult("warn", found, "raise the limit, or lower checkpoint.memory_limit_fraction in the policy")

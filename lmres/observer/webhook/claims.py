@@ -23,7 +23,7 @@ from lmres.store.api import MAX_TXN_OPS, Compare, Delete, Get, Put, Range, Store
 REQUEST_MS = 2_000
 PROBE_S = 1.0
 KEPT_KEYS = 2048
-"""An agent that joins reports the plans that the store keeps. Their keys must still be there, in all replicas."""
+"""An agent that joins reports the plans that the store keeps. Their keys must still be there."""
 _POSTING = "posting"
 
 

@@ -12,10 +12,10 @@ from typing import Any
 
 from lmres.policy.schema import Policy
 
-EVENTS = frozenset(
-    {"fault_detected", "plan_committed", "protection_armed", "protection_off", "agent_parked", "run_finished"}
-)
+EVENTS = frozenset({"fault_detected", "plan_committed", "protection_armed", "protection_off", "run_finished"})
 FAULT_HELD_S = 30.0
+LOSS_HELD_S = 5.0
+"""Without a standby, no plan follows the loss of a replica's node."""
 STANDBY_HELD_S = 2.0
 """Agents that end together, or a standby that is about to join, look like a lack of standbys for a moment."""
 STANDBY_AGAIN_S = 600.0
@@ -27,7 +27,6 @@ _ACTIONS = {
     "restart": "the workers restart",
     "replace": "a standby takes over",
     "shrink": "training continues with fewer nodes",
-    "stop": "the replica ends",
 }
 
 
@@ -45,22 +44,17 @@ class Message:
 
 @dataclass(slots=True, kw_only=True)
 class MessageRules:
-    """The messages of one agent. Times are Unix seconds.
-
-    ``token`` is that of the ``RunConfig`` to which an event belongs. In quorum mode each replica has its own, and the
-    event has that of the whole run.
-    """
+    """The messages of one agent. Times are Unix seconds. ``token`` is that of the ``RunConfig``."""
 
     policy: Policy
     run_id: str
     node_id: str
     _ready: list[Message] = field(default_factory=list)
     _held: dict[tuple[object, ...], tuple[float, Message]] = field(default_factory=dict)
-    _explained: tuple[str, int] = ("", 0)
-    """The token and the newest generation whose faults need no message of their own."""
+    _explained: dict[tuple[str, int | None], int] = field(default_factory=dict)
+    """For the token and each replica, the newest generation whose faults need no message of their own."""
     _armed: set[str] = field(default_factory=set)
     _has_standby: bool = False
-    _own_end: Mapping[str, Any] | None = None
     _is_over: bool = False
 
     def take(self, now_s: float) -> list[Message]:
@@ -72,30 +66,24 @@ class MessageRules:
     def add_event(self, event: Mapping[str, Any], token: str) -> None:
         if self._is_over:
             return
-        run = event.get("run_token", token)
         match event["event"]:
             case "fault_detected":
                 self._fault(event, token)
             case "plan_committed":
-                self._plan(event, token, run)
+                self._plan(event, token)
             case "protection_armed":
                 self._armed.update(event["parts"])
             case "protection_off":
-                self._protection_off(event, run)
-            case "agent_parked" if self._is_quorum and event["reason"].startswith("drained"):  # there is no plan
-                detail = f"{self.node_id} is {event['reason']}"
-                self._post((run, self.node_id, event["time"]), "drain, a node is out of use", detail, event)
-            case "run_finished" if "replica" in event and event["outcome"] != "succeeded":
-                self._own_end = event  # the other replicas may go on
-                self._held.clear()
+                self._protection_off(event, token)
             case "run_finished":
-                self._end(event, run)
+                self._end((token, "end"), f"the run has {event['outcome']}", event["reason"], event)
 
     def add_wait(self, reason: str, generation: int, token: str, now_s: float) -> None:
-        """In restart mode, note why training has stopped until a node joins. An empty reason: it has not."""
+        """Note why training has stopped until a node joins. An empty reason: it has not."""
         self._held.pop(("wait",), None)
         if reason and not self._is_over:
-            self._explain(token, generation)
+            faults = [message.event for name, (_, message) in self._held.items() if name[0] == "fault"]
+            self._explain(token, {None: generation, **{e.get("replica"): e["generation"] for e in faults}})
             lacks_standby = "standby" in reason
             name, title = (
                 ("no_standby", "no standby left, training waits") if lacks_standby else ("waiting", "training waits")
@@ -109,67 +97,57 @@ class MessageRules:
         longer more than the places. ``usable`` is empty while the run may be ending: the news then waits."""
         had_standby = self._held.pop(("agents",), None) is not None or self._has_standby
         self._has_standby = len(usable) > places if usable else had_standby
-        if had_standby and not self._has_standby and not self._is_over and not self._own_end:
+        if had_standby and not self._has_standby and not self._is_over:
             reason = f"{len(usable)} agents are left for {places} slots; start more agents"
             event = self._event("no_standby", now_s, generation=0, reason=reason)
             key = (token, "agents", *sorted(usable))
             message = Message(key=key, title="no standby left", detail=reason, event=event, again_s=STANDBY_AGAIN_S)
             self._held["agents",] = now_s + STANDBY_HELD_S, message
 
-    def add_last_agent(self, reason: str, token: str, now_s: float) -> None:
-        """In quorum mode, note that this agent has left and no other is there."""
-        if not self._is_over:
-            event = self._event("run_finished", now_s, generation=0, outcome="failed", reason=reason)
-            self._end(self._own_end or event, token)
-
-    @property
-    def _is_quorum(self) -> bool:
-        return self.policy.mode == "quorum"
-
     def _fault(self, event: Mapping[str, Any], token: str) -> None:
-        kind, generation = event["failure_class"], event["generation"]
+        kind, generation, replica = event["failure_class"], event["generation"], event.get("replica")
         if kind == "store_lost" and not event["suspects"]:
             title = "store_lost, the agents that cannot reach the store end with exit code 75"
-            self._post((), title, f"{self.node_id}: {event['detail']}", event)
-            self._is_over = True
-            self._held.clear()
-        elif kind == "node_lost" and self._is_quorum and self.policy.quorum.replica_nodes == 1:
-            # One agent reports it, and no plan follows.
-            self._post((token, self.node_id, event["time"]), _title(event, "the others go on"), event["detail"], event)
-        elif token != self._explained[0] or generation > self._explained[1]:
+            self._end((), title, f"{self.node_id}: {event['detail']}", event)
+        elif generation > self._explained.get((token, replica), -1):
             nodes = sorted({suspect["node_id"] for suspect in event["suspects"]}) if kind in _OF_ONE_NODE else []
-            key = ("fault", token, generation, kind, *nodes)
-            message = Message(key=key, title=_title(event, "no recovery so far"), detail=event["detail"], event=event)
-            self._held.setdefault(key, (event["time"] + FAULT_HELD_S, message))
+            key = ("fault", token, replica, generation, kind, *nodes)
+            message = Message(
+                key=key, title=_title(kind, replica, "no recovery so far"), detail=event["detail"], event=event
+            )
+            held_s = LOSS_HELD_S if kind == "node_lost" and replica is not None else FAULT_HELD_S
+            self._held.setdefault(key, (event["time"] + held_s, message))
 
-    def _plan(self, event: Mapping[str, Any], token: str, run: str) -> None:
-        kind, action, generation = event["failure_class"], event["action"], event["generation"]
-        self._explain(token, event["from_generation"])
+    def _plan(self, event: Mapping[str, Any], token: str) -> None:
+        kind, action, parts = event["failure_class"], event["action"], event.get("replicas") or [event]
+        self._explain(token, {part.get("replica"): part["from_generation"] for part in parts})
         self._held.pop(("wait",), None)
-        is_end = action == "stop" and (not self._is_quorum or kind == "drain")  # which has a message of its own
-        if kind == "none" or action not in _ACTIONS or is_end:
+        if kind == "none" or action not in _ACTIONS:  # the end has a message of its own
             return
-        key: tuple[object, ...] = (token, "plan", generation)
-        if self._is_quorum and kind == "user_exception":  # a fault of the program strikes all replicas at one step
-            key = (run, kind, action, generation, event["steps_made"])
-        self._post(key, _title(event, _ACTIONS[action]), event["reason"], event)
+        replica = parts[0].get("replica") if len(parts) == 1 else None
+        is_shared = replica is not None and kind == "user_exception"  # it strikes all replicas at one step
+        key = (kind, action, event["starts"], event["steps_made"]) if is_shared else ("plan", event["generation"])
+        self._post((token, *key), _title(kind, replica, _ACTIONS[action]), event["reason"], event)
 
-    def _protection_off(self, event: Mapping[str, Any], run: str) -> None:
+    def _protection_off(self, event: Mapping[str, Any], token: str) -> None:
         """Post what the policy asks for or has worked before. A host without GPUs loses no check of GPUs."""
         wanted = {"checkpoint"} if self.policy.checkpoint.enabled else set()
         if lost := sorted((self._armed | wanted).intersection(event["parts"])):
             detail = f"{', '.join(lost)} on {self.node_id}: {event['reason']}"
-            key, title = (run, "protection", *lost), "protection is off"
+            key, title = (token, "protection", *lost), "protection is off"
             self._ready.append(Message(key=key, title=title, detail=detail, event=event, again_s=PROTECTION_AGAIN_S))
 
-    def _end(self, event: Mapping[str, Any], run: str) -> None:
-        self._post((run, "end"), f"the run has {event['outcome']}", event["reason"], event)
+    def _end(self, key: tuple[object, ...], title: str, detail: str, event: Mapping[str, Any]) -> None:
+        self._post(key, title, detail, event)
         self._is_over = True
         self._held.clear()
 
-    def _explain(self, token: str, generation: int) -> None:
-        self._explained = token, generation
-        self._held = {name: held for name, held in self._held.items() if name[0] != "fault"}
+    def _explain(self, token: str, generations: Mapping[int | None, int]) -> None:
+        """Drop the faults of these replicas, up to these generations. None stands for a run in restart mode."""
+        self._explained |= {(token, replica): generation for replica, generation in generations.items()}
+        self._held = {
+            name: held for name, held in self._held.items() if name[0] != "fault" or name[2] not in generations
+        }
 
     def _post(self, key: tuple[object, ...], title: str, detail: str, event: Mapping[str, Any]) -> None:
         self._ready.append(Message(key=key, title=title, detail=detail, event=event))
@@ -178,6 +156,5 @@ class MessageRules:
         return {"time": now_s, "event": name, "run_id": self.run_id, "node_id": self.node_id, **fields}
 
 
-def _title(event: Mapping[str, Any], outcome: str) -> str:
-    where = f" in replica {event['replica']}" if "replica" in event else ""
-    return f"{event['failure_class']}{where}, {outcome}"
+def _title(kind: str, replica: int | None, outcome: str) -> str:
+    return f"{kind}, {outcome}" if replica is None else f"{kind} in replica {replica}, {outcome}"

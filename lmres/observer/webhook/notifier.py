@@ -80,9 +80,6 @@ class WebhookNotifier:
     def add_agents(self, usable: Collection[str], places: int, token: str) -> None:
         self._put(partial(self._rules.add_agents, usable, places, token, time.time()))
 
-    def add_last_agent(self, reason: str, token: str) -> None:
-        self._put(partial(self._rules.add_last_agent, reason, token, time.time()))
-
     def set_peers(self, agents: Mapping[str, tuple[str, int]]) -> None:
         if self._rules.node_id in agents:  # an agent that has not joined speaks for no run
             self._agents = agents

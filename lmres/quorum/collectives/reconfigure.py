@@ -72,7 +72,7 @@ def exchange(
     control: GlooGroup, mine: MemberProgress, meanwhile: Callable[[], None] | None = None
 ) -> tuple[MemberProgress, ...]:
     """Return the progress of all members. Raises GroupBroken. ``meanwhile``: see ``GlooGroup.wait``."""
-    counts = [*mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
+    counts = [mine.batches, mine.missed, *mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
     place = mine.holds, mine.can_give, mine.step, mine.log_bytes
     row = torch.tensor(
         [*place, mine.needs_step, mine.precopy, mine.compares_every, *counts],
@@ -90,7 +90,9 @@ def exchange(
             needs_step=bool(needs_step),
             precopy=PreCopy(precopy),
             compares_every=every,
-            finished=tuple(finished),
+            batches=counts[0],
+            missed=counts[1],
+            finished=tuple(counts[2:]),
         )
-        for holds, can_give, step, log_bytes, needs_step, precopy, every, *finished in (t.tolist() for t in everyone)
+        for holds, can_give, step, log_bytes, needs_step, precopy, every, *counts in (t.tolist() for t in everyone)
     )

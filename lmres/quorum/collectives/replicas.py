@@ -46,7 +46,7 @@ from lmres.quorum.epoch import (
     newcomers,
 )
 from lmres.quorum.membership.heartbeat import Heartbeat, is_alive
-from lmres.rendezvous.protocol.records import Epoch, EpochMember
+from lmres.rendezvous.protocol.records import Epoch, EpochMember, Participation
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
 
@@ -145,6 +145,8 @@ class Replicas:
         """Called with the number of an epoch before this process waits for its members."""
         self.on_begin_again: Callable[[], None] = lambda: None
         """Called before all replicas begin again."""
+        self.participation = Participation()
+        self.on_participation: Callable[[Participation], None] = lambda participation: None
         self.memory: torch.Tensor | None = None
         """Where to receive the state of another member, if it fits there."""
         self.trains_alone = False
@@ -696,8 +698,15 @@ class Replicas:
                     log.info("replica %d takes part again after step %d", slot, self.step)
         if self._met.takes_part:
             self._holds, self._epochs.is_new = Holds.TRAINED, False
+            place, absent = result.place, max(0, self.size - len(self._met.present))
+            batches, missed = (place.batches, place.missed) if place else self.participation.counts(self.step)
+            self._report(step=self.step, replicas=self.size, absent=absent, batches=batches, missed=missed)
         self._is_reconfiguring = False
         return result.received
+
+    def _report(self, **changes: int) -> None:
+        self.participation = replace(self.participation, **changes)
+        self.on_participation(self.participation)
 
     def meet_within_step(self) -> None:
         """Enter a newer epoch, because the last one is over. Newcomers that need the state of several ranks must wait:
@@ -768,6 +777,7 @@ class Replicas:
             self._give(now, agreed, progress)
         if control.rank in (*agreed.receivers, *agreed.far):
             assert agreed.sender is not None
+            self._report(sender=now.epoch.slots[agreed.sender])
             if control.rank == agreed.linked:
                 self._open_link(now, (agreed.sender, control.rank))
             if control.rank in agreed.with_digests:
@@ -822,6 +832,7 @@ class Replicas:
         return PreCopy.READY if self.link is None else PreCopy.SENDING
 
     def _exchange_progress(self, control: GlooGroup, holds: Holds) -> tuple[MemberProgress, ...]:
+        batches, missed = self.participation.counts(self.step)
         mine = MemberProgress(
             holds=holds,
             can_give=self.can_give,
@@ -830,6 +841,8 @@ class Replicas:
             needs_step=self.needs_step,
             compares_every=self.compares_every,
             precopy=self._offer() if holds is Holds.TRAINED else self.precopy,
+            batches=batches,
+            missed=missed,
             finished=tuple(units.finished for units in self.units),
         )
         due_s = time.monotonic() + SAY_AFTER_S

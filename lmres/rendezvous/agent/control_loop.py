@@ -447,6 +447,7 @@ class ControlLoop:
                 keeping=vault.keeping if vault is not None else None,
                 paces=detectors.paces,
                 clock_s=round(time.time(), 3),
+                participation=self._reporter.participation,
             ),
             facts=(
                 *workers.facts,

@@ -113,15 +113,14 @@ class AgentNode:
 
     def _report_round(self, outcome: Outcome, inputs: Inputs) -> None:
         if self._metrics is not None:
-            first = outcome.plan.first_slot if outcome.plan is not None else 0
-            self._metrics.add_round(outcome, inputs, None if outcome.slot is None else first + outcome.slot)
+            slot = outcome.slot if outcome.slot is None or outcome.group is None else outcome.group
+            self._metrics.add_round(outcome, inputs, slot)
         if (notifier := self._extensions.notifier) is not None:
             view = self._loop.view
             notifier.set_peers(
                 view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in view.live_members()})
             )
-            generation = outcome.plan.generation if outcome.plan is not None else 0
-            notifier.add_wait(outcome.waiting_for if outcome.alert else "", generation, self._loop.run_token)
+            notifier.add_wait(outcome.waiting_for if outcome.alert else "", view.generation, self._loop.run_token)
             if (usable := self._usable.changed(view)) is not None:
                 notifier.add_agents(usable, self.options.min_nodes, self._loop.run_token)
 

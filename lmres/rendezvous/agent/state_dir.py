@@ -53,7 +53,7 @@ class StateDir:
     def renew(self) -> None:
         """Make the folder again if it was removed. Never raises."""
         with self._guard:
-            if not self._locks or self._is_there():
+            if self._is_there():
                 return
             try:
                 prepare_state_dir(self.path)
@@ -66,12 +66,6 @@ class StateDir:
             _close(old)
             self._problem = ""
             log.warning("files in %s were removed, and earlier events may be lost; training continues", self.path)
-
-    def release(self) -> None:
-        """Leave the folder to another agent."""
-        with self._guard:
-            old, self._locks = self._locks, []
-        _close(old)
 
     def _lock(self) -> list[int]:
         locks = [lock_state_dir(self.path)]

@@ -1,4 +1,4 @@
-"""Which agents of a run in restart mode train or may train. The webhook tells from them when no standby is left."""
+"""Which agents of a run train or may train. The webhook tells from them when no standby is left."""
 
 from __future__ import annotations
 
@@ -25,5 +25,7 @@ class UsableAgents:
         if head is None or head.action == "stop" or is_over or told_to_leave(view, head):
             self._usable = ()
         else:
-            self._usable = (*(n.incarnation for n in head.active), *(m.incarnation for m in view.standbys()))
+            self._usable = tuple(
+                filter(None, (*(n.incarnation for n in head.active), *(m.incarnation for m in view.standbys())))
+            )
         return None if self._usable == before else self._usable

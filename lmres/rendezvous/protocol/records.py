@@ -367,6 +367,28 @@ class VaultSummary:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Participation:
+    """What the workers of a replica have learned when they last met the others, after ``step``.
+
+    Each later step has a batch for each of the ``replicas``, and ``absent`` of these are not trained. Until then there
+    were so many ``batches``, and ``missed`` were not trained. ``sender``: the replica that gives this one its state, or
+    gave it.
+    """
+
+    step: int = 0
+    replicas: int = 0
+    absent: int = 0
+    batches: int = 0
+    missed: int = 0
+    sender: int | None = None
+
+    def counts(self, step: int) -> tuple[int, int]:
+        """Return ``batches`` and ``missed`` after a later step."""
+        steps = max(0, step - self.step)
+        return self.batches + steps * self.replicas, self.missed + steps * self.absent
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
     """A counter that an agent increases with each heartbeat, and data that may be slightly old.
 
@@ -375,6 +397,8 @@ class Lease:
     seconds), to find clocks that differ.
     """
 
+    OPTIONAL = ("participation",)
+
     incarnation: str
     counter: int
     step: int | None = None
@@ -382,6 +406,7 @@ class Lease:
     keeping: VaultSummary | None = None
     paces: tuple[RankPace, ...] = ()
     clock_s: float | None = None
+    participation: Participation | None = None
 
 
 @stored("reg/gone/{node_id}")
@@ -509,8 +534,11 @@ class Recovered:
     """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
 
     ``level``: the lowest that a worker here has reported (``exact``, ``state``, ``own_checkpoint``, ``start``), empty
-    if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known.
+    if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known. ``healed_from``: the
+    replica that gave its state.
     """
+
+    OPTIONAL = ("healed_from",)
 
     generation: int
     node_id: str
@@ -519,6 +547,7 @@ class Recovered:
     level: str = ""
     reason: str = ""
     steps_lost: int | None = None
+    healed_from: int | None = None
 
 
 @stored("reg/unprotected/{generation}/{node_id}")

@@ -72,7 +72,7 @@ def test_a_standby_takes_the_slot_of_a_lost_node() -> None:
 def test_a_value_has_the_labels_that_its_metric_declares() -> None:
     figures = Figures()
     look(figures, 1_000, 5)
-    figures.add_event(event("quorum_changed", members=[0, 1]))
+    figures.add_event(event("quorum_changed", members=[0, 1], quorum_id=3))
     figures.add_event(event("fault_detected", failure_class="of a newer version", verdict="attributed"))
     values = figures.values(1_000)
     declared = {metric.name: metric for metric in METRICS}

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from lmres.cli import incidents, top
 from lmres.fleet.history import measured
+from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events, parse_event
 from lmres.observer.live import live_view
-from lmres.observer.rehearsal import rehearse
+from lmres.observer.metrics import Figures
 from lmres.observer.run import run_policy
 from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.planner.decide import Commit, Observed
@@ -28,10 +30,13 @@ from lmres.rendezvous.protocol.records import (
     GroupFormed,
     Lease,
     LeaveRequest,
+    Participation,
     Ready,
     Stepped,
     Unprotected,
 )
+from lmres.rendezvous.protocol.rounds import Inputs, Outcome
+from tests import stored
 from tests.messages import mentions
 from tests.unit.test_cli_run import CRASH, KEYS, Run
 
@@ -120,8 +125,8 @@ class Replicas(Run):
     def both(self):
         """Return the incidents, which must be the same from the store and from the events."""
         found = self.incidents(), incidents_of_events(self.from_events())
-        stored, told = ([(i.name, i.kind, i.action, i.cause, i.moves, i.standby, i.result) for i in f] for f in found)
-        assert stored == told
+        kept, told = ([(i.name, i.kind, i.action, i.cause, i.moves, i.standby, i.result) for i in f] for f in found)
+        assert kept == told
         return found[0]
 
 
@@ -151,6 +156,32 @@ def test_the_node_of_a_lost_replica_is_not_active(least, state):
     assert run.roles()["c"] == "gone" and mentions(run.text(), "lost slot 3", "waiting for a standby")
     shown = "\n".join(line for line, _ in top.render(live_view("demo", "h:1", run.status(), None, 1), [], 100, 50))
     assert mentions(shown, "quorum", "lost slot 3") and "is running" not in shown + run.text()
+
+
+def test_who_heals_from_whom_and_the_batches_that_were_not_trained():
+    run = Replicas("abc", active=3)
+    run.crashes(1).settle()
+    alone = Participation(step=88, replicas=3, absent=1, batches=264, missed=6)
+    run.members(0, 1, 2).beats("a", 100, participation=alone).beats("b", 0, participation=Participation(sender=2))
+    status = run.status()
+    assert (status.untrained_batches, status.untrained_share) == (18, 0.06)
+    assert [replica.heals_from for replica in status.replicas] == [None, 2, None]
+    assert mentions(run.text(), "healing from 2", "6.0%")
+
+    def metrics(told, *facts):
+        figures, lease = Figures(), Lease(incarnation="", counter=0, step=100, participation=told)
+        outcome = Outcome(standing="active", waiting_for="", next_ms=500, plan=run.view.head().parts[0])
+        figures.add_round(outcome, Inputs(now_ms=1, waiting=False, workers_generation=2, lease=lease, facts=facts), 1)
+        assert figures.values(1)["lmres_mode"] == {("restart",): 0, ("quorum",): 1}
+        names = (f"lmres_quorum_{name}" for name in ("starts", "heals_from", "untrained_ratio"))
+        return [figures.values(1).get(name, {}).get(()) for name in names]
+
+    assert metrics(Participation(sender=2)) == [2, 2, None]
+    assert metrics(replace(alone, sender=2), Stepped(generation=2, node_id="", incarnation="", step=99)) == [
+        2,
+        None,
+        0.06,
+    ]
 
 
 def test_the_run_recovers_while_too_few_replicas_train():
@@ -226,6 +257,13 @@ def test_a_replica_that_is_never_replaced_stays_an_incident():
     assert [(i.name, i.failure_class) for i in run.both()] == [("1.2", "node_lost")]
 
 
-def test_a_rehearsal_is_refused_at_once():
-    result = rehearse(Replicas("ab").observer, "why", 1.0)
-    assert not result.restarted and "quorum" in result.reason
+@pytest.mark.parametrize("has_lost_file", [False, True])
+def test_in_the_events_of_release_0_3_0_each_replica_was_a_run_of_its_own(has_lost_file):
+    events, problems = read_events([Path(stored.__file__).with_name("quorum-events-0.3.0.jsonl")])
+    lost = next(e.fault.node_id for e in events if e.fault and e.fault.failure_class == "node_lost")
+    found = incidents_of_events(choose_run([e for e in events if not has_lost_file or e.node_id != lost], None)[1])
+    assert [(i.name, i.failure_class, i.action, [move.slot for move in i.moves]) for i in found] == [
+        ("1.2", "process_crash", "restart", [1]),
+        ("0.2", "node_lost", "replace", []),
+    ]
+    assert found[0].result == "recovered" and not problems

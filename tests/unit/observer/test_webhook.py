@@ -14,7 +14,7 @@ from lmres.cli.main import main
 from lmres.drill.campaign import load_campaign
 from lmres.drill.conduct import policy_of
 from lmres.errors import ConfigError
-from lmres.observer.webhook.messages import FAULT_HELD_S, STANDBY_HELD_S, Message, MessageRules
+from lmres.observer.webhook.messages import FAULT_HELD_S, LOSS_HELD_S, STANDBY_HELD_S, Message, MessageRules
 from lmres.observer.webhook.payload import payload
 from lmres.policy.load import webhook_of
 from lmres.policy.schema import Policy, diff_policies, parse_policy, policy_digest, shared_policy
@@ -79,18 +79,19 @@ def test_only_a_protection_that_is_wanted_or_has_worked_is_lost() -> None:
 def test_replicas_share_a_fault_of_the_program_but_not_a_crash() -> None:
     def key(kind: str, replica: int) -> tuple[object, ...]:
         made = rules("quorum")
-        made.add_event(plan(kind, replica=replica, run_token="whole"), f"token {replica}")
+        made.add_event(plan(kind, replica=replica, generation=2 + replica, starts=2), "token")
         return made.take(0)[0].key
 
     assert key("user_exception", 0) == key("user_exception", 1)
     assert key("process_crash", 0) != key("process_crash", 1)
 
 
-def test_a_failed_replica_ends_the_run_only_if_it_is_the_last() -> None:
+def test_a_plan_explains_only_the_faults_of_its_replica() -> None:
     made = rules("quorum")
-    assert posted(made, event("run_finished", outcome="failed", replica=1)) == []
-    made.add_last_agent("the agent ended", "token", 0)
-    assert [message.detail for message in made.take(0)] == ["why"]
+    events = fault("node_lost", replica=0), fault("hang", replica=1), plan("hang", replica=1), fault("hang", replica=1)
+    assert posted(made, *events, now_s=0) == ["plan_committed"]
+    assert [message.event["replica"] for message in made.take(LOSS_HELD_S)] == [0]
+    assert posted(made, event("run_finished", outcome="failed", replica=1)) == ["run_finished"]
 
 
 def test_standbys_run_out_when_agents_go_not_while_they_come() -> None:

@@ -8,18 +8,21 @@ The control thread calls this after each round, and the monitor of the workers w
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+import msgspec
+
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.phases import Marks
 from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, depth, lowest
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Recovered, Stepped
+from lmres.rendezvous.protocol.records import Participation, Recovered, Stepped
 
 log = logging.getLogger("lmres")
 
@@ -53,6 +56,8 @@ class Recoveries:
         """For the store, oldest first."""
         self.stepped: Stepped | None = None
         """For the store, in ``mode: quorum``."""
+        self.participation: Participation | None = None
+        """For the lease, in ``mode: quorum``."""
         self._noticed: dict[tuple[tuple[int | None, int], str, str], int] = {}
         self._attempt: Attempt | None = None
         self._marks: Marks | None = None
@@ -87,6 +92,7 @@ class Recoveries:
             self._attempt = Attempt(plans, is_replica=self._context.is_replica)
             self._before = last.level if last is not None and last.level in LEVELS else "exact"
             self._reported, self._is_blind, self._is_in_loop = "exact", False, False
+            self.participation = None
             self._marks = Marks(
                 generation=plan.generation,
                 cause=cause.headline() if cause is not None else plan.reason,
@@ -125,6 +131,9 @@ class Recoveries:
                 if not self._is_in_loop:  # the fast-forward was shorter than a round
                     took_ms = message.get("duration_ms")
                     marks.set_up_ms = marks.restored_ms - (int(took_ms) if isinstance(took_ms, int | float) else 0)
+            if kind == "participation":
+                with contextlib.suppress(msgspec.ValidationError):  # the program can write to the same channel
+                    self.participation = msgspec.convert(message, Participation)
             if kind not in ("returned", "began", "first_step"):
                 return
             attempt.hear(rank, message)
@@ -180,16 +189,18 @@ class Recoveries:
         self._report_level(attempt)
         now, phases, generation = attempt.continuation, marks.phases(), marks.generation
         is_start = attempt.plan.from_generation == 0
+        healed = {"healed_from": self.participation.sender} if self.participation is not None else {}
         if now.level or not is_start:  # a new job that continues from files has tried the way back, too
             record = Recovered(
                 generation=generation, node_id=self._context.me.node_id, cause=marks.cause, phases=phases
             )
+            record = replace(record, healed_from=healed.get("healed_from"))
             self.records = (*self.records, _with_level(record, now))
             self._context.poke()
         if is_start:
             return
         result = {"exact": now.level == "exact", "level": now.level, "reason": now.reason, "steps_lost": now.steps_lost}
-        self._context.events.emit("recovery_completed", generation, cause=marks.cause, **result, **phases)
+        self._context.events.emit("recovery_completed", generation, cause=marks.cause, **result, **healed, **phases)
         if marks.first_step_ms is None and self._context.attach:
             log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
         elif phases["total_s"] is not None:

@@ -14,7 +14,7 @@ from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.reporting.coverage import Coverage
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
-from lmres.rendezvous.protocol.records import VaultSummary
+from lmres.rendezvous.protocol.records import Participation, VaultSummary
 from lmres.rendezvous.protocol.rounds import End, Note, Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.consensus import ranks
@@ -42,6 +42,10 @@ class AgentReporter:
         """Records for the store."""
         more = (self._recoveries.stepped, self._coverage.record, self._coverage.way_back)
         return (*self._recoveries.records, *filter(None, more))
+
+    @property
+    def participation(self) -> Participation | None:
+        return self._recoveries.participation
 
     def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None) -> None:
         """Report what a round has changed. ``keeping``: the last status of the vault."""

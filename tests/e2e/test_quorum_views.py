@@ -1,0 +1,57 @@
+"""What the commands say about a run in ``mode: quorum``, against what its program has noted."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmres.cli.main import main
+from tests.e2e.cluster import wait_until
+from tests.e2e.replicas import training
+
+pytestmark = pytest.mark.e2e
+
+
+def test_the_views_follow_faults_of_each_replica(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with training(tmp_path, "a", "b", "s") as run:
+        store = ["--rdzv-endpoint", run.agents.endpoint]
+
+        def ask(command: str, *source: str) -> Any:
+            assert main([command, "--json", "--rdzv-id", run.agents.run_id, *source]) == 0
+            return json.loads(capsys.readouterr().out)
+
+        def once_all_train() -> Any:
+            status = ask("status", *store)
+            return all(replica["state"] == "training" for replica in status["replicas"]) and status
+
+        pids = run.pid(0), run.pid(1)
+        run.wait_standby()
+        status = wait_until("two replicas that train", once_all_train)
+        assert (status["mode"], status["untrained_batches"]) == ("quorum", 0)
+        assert [node["role"] for node in status["nodes"]] == ["active", "active", "standby"]
+
+        os.kill(pids[1], signal.SIGKILL)
+        run.wait_back(1, pids[1])
+        lost = run.holder(pids[0])
+        lost.kill_node()  # no process is left that has seen all steps
+        run.wait_back(0, pids[0])
+        status = wait_until("two replicas that train", once_all_train)
+        assert [replica["starts"] for replica in status["replicas"]] == [2, 2]
+        made = [{note["step"] for note in run.notes(slot)} for slot in (0, 1)]
+        missed = sum(len(set(range(1, max(steps))) - steps) for steps in made)
+        # A worker may die after it has given its gradients, and before it notes the step.
+        assert missed - 2 <= status["untrained_batches"] <= missed and missed > 2
+
+        expected = [(1, 2, "process_crash", "restart", 0), (0, 3, "node_lost", "replace", 1)]
+        for source in (store, ["--events", *(str(node.state_dir) for node in run.agents.nodes.values())]):
+            found = ask("incidents", *source)["incidents"]
+            assert [
+                (i["replica"], i["id"], i["failure_class"], i["action"], i["healed_from"]) for i in found
+            ] == expected
+            assert len(found[0]["standby"]) == 1 and "step 0" not in found[0]["reason"]
+        run.end(lost)
