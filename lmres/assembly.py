@@ -86,10 +86,7 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
 
 EXTENSIONS = Extensions(start_metrics=_start_metrics)
 
-_NOT_IN_QUORUM = (
-    "detection.straggler.action",
-    "workers.resume",
-)
+_NOT_IN_QUORUM = ("workers.resume",)
 
 
 def warn_of_idle_settings(policy: Policy) -> None:

@@ -70,6 +70,7 @@ ALONE = {
     "e2e/test_no_false_alarm.py",
     "e2e/test_nodes_die.py",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails",
+    "e2e/test_quorum_detection.py",
     "e2e/test_size.py",
     "e2e/test_store_fails.py::test_a_store_frozen_for_20_seconds_is_forgiven",
     "e2e/test_stragglers.py",

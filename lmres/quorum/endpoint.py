@@ -75,6 +75,8 @@ def join_replicas(
     ``lost_after_s``: see ``Membership``.
     """
     gloo.local_address = address
+    if (session := agent_link.current()) is not None:
+        gloo.on_wait = session.mark_progress
     life, heartbeat, local = uuid.uuid4().hex, Heartbeat(address, ports), None
     pulses: tuple[str, ...] = (heartbeat.address,)
     if place.local_store is not None:

@@ -34,8 +34,8 @@ back, a new window begins.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Literal, NamedTuple
 
@@ -69,6 +69,10 @@ class FoundStraggler:
     work_us: int
     usual_us: int
     detail: str
+
+    def numbered(self, rank: int) -> FoundStraggler:
+        """Return this finding for a rank that its program knows by another number."""
+        return replace(self, rank=rank, detail=self.detail.replace(f"rank {self.rank} ", f"rank {rank} ", 1))
 
 
 class _Times(NamedTuple):
@@ -113,6 +117,12 @@ class StragglerJudge:
     _level_step_us: float = 0.0
     """How long a step took in the last window in which no rank was late."""
     _tracks: dict[int, _Track] = field(default_factory=dict)
+    _skips_window: bool = False
+
+    def regroup(self, ranks: int, *, kept: Collection[int]) -> None:
+        """Go on with so many ranks, after a window that does not count. ``kept``: those that were not restarted."""
+        self.ranks, self._begin, self._skips_window = ranks, {}, True
+        self._tracks = {rank: track for rank, track in self._tracks.items() if rank in kept}
 
     def see(self, paces: Mapping[str, Iterable[RankPace]], now_ms: int) -> tuple[FoundStraggler, ...]:
         """Add the newest pace of each rank, by node. Return new verdicts, ordered by rank."""
@@ -127,8 +137,11 @@ class StragglerJudge:
         advanced = all(p.steps - self._begin[r].steps >= WINDOW_STEPS for r, p in newest.items())
         if not advanced or now_ms - self._begin_ms < WINDOW_MS:
             return ()
-        self._judge(newest)
-        verdicts = self._verdicts(nodes, now_ms)
+        verdicts: tuple[FoundStraggler, ...] = ()
+        if not self._skips_window:
+            self._judge(newest)
+            verdicts = self._verdicts(nodes, now_ms)
+        self._skips_window = False
         self._open(newest, now_ms)
         return verdicts
 

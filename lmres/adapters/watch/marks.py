@@ -178,6 +178,14 @@ class WorkerWatch:
                 del self.codes[depth:], self._timed[depth:]
                 raise
 
+    def waiting(self, function: Callable[..., Any], args: Any) -> Any:
+        """Call ``function``, which waits for other ranks. On a GPU, a thread of the backward waits in place of the main
+        thread."""
+        is_in_backward = self.codes[-1] == BACKWARD and torch._C._current_graph_task_id() != -1
+        if self.on and (is_in_backward or threading.get_ident() == self.main):
+            return self.within(COLLECTIVE, function, args, {})
+        return function(*args)
+
     def progress(self) -> None:
         """Record progress within the present phase."""
         try:

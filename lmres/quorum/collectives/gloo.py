@@ -30,6 +30,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from lmres.adapters.runtime import agent_link
 from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 FOREVER = timedelta(days=365)
@@ -56,6 +57,12 @@ local_address: str | None = None
 
 on_wait: Callable[[], None] | None = None
 """Called now and then while a collective waits for other replicas, so that this process does not seem to hang."""
+
+
+def as_wait(wait: Callable[..., Any], *args: Any) -> Any:
+    """Call a function that waits for other ranks. The agent does not take that time for work of this one."""
+    session = agent_link.current()
+    return wait(*args) if session is None or session.watch is None else session.watch.waiting(wait, args)
 
 
 class GroupBroken(Exception):
@@ -205,6 +212,9 @@ class GlooGroup:
             del problem, refusal  # else a cycle keeps the frames of all callers, with their tensors
 
     def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+        as_wait(self._poll, work, limit, meanwhile)
+
+    def _poll(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         while not self._cut.is_set():
             try:
                 work.wait(_POLL)

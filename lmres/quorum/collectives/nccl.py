@@ -29,7 +29,7 @@ import torch.distributed as dist
 from lmres.errors import LmresError
 from lmres.quorum.collectives.device import aside, behind
 from lmres.quorum.collectives.device_group import Deferred, DeviceGroup
-from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, reducing
+from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, as_wait, reducing
 from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 log = logging.getLogger("lmres")
@@ -188,6 +188,9 @@ class NcclGroup(DeviceGroup):
         if not isinstance(work, _Kernel):
             super()._wait(work, limit, meanwhile)
             return
+        as_wait(self._poll_kernel, work, limit, meanwhile)
+
+    def _poll_kernel(self, work: _Kernel, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         allowed_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S
         stuck = TimeLimit(allowed_s)
         while not work.has_ended() and not self._cut.wait(_POLL_S):

@@ -370,10 +370,15 @@ class Replicas:
                 made.append(result)
                 self._changed.notify_all()
 
-        self.start_thread(connect, "lmres-connect")
-        with self._changed:
+        def wait() -> None:  # a member comes only when its program needs the group
             while not made and not self._is_over(now):
-                self._changed.wait(POLL_S)
+                with self._changed:
+                    self._changed.wait_for(lambda: made, POLL_S)
+                if gloo.on_wait is not None:
+                    gloo.on_wait()
+
+        self.start_thread(connect, "lmres-connect")
+        gloo.as_wait(wait)
         if not made:
             raise GroupBroken("a member was lost while the group was connected")
         if isinstance(made[0], Exception):
@@ -670,7 +675,7 @@ class Replicas:
                 self._leave(self._met)
             else:
                 self._watched.append(self._met)
-            self._enter_newer(after)
+            gloo.as_wait(self._enter_newer, after)
             try:
                 result = self._exchange(self._met)
             except GroupBroken as error:

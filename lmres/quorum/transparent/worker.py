@@ -24,7 +24,6 @@ from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import LmresError, StateError
-from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -111,7 +110,6 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     program = RunStore(store.clone(), f"{keys.quorum}program/")
     begun = Begun(store.clone(), keys)
     is_new = bool(begun)
-    gloo.on_wait = session.mark_progress
     reporter = Reporter(session)
     resume, vault, stored = _open_vault(state, place.rank, session, reporter)
     resume = replace(resume, adapter=settings.adapter)

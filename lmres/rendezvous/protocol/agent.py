@@ -28,7 +28,7 @@ from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait
-from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
+from lmres.rendezvous.protocol.planner.hang_reports import HUNG, wanted_since
 from lmres.rendezvous.protocol.planner.preemption import Phase, told_to_leave
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
@@ -619,7 +619,11 @@ class Agent:
         is_behind = inputs.workers_generation < (self.view if self._slot() is None else self.own).generation
         is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:
-            return (StopWorkers(generation=inputs.workers_generation, at_once=is_replaced),)
+            part = self.own.head()  # other replicas wait as long as a hung one lives
+            holds_up = part is not None and part.group is not None and part.failure_class in HUNG
+            return (
+                StopWorkers(generation=inputs.workers_generation, at_once=is_replaced or (holds_up and not self.end)),
+            )
         return ()
 
     def _standing(self) -> MemberProgress:

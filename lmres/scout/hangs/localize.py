@@ -29,6 +29,10 @@ the ranks involved. The first rule that applies decides:
     observed. It is at fault only if other members of its groups wait too, and ranks that make progress excuse it as in
     (c). If all ranks are quiet in the same phase, the phase is reported without a suspect.
 
+In ``mode: quorum`` the ranks of each replica are judged by themselves. A wait in a group of the replicas has no number
+and counts as progress, so only a replica that holds up the others raises an alarm. Before (d), its quiet ranks are at
+fault if they do not wait and all its other ranks do.
+
 The reports are never from exactly the same moment. A long wait may end between two of them: one rank is then seen still
 waiting, and the rank that it waited for is seen after its arrival. So ranks that wait in collectives are excused while
 another member has only just arrived. If the wait does not end, that member soon waits too and raises its own alarm.
@@ -105,10 +109,12 @@ class Localized:
     excused: bool = False
 
 
-def localize(hang_reports: Iterable[HangReport], *, unheard: Mapping[str, Sequence[int]] | None = None) -> Localized:
+def localize(
+    hang_reports: Iterable[HangReport], *, unheard: Mapping[str, Sequence[int]] | None = None, is_replica: bool = False
+) -> Localized:
     """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
     report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
-    graph = WaitGraph(hang_reports, unheard or {})
+    graph = WaitGraph(hang_reports, unheard or {}, is_replica=is_replica)
     certain = _only_rank(graph) or _stopped(graph, direct=True) or _desync(graph)
     if certain is not None:
         return _with_excuses(graph, certain)
@@ -118,6 +124,7 @@ def localize(hang_reports: Iterable[HangReport], *, unheard: Mapping[str, Sequen
         _blocking_ranks(graph)
         or _stopped(graph, direct=False)
         or _waiting_roots(graph)
+        or _holding_up_replicas(graph)
         or _uneven_steps(graph)
         or _silent_nodes(graph)
         or _none_returns(graph)
@@ -203,6 +210,8 @@ def _awaits_way_back(graph: WaitGraph) -> bool:
         if rank.observation.blind:  # it still starts, or fetches its state
             loads = rank.observation.blind == NOT_ARMED and rank.observation.quiet_ms < LONG_STALL_MS
             return rank.observation.state != "Z" and (loads or longest_ms < SLOW_LEAST_MS)
+        if graph.is_replica and rank.is_waiting_inside:
+            return False
         may_wait = rank.phase in ("collective", "backward")
         return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _MOVING_MS)
 
@@ -481,6 +490,17 @@ def _only_rank(graph: WaitGraph) -> Localized | None:
     if rank.observation.state in STATES and rank.observation.state != "D":
         return _hang("attributed", [rank], state_text(rank))
     return _hang("attributed", [rank], activity_text(rank))
+
+
+def _holding_up_replicas(graph: WaitGraph) -> Localized | None:
+    stuck = [r for r in graph.ranks.values() if not r.is_waiting_inside and r.observation.state != "Z"]
+    if not graph.is_replica or graph.silent_nodes or not any(r.is_quiet for r in stuck):
+        return None
+    # Ranks that stop at the same place reach their timeouts a moment apart.
+    if any(r.observation.blind or 2 * r.observation.quiet_ms < r.timeout_ms for r in stuck):
+        return None
+    stuck = [r for r in stuck if not _waits(graph, r)]  # a backward may wait in a group within the replica
+    return _hang("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_NAMED]))) if stuck else None
 
 
 def _silent_nodes(graph: WaitGraph) -> Localized | None:

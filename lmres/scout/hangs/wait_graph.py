@@ -86,7 +86,10 @@ class Rank:
 class WaitGraph:
     """All reported ranks and the process groups that they share."""
 
-    def __init__(self, hang_reports: Iterable[HangReport], unheard: Mapping[str, Sequence[int]]) -> None:
+    def __init__(
+        self, hang_reports: Iterable[HangReport], unheard: Mapping[str, Sequence[int]], *, is_replica: bool = False
+    ) -> None:
+        self.is_replica = is_replica
         reports = list(hang_reports)
         ranks = [
             Rank(node_id=s.node_id, observation=w, timeout_ms=w.timeout_ms or s.timeout_ms, auto=s.auto)

@@ -83,7 +83,7 @@ class FakeWorkerGroup:
     stopping: bool = False
     evidence: list[tuple[Any, str]] = field(default_factory=list)
 
-    def add_evidence(self, cause: Any, weight: str, at_ms: int, *, reaction: str = "recover") -> None:
+    def add_evidence(self, cause: Any, weight: str, at_ms: int, *, generation: int, reaction: str) -> None:
         self.evidence.append((cause, reaction))
 
 

@@ -1,6 +1,7 @@
 """All parts of a node that find failures without a crash, and pass them on as evidence.
 
 - ``HangMonitor``: hangs and stragglers, from the workers' progress pages.
+- ``SlowReplicas``: stragglers in ``mode: quorum``.
 - ``HealthMonitor``: the health of the host.
 - The vaults: states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
 
@@ -18,6 +19,7 @@ from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor, in_place_of_slow
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
+from lmres.rendezvous.agent.detectors.slow_replicas import SlowReplicas
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
@@ -42,6 +44,7 @@ class Detectors:
         self._on = context.attach and context.policy.detection.enabled
         self._health_monitor = HealthMonitor(context, worker_group) if self._on else None
         self._hang_monitor: HangMonitor | None = None
+        self._slow_replicas = SlowReplicas(context, worker_group) if self._on and context.is_replica else None
         self._history = History()
 
     def start(self) -> None:
@@ -62,7 +65,7 @@ class Detectors:
         if self._hang_monitor is not None:
             self._hang_monitor.close()
         ranks = len(plan.active) * self._context.local_world_size
-        restores = plan.recovery_step > 0 and not self._context.is_replica  # a replica waits for the others
+        restores = plan.recovery_step > 0 or (self._context.is_replica and plan.from_generation > 0)
         self._hang_monitor = HangMonitor(
             self._context,
             self._worker_group,
@@ -84,7 +87,9 @@ class Detectors:
         if hang_monitor is not None and hang_monitor.frozen is not None:
             epoch = self._agent.view.get(Epoch)
             hang_monitor.frozen.is_in_epoch = epoch is not None and outcome.group in epoch.slots
-        if (
+        if self._slow_replicas is not None:
+            self._slow_replicas.look(now_ms())
+        elif (
             hang_monitor is not None
             and plan is not None
             and outcome.slot == 0

@@ -16,7 +16,7 @@ handler in C runs in the worker. Rules:
    next generation gets a new thread.
 5. Only the node of slot 0 looks for stragglers, with the paces of all ranks from the leases. In two cases a straggler
    is reported but never replaced, whatever the policy says. With two ranks it is unknown which of them is the slow one.
-   And if a slot is slow again on another node, the node was not the cause.
+   And if a slot is slow again on another node, the node was not the cause. Replicas are compared in ``slow_replicas``.
 """
 
 from __future__ import annotations
@@ -104,9 +104,8 @@ class HangMonitor:
         self._history = history
         self._restores = restores
         straggler = self._detection.straggler
-        self._judge = (
-            StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows) if slot == 0 else None
-        )
+        judge = StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows)
+        self._judge = judge if slot == 0 and not context.is_replica else None
         self.frozen = FrozenWorkers(context, worker_group) if context.is_replica else None
         self._seen: dict[int, WatchedWorker] = {}
         self._reported_off: set[tuple[int, str]] = set()
@@ -171,7 +170,10 @@ class HangMonitor:
             return
         for worker in worker_group.monitor.workers(self.generation):
             seen = self._seen.setdefault(
-                worker.pid, WatchedWorker(worker, at_ms, self._history, restores=self._restores)
+                worker.pid,
+                WatchedWorker(
+                    worker, at_ms, self._history, restores=self._restores, is_replica=self._context.is_replica
+                ),
             )
             self._look_at(
                 seen, at_ms, excused=worker_group.stopping or worker.reported.failed or worker.reported.holding
@@ -285,23 +287,27 @@ class HangMonitor:
         if self._judge is None or paces is None:
             return
         for slow in self._judge.see(paces, at_ms):
-            self._report(slow, at_ms)
+            helps = self._ranks > 2 and slow.node_id not in (self.in_place_of_slow or ())
+            report_straggler(self._context, self._worker_group, slow, at_ms, self.generation, helps=helps)
 
-    def _report(self, slow: FoundStraggler, at_ms: int) -> None:
-        member = self._context.agent.view.member(slow.node_id)
-        if member is None:
-            return
-        cause = Cause(
-            failure_class="straggler",
-            node_id=member.node_id,
-            incarnation=member.incarnation,
-            host=member.host,
-            detail=slow.detail,
-            rank=slow.rank,
-        )
-        wanted = self._detection.straggler.action == "replace" and self._ranks > 2
-        helps = wanted and slow.node_id not in (self.in_place_of_slow or ())
-        self._worker_group.add_evidence(cause, "primary", at_ms, reaction="replace" if helps else "report")
+
+def report_straggler(
+    context: AgentContext, worker_group: WorkerGroup, slow: FoundStraggler, at_ms: int, generation: int, *, helps: bool
+) -> None:
+    """Add the evidence. ``generation``: that of the slow workers. ``helps``: another node would be faster."""
+    member = context.agent.view.member(slow.node_id)
+    if member is None:
+        return
+    cause = Cause(
+        failure_class="straggler",
+        node_id=member.node_id,
+        incarnation=member.incarnation,
+        host=member.host,
+        detail=slow.detail,
+        rank=slow.rank,
+    )
+    reaction = context.policy.detection.straggler.action if helps else "report"
+    worker_group.add_evidence(cause, "primary", at_ms, generation=generation, reaction=reaction)
 
 
 def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:

@@ -19,11 +19,14 @@ _SURE_STATES = frozenset("TtZX")
 class WatchedWorker:
     """What the watch knows about one worker."""
 
-    def __init__(self, worker: WorkerProcess, at_ms: int, history: History, *, restores: bool) -> None:
-        """``history`` learns from the worker's pauses. ``restores``: the worker begins with a captured state."""
+    def __init__(
+        self, worker: WorkerProcess, at_ms: int, history: History, *, restores: bool, is_replica: bool = False
+    ) -> None:
+        """``history`` learns from the worker's pauses. ``restores``: the worker begins with a captured state, or with
+        that of another replica. The set-up of a replica holds up no other, but may wait for one without a sign."""
         self.worker = worker
         self._history = history
-        self._restores = restores
+        self._restores, self._is_replica = restores, is_replica
         self._begin(at_ms)
 
     def _begin(self, at_ms: int) -> None:
@@ -89,7 +92,7 @@ class WatchedWorker:
     def set_timeout(self, setting_s: float | Literal["auto"]) -> None:
         """Set ``timeout_ms`` for what the worker is doing now."""
         view, history, short_ms = self.view, self._history, None
-        if view is not None and self.on_way_back and not self.is_stopped:
+        if view is not None and self.on_way_back and not self.is_stopped and (view.in_loop or not self._is_replica):
             short_ms = way_back_ms(setting_s, history, phase=view.phase, in_loop=view.in_loop)
         self.timeout_ms = short_ms or timeout_ms(
             setting_s,

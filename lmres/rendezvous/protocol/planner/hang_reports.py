@@ -21,6 +21,7 @@ from lmres.scout.hangs.localize import Localized, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport, WorkerObservation
 
 LOOK_MS = 2_000
+HUNG = ("hang", "collective_desync")
 ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
 
 
@@ -61,7 +62,7 @@ def unseen(view: View, head: Plan, done: frozenset[str]) -> tuple[str, ...]:
 def localized(view: View, head: Plan) -> Localized:
     """Find the suspects in the reports received so far."""
     reports = reported_workers(view, head)
-    return localize(reports.values(), unheard=_unheard(view, head, reports))
+    return localize(reports.values(), unheard=_unheard(view, head, reports), is_replica=view.group is not None)
 
 
 def behind_failures(view: View, head: Plan) -> Localized | None:
@@ -89,8 +90,11 @@ def _unheard(view: View, head: Plan, reports: dict[str, HangReport]) -> dict[str
     """Return the ranks of the nodes that still train and have not reported."""
     config, done = view.config, view.by_node(Done, head.generation)
     size = config.local_world_size if config is not None else 1
+    # The program of a replica may count the ranks of all replicas, or only its own.
+    heard = ((n.slot, w) for n in head.active if n.node_id in reports for w in reports[n.node_id].workers)
+    first = next((w.rank - w.local_rank - slot * size for slot, w in heard if head.first_slot), head.first_slot * size)
     return {
-        n.node_id: tuple(range(n.slot * size, (n.slot + 1) * size))
+        n.node_id: tuple(range(first + n.slot * size, first + (n.slot + 1) * size))
         for n in head.active
         if n.node_id not in reports and n.node_id not in done
     }

@@ -3,6 +3,7 @@
 - A group starts again by itself, and no other is stopped for that. A standby goes to one group, a broken one first.
 - A group whose node is only to be replaced leaves between two steps, and only while another has the training state.
   If a person or a scheduler asked for it, it also leaves without a standby, as long as ``min_replicas`` others train.
+  So does a slow one, which all would wait for, unless it has rank 0: only that rank may save the program's results.
 - A slot may stay empty. The wait for a standby has a limit only while the training needs that slot.
 - A group that fails for good gives up its node. That ends the run only if too few others train.
 - The run succeeds with one result. A group that comes after the others have finished does not train. If it had work to
@@ -160,7 +161,7 @@ class _GroupRules(Rules):
         is_whole = all(n.node_id for n in head.active)
         is_calm = case.first is None and not has_ended
         may_go = self.policy.on_no_standby != "fail" and (case.first is None or not is_whole)
-        going = tuple(v for v in slots.kept if v.wanted and may_go)
+        going = tuple(v for v in slots.kept if may_go and (v.wanted or self._holds_up(v)))
         takes = () if going or slots.empty else tuple(m.node_id for m in slots.chosen.values())
         decision: Decision | None = self._let_leave(head, slots, going) if is_calm and is_whole else None
         if decision is None and going:
@@ -172,6 +173,10 @@ class _GroupRules(Rules):
             waits = rules.wait_for_holdings(head, self.observed.silent - used)
             decision = waits or restart(rules, head, case, slots, self.made(head, case.first), pause=False)
         return replace(decision, takes=takes) if isinstance(decision, Wait) and decision.freeze else decision
+
+    def _holds_up(self, vacancy: Vacancy) -> bool:
+        """Return whether the others do better without this group than with it."""
+        return vacancy.failure_class == "straggler" and (self.group != 0 or self.run.quorum.world == "dynamic")
 
     def _let_leave(self, head: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
         """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""

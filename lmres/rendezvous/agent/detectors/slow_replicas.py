@@ -1,0 +1,70 @@
+"""Find stragglers among the ranks of all replicas that train, in ``mode: quorum``.
+
+The first observer judges, because it reads all leases in a run of any size. Each change of the replicas brings a new
+epoch, and work for some of them: one sends its state, another takes it. So the window after a new epoch does not count.
+Earlier windows still do, or a replica that fails again and again would hide a slow one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.detectors.hang_monitor import in_place_of_slow, report_straggler
+from lmres.rendezvous.agent.worker_group import WorkerGroup
+from lmres.rendezvous.protocol.groups import group_of, group_view, training
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.records import Epoch
+from lmres.scout.hangs.report import RankPace
+from lmres.scout.straggler import StragglerJudge
+
+TURN_MS = 250
+
+
+class SlowReplicas:
+    """Judges the paces in the leases. Only the control thread may use it."""
+
+    def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
+        self._context, self._worker_group = context, worker_group
+        straggler = context.policy.detection.straggler
+        self._judge = StragglerJudge(ranks=0, slowdown=straggler.slowdown, windows=straggler.windows)
+        self._epoch: Epoch | None = None
+        self._generations: dict[int, int] = {}
+        """Those of the groups that are compared."""
+        self._due_ms = 0
+
+    def look(self, at_ms: int) -> None:
+        agent, size = self._context.agent, self._context.local_world_size
+        if agent.cache.observer_index() != 0 or not agent.cache.has_all_leases:
+            self._epoch = None
+            return
+        if at_ms < self._due_ms:
+            return
+        self._due_ms, view = at_ms + TURN_MS, agent.view
+        parts = {n: part for n in training(view) if (part := group_view(view, n).head()) is not None}
+        self._follow(view.get(Epoch), parts)
+        paces = {n.node_id: self._paces(n.node_id, part) for part in parts.values() for n in part.active}
+        for slow in self._judge.see(paces, at_ms):
+            own = group_view(view, group_of(view, slow.node_id))
+            part = own.head()
+            assert part is not None
+            helps = self._judge.ranks > 2 and slow.node_id not in in_place_of_slow(own.plans_after(0))
+            found = slow if slow.rank is None else slow.numbered(slow.rank - self._shift(part))
+            report_straggler(self._context, self._worker_group, found, at_ms, part.generation, helps=helps)
+
+    def _follow(self, epoch: Epoch | None, parts: dict[int, Plan]) -> None:
+        generations, size = {n: part.generation for n, part in parts.items()}, self._context.local_world_size
+        if (epoch, generations) == (self._epoch, self._generations):
+            return
+        same = (part for n, part in parts.items() if self._generations.get(n) == part.generation)
+        kept = {(part.first_slot + n.slot) * size + i for part in same for n in part.active for i in range(size)}
+        self._judge.regroup(size * sum(len(part.active) for part in parts.values()), kept=kept)
+        self._epoch, self._generations = epoch, generations
+
+    def _shift(self, part: Plan) -> int:
+        """Return what makes a rank of this group unique in the run. A program may count those of each from 0."""
+        return part.first_slot * self._context.local_world_size - self._context.first_rank(part)
+
+    def _paces(self, node_id: str, part: Plan) -> list[RankPace]:
+        shift, paces = self._shift(part), self._context.agent.cache.leases.seen(node_id).lease.paces
+        return [replace(pace, rank=pace.rank + shift) if shift else pace for pace in paces]
