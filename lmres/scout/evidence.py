@@ -76,6 +76,10 @@ _BY_ORIGIN: dict[Origin, tuple[FailureClass, Weight]] = {
 _UNCAUGHT = re.compile(r"what\(\): +|(?=Process group watchdog thread terminated)|(?=Watchdog caught collective)")
 """Where the message begins in what the C++ runtime, or NCCL's watchdog, prints before an abort."""
 ABORT_TYPE = "C++ exception"
+DESYNC_TYPE = "lmres.errors.CollectiveDesync"
+"""A worker has found that its collectives differ from those of other replicas. With ``NO_MAJORITY`` theirs may be the
+wrong ones."""
+NO_MAJORITY = "there is no majority"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +107,11 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
         return FaultFinding(failure_class="out_of_memory", weight="primary", detail=detail)
     if type_name in _CONNECTION_TYPES or short in {"DistNetworkError", "DistStoreError"}:
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
+    if type_name == DESYNC_TYPE:
+        is_sure = not message.endswith(NO_MAJORITY)
+        return FaultFinding(
+            failure_class="collective_desync", weight="primary" if is_sure else "secondary", detail=detail
+        )
     if type_name in _STATE_TYPES:
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail, blames=False)
     if type_name == "lmres.errors.InternalError":

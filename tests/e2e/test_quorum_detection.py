@@ -69,6 +69,15 @@ def test_a_replica_that_waits_for_its_data_is_reported_and_not_one_that_comes_ba
         assert pids(run, 1) == {slow}
 
 
+def test_a_slow_rank_of_a_manager_has_the_number_that_its_program_sees(tmp_path: Path) -> None:
+    with training(tmp_path, "a", "b", program="quorum_managed.py", nproc=2, policy="quorum: {world: dynamic}\n") as run:
+        slow = run.pid(3)
+        plant(tmp_path, "slow", slow)
+        found = wait_until("a straggler", lambda: faults(run, slow))
+        assert found == [("straggler", "attributed", [(run.holder(slow).name, 1)])]
+        run.end(shards=2)
+
+
 @pytest.mark.parametrize(
     ("nproc", "env", "troubles"),
     [(1, {}, ["spin"]), (2, {}, ["sleep", "stuck"]), (2, {"SHARDED": "1"}, ["sleep"])],
@@ -88,3 +97,15 @@ def test_a_hang_names_its_rank(tmp_path: Path, nproc: int, env: dict[str, str], 
         run.end(shards=nproc if "SHARDED" in env else 1)
         assert faults(run, first) == [("hang", "attributed", [(node.name, rank)])] * len(troubles)
         assert pids(run, 0) == {first} and "no progress on" not in run.holder(first).log
+
+
+@pytest.mark.parametrize(("replicas", "trouble"), [(2, "skip"), (3, "skip"), (3, "shape")])
+def test_a_replica_with_other_collectives_starts_again(tmp_path: Path, replicas: int, trouble: str) -> None:
+    with training(tmp_path, *"abc"[:replicas], nnodes=f"{replicas}:3", program=PROGRAM) as run:
+        first, victim = run.pid(0), run.pid(1)
+        plant(tmp_path, trouble, victim)
+        run.wait_back(1, victim)
+        run.end()
+        named = ("attributed", [(run.holder(victim).name, 1)]) if replicas > 2 else ("inconclusive", [])
+        assert faults(run, first) == [("collective_desync", *named)]
+        assert pids(run, 0) == {first} and len(pids(run, 2)) == replicas - 2

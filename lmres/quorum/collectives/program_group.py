@@ -65,6 +65,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Whether any replica can take the place of a missing source."""
     keeps_own = False
     """Whether each replica keeps its own values in a broadcast."""
+    before_unit: ClassVar[Callable[[GlooGroup, list[torch.Tensor]], None] | None] = None
+    """See ``desync.py``."""
     _connected_parts: ClassVar[list[GlooGroup]] = []
     """They outlive ``destroy_process_group``: a rank that still waits would take closed connections for a death."""
 
@@ -287,7 +289,14 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         units.begin(writes)
         if first is not None and first.take(units.group, units.begun, writes):
             units.finished = units.begun
-        units.finish(lambda: attempt(self._connected()))
+
+        def guarded() -> None:
+            group = self._connected()
+            if ProgramGroup.before_unit is not None:
+                ProgramGroup.before_unit(group, writes)
+            attempt(group)
+
+        units.finish(guarded)
         if first is not None:
             first.note(units.group, units.begun, writes)
 

@@ -24,10 +24,12 @@ from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import LmresError, StateError
+from lmres.quorum.collectives import gloo
+from lmres.quorum.collectives.desync import DesyncWatch
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.replicas import NOT_FIT
+from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.search import CorruptionSearch, SearchSettings
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
@@ -40,6 +42,7 @@ from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import Equality
 from lmres.quorum.transparent.local_steps import STATE, Algorithm, LocalSteps
 from lmres.rendezvous.protocol.records import Keys
+from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.address import StoreAddress
 from lmres.store.open import open_store
 
@@ -110,6 +113,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     program = RunStore(store.clone(), f"{keys.quorum}program/")
     begun = Begun(store.clone(), keys)
     is_new = bool(begun)
+    _watch_waits(replicas, RunStore(store.clone(), f"{keys.quorum}groups/"), session)
     reporter = Reporter(session)
     resume, vault, stored = _open_vault(state, place.rank, session, reporter)
     resume = replace(resume, adapter=settings.adapter)
@@ -162,6 +166,16 @@ def _end_as_wrong(session: WorkerSession, membership: Membership) -> None:
     membership.leave(has_finished=False)
     crash.hold(session)
     os._exit(NOT_FIT)
+
+
+def _watch_waits(replicas: Replicas, store: RunStore, session: WorkerSession) -> None:
+    desync = DesyncWatch(replicas, store, lambda why: end_worker(session, DESYNC_TYPE, why))
+
+    def on_wait() -> None:
+        session.mark_progress()
+        desync.look()
+
+    gloo.on_wait, ProgramGroup.before_unit = on_wait, desync.before_unit
 
 
 class _SayingHandler(logging.Handler):

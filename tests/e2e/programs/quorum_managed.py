@@ -1,6 +1,6 @@
 """HSDP with ``lmres.quorum.Manager``: the program sees only its own replica, in which the model is sharded. Each rank
 notes every step. It ends when there is a file ``stop``. A file ``wait N`` keeps replica N from joining, and
-``slow`` slows all down.
+``slow`` slows all down, and ``slow PID`` one process.
 """
 
 import hashlib
@@ -62,4 +62,4 @@ with open(out / f"{rank}.jsonl", "a", buffering=1) as notes:
         is_over[0] = (out / "stop").exists()
         dist.all_reduce(is_over)
         manager.allreduce(is_over).wait()
-        time.sleep(1.0 if (out / "slow").exists() else 0.01)
+        time.sleep(1.0 if (out / "slow").exists() else 0.15 if (out / f"slow {os.getpid()}").exists() else 0.01)

@@ -14,6 +14,7 @@ import pytest
 from lmres.policy.schema import Detection, Policy, Straggler
 from lmres.rendezvous.agent.detectors import hang_monitor, watched_worker
 from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
+from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
@@ -408,6 +409,15 @@ def test_on_a_gpu_the_pace_is_what_its_events_have_measured() -> None:
         kernels_us=2, stream_us=(3, 4, 5, 6, 7), host_us=(8, 9, 10, 11, 12), held_us=(13, 14, 15, 16, 17)
     )
     assert scene.hang_monitor.paces[0] == RankPace(rank=0, steps=7, busy_us=18, input_us=7, waiting_us=1, device=device)
+
+
+@pytest.mark.parametrize(("phase", "in_loop", "limit_s"), [("forward", True, 60), ("start", False, 7_200)])
+def test_a_replica_that_comes_back_has_a_short_limit_in_its_loop(phase: Phase, in_loop: bool, limit_s: int) -> None:
+    worker = Worker(0, os.getpid(), Page(view(1, T0, phase=phase, started=False, in_loop=in_loop)))
+    seen = WatchedWorker(cast(Any, worker), T0, History(has_stepped=True), restores=True, is_replica=True)
+    seen.look(T0, excused=False)
+    seen.set_timeout("auto")
+    assert seen.timeout_ms // 1000 - limit_s in range(60)
 
 
 def goes_slowly(scene: Scene, ranks: int) -> None:

@@ -574,3 +574,28 @@ def calls_per_rank(size: int) -> float:
 def test_the_work_grows_no_faster_than_the_number_of_ranks() -> None:
     """All agents repeat it while an alarm lasts, and send no heartbeat meanwhile."""
     assert calls_per_rank(256) < 2 * calls_per_rank(64)
+
+
+# -- the ranks of a replica -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("on_way_back", [False, True])
+@pytest.mark.parametrize("phase", ["user", "loader", "backward"])
+def test_a_rank_that_waits_for_other_replicas_excuses_none(phase: Phase, on_way_back: bool) -> None:
+    polling = worker(2, phase="collective", quiet_ms=10, on_way_back=on_way_back)
+    found = localize(sights(polling, worker(3, phase=phase, on_way_back=on_way_back)), is_replica=True)
+    assert (found.verdict, named(found), found.excused) == ("attributed", [("d", 3)], False)
+
+
+def test_all_ranks_of_a_replica_may_hang() -> None:
+    found = localize(sights(worker(2), worker(3, quiet_ms=TIMEOUT_MS - 100)), is_replica=True)
+    assert (found.verdict, named(found), found.excused) == ("attributed", [("c", 2), ("d", 3)], False)
+
+
+def test_a_rank_of_a_replica_that_works_excuses_one_that_may_wait_for_it() -> None:
+    assert localize(sights(worker(2, phase="forward", quiet_ms=10), worker(3)), is_replica=True).excused
+
+
+def test_a_rank_that_waits_for_other_replicas_excuses_its_shards() -> None:
+    polling = worker(2, group(9, ranks=(2, 3)), phase="collective", quiet_ms=10)
+    assert localize(sights(polling, worker(3, group(10, 9, ranks=(2, 3)))), is_replica=True).excused

@@ -178,3 +178,19 @@ def test_counters_that_go_back_start_a_new_window() -> None:
     run.totals = dict.fromkeys(run.ranks, (0, 0, 0))
     run.see()
     assert run.go(1, slow_in(2, busy=2)) != [], "two windows were whole"
+
+
+def test_the_window_after_a_change_of_the_replicas_does_not_count() -> None:
+    run = Run({"a": (0,), "b": (1,), "c": (2,)}, windows=1)
+    run.judge.regroup(3, kept=(0, 1))
+    run.see()
+    assert run.go(1, slow_in(0, busy=3)) + run.go(3) == []
+
+
+@pytest.mark.parametrize(("kept", "found"), [((0, 1), [1]), ((0, 2), [])])
+def test_slow_windows_outlast_the_restart_of_another_replica_only(kept: tuple[int, ...], found: list[int]) -> None:
+    run = Run({"a": (0,), "b": (1,), "c": (2,)})
+    assert run.go(2, slow_in(1, busy=3)) == []
+    run.judge.regroup(3, kept=kept)
+    run.see()
+    assert [slow.rank for slow in run.go(2, slow_in(1, busy=3))] == found
