@@ -34,7 +34,7 @@ class SlowReplicas:
         self._due_ms = 0
 
     def look(self, at_ms: int) -> None:
-        agent, size = self._context.agent, self._context.local_world_size
+        agent = self._context.agent
         if agent.cache.observer_index() != 0 or not agent.cache.has_all_leases:
             self._epoch = None
             return
