@@ -107,7 +107,7 @@ def test_only_the_replica_whose_gpu_hangs_is_named(tmp_path: Path, kind: str, ba
         run.wait_back(last, victim)
         run.end(shards=run.agents.nproc)
         assert {note["pid"] for note in run.notes(0)} == {healthy}
-        (fault,) = run.agents.all_events("fault_detected")
+        (fault,) = run.agents.nodes["a"].events("fault_detected")
         assert (fault["failure_class"], fault["verdict"], fault["replica"]) == ("hang", "attributed", 1)
         assert [suspect["rank"] for suspect in fault["suspects"]] == [last]
 

@@ -23,7 +23,7 @@ def test_node_ranks_give_the_slots(tmp_path: Path) -> None:
         assert run.nodes["b"].wait_event("generation_started")["ranks"] == [0]
 
 
-@pytest.mark.parametrize(("order", "slots"), [("sba", "ab"), ("sb", "sb")], ids=["all come", "one is missing"])
+@pytest.mark.parametrize(("order", "slots"), [("sba", "ab"), ("sb", "bs")], ids=["all come", "one is missing"])
 def test_indexes_give_the_places_of_quorum_mode(tmp_path: Path, order: str, slots: str) -> None:
     with training(tmp_path) as run:
         agents = run.agents

@@ -136,7 +136,7 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.
             assert main(["incidents", "--rdzv-id", run.agents.run_id, *source]) == 0
             assert "started again on" in capsys.readouterr().out
         run.end(lost)
-        assert len(run.agents.all_events("fault_detected", failure_class="node_lost", replica=0)) == 1
+        assert len(run.holder(pids[1]).events("fault_detected", failure_class="node_lost", replica=0)) == 1
         assert len(run.agents.all_events("agent_parked")) == 1
         assert {note["pid"] for note in run.notes(1)} == {pids[1]}
 
@@ -171,7 +171,7 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         wait_until("the reason", lambda: "fan 3 stands still" in run.holder(sick).events("agent_parked")[-1]["reason"])
         run.end()
         assert len({note["pid"] for slot in (0, 1) for note in run.notes(slot)}) == 5, "each worker started once"
-        assert run.agents.all_events("fault_detected") == [fault]
+        assert run.holder(sick).events("fault_detected") == [fault]
 
 
 @pytest.mark.parametrize(("program", "shards"), [("quorum_ddp.py", 1), ("quorum_lanes.py", 2)])
@@ -259,7 +259,7 @@ def test_only_one_side_of_a_divided_network_goes_on(tmp_path: Path) -> None:
         assert [nodes[name].wait_exit() for name in ("h3", "h4")] == [75, 75]
         last = max(run.notes(slot)[-1]["step"] for slot in cut)
         wait_until("steps of the others", lambda: run.notes(others[0])[-1]["step"] > last + MORE_STEPS)
-        wait_until("both reports", lambda: run.agents.all_events("fault_detected", failure_class="node_lost")[1:])
+        wait_until("both reports", lambda: nodes["h1"].events("fault_detected", failure_class="node_lost")[1:])
         run.end(nodes["h3"], nodes["h4"])
         assert {event["replica"] for event in run.agents.all_events("fault_detected", failure_class="node_lost")} == {
             *cut
@@ -327,7 +327,7 @@ def test_replicas_that_average_now_and_then(tmp_path: Path, algorithm: str, save
         first, second = ({note["step"] - 1: note["start"] for note in run.notes(slot)} for slot in (0, 1))
         differing = [step for step in first.keys() & second.keys() if first[step] != second[step]]
         assert differing and all(step % 8 for step in differing), "equal after each average, and not in between"
-        assert max(first) == max(second) and len(run.agents.all_events("fault_detected")) == 1
+        assert max(first) == max(second) and len(run.agents.nodes["a"].events("fault_detected")) == 1
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
 
 
@@ -351,7 +351,7 @@ def test_all_replicas_begin_again_while_a_new_one_is_in_its_set_up(tmp_path: Pat
         os.kill(run.lost[0], signal.SIGKILL)
         wait_until("a new worker in its set-up", (notes / "0 waits").exists)
         (notes / "broadcast").touch()
-        run.holder(run.lost[1]).worker_pids(2)
+        run.holder(run.lost[1]).worker_pids(3)
         (notes / "wait 0").unlink()
         for slot, pid in enumerate(run.lost):
             run.wait_back(slot, pid)
@@ -381,9 +381,9 @@ def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.
         where = ("--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id, "--json")
         assert main(["status", *where]) == 0
         status = json.loads(capsys.readouterr().out)
-        assert sorted(node["slot"] for node in status["nodes"]) == [0, 1]
+        assert [node["slot"] for node in status["nodes"]] == [0, 1, None]
         assert (status["state"], status["world_size"], status["standbys"]) == ("running", 2, 1)
-        (standby,) = {"a", "b", "s"} - {node["node_id"] for node in status["nodes"]}
+        standby = status["nodes"][-1]["node_id"]
         assert main(["drain", standby, *where]) == 0
         assert json.loads(capsys.readouterr().out)["role"] == "drained"
         assert main(["status", *where]) == 0
