@@ -145,14 +145,13 @@ class AgentNode:
         """
         if self._loop.workers.unkillable:
             return self._unkillable_end()
-        ended = self._loop.ending()
-        if ended is not None and ended.exit_code != 0:
+        ended, outcome = self._loop.ending(), self._loop.outcome
+        if ended is not None and (ended.exit_code != 0 or (outcome is not None and self._must_stop(outcome))):
             self._loop.workers.stop()
             if self._loop.workers.alive:
                 return False
             self._loop.workers.open_gate()  # the workers are gone, so torch has nothing to stop
             return ended
-        outcome = self._loop.outcome
         if outcome is None or ended is not None or not self._must_stop(outcome) or self._loop.workers.alive:
             return False
         if outcome.standing == "ended":  # the run is over, but this agent still writes its state

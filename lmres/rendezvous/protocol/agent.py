@@ -75,6 +75,9 @@ from lmres.rendezvous.protocol.timing import Timing, wants_freeze
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Txn, TxnResult
 
+READY_POLL_MS = 100
+"""The reports of others do not wake an agent that is no observer."""
+
 
 @dataclass(slots=True)
 class Agent:
@@ -380,6 +383,9 @@ class Agent:
         return not changes or (yield from self.cache.replace(*changes))
 
     def _say_formed(self, head: Plan) -> Requests:
+        if not self.cache.reads_reports:  # in a large run, slot 0 of a replica need not be an observer
+            yield from self.cache.fetch([self.keys.of(Ready, head.generation, n.node_id) for n in head.active[1:]])
+            self._due_ms = READY_POLL_MS
         ready = self.view.by_node(Ready, head.generation)
         if any(n.node_id not in ready or ready[n.node_id].incarnation != n.incarnation for n in head.active):
             return
@@ -615,7 +621,8 @@ class Agent:
 
     def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
         if self.end is not None and self.end.run_over and self.end.exit_code == 0:
-            return (ShowSuccess(),)
+            has_missed_it = inputs.succeeded != inputs.workers_generation and not inputs.waiting  # a broken replica
+            return (StopWorkers(generation=inputs.workers_generation),) if has_missed_it else (ShowSuccess(),)
         is_behind = inputs.workers_generation < (self.view if self._slot() is None else self.own).generation
         is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:

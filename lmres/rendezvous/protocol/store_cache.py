@@ -16,7 +16,7 @@ an observer first reads all that it has missed. So an observer always decides on
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -45,7 +45,7 @@ from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEnt
 
 OBSERVERS = 8
 PAGE = 256
-_MAX_UNSURE = 64
+_MAX_GETS = 64
 _LASTING = (RunConfig, Plan, Formed, Finished, Banned)
 
 
@@ -133,11 +133,15 @@ class StoreCache:
             elif self._fetched < self.view.generation:
                 generation = self.view.generation
                 nodes = () if self.has_all_reports else nodes_needed(self.view, self.me)
-                if nodes:
-                    yield from self._ask((), (), gets=[self.keys.of(Holdings, node_id) for node_id in nodes])
+                yield from self.fetch([self.keys.of(Holdings, node_id) for node_id in nodes])
                 self._fetched = generation
             else:
                 return
+
+    def fetch(self, keys: Sequence[str]) -> Requests:
+        """Read these reports of other agents."""
+        for at in range(0, len(keys), _MAX_GETS):
+            yield from self._ask((), (), gets=keys[at : at + _MAX_GETS])
 
     def write(self, *puts: Op, compares: tuple[Compare, ...] = ()) -> Asked:
         """Write if the compares hold, and read the changes in any case. Return whether the write was done."""
@@ -212,7 +216,7 @@ class StoreCache:
         result, leases = yield from self._ask(
             (self.beat(inputs),) if self.registered else (),
             (self._registration(),) if self.registered else (),
-            gets=sorted(self._unsure)[:_MAX_UNSURE],
+            gets=sorted(self._unsure)[:_MAX_GETS],
             more=self._lease_reads(None if has_all else self.observers()),
         )
         if result.revision < known:

@@ -18,7 +18,7 @@ from lmres.store.tcp.engine import StoreEngine
 INTERVAL, TIMEOUT = 500, 3000
 KEYS = Keys(run="unit")
 IN_LEASE = ("step", "warm", "keeping", "paces")
-FACTS = ("banned", "faults", "recovered", "paused", "health", "hang_report", "parted")
+FACTS = ("banned", "faults", "recovered", "paused", "health", "hang_report", "parted", "stepped")
 
 
 class Node:
@@ -43,6 +43,7 @@ class Node:
         recovery = config.pop("recovery", Recovery())
         checkpointing = config.pop("checkpointing", Checkpointing())
         watched = config.pop("watched", False)
+        quorum = config.pop("quorum", None)
         ends_store = config.pop("store_host", "") == name
         values = {"min_nodes": 2, "max_nodes": 3, "policy": None, **config}
         self.agent = Agent(
@@ -73,6 +74,7 @@ class Node:
                 checkpointing=checkpointing,
                 watched=watched,
                 ends_store=ends_store,
+                quorum=quorum,
             ),
             new_incarnation=self._incarnation,
             process_is_dead=dead or (lambda member: False),
@@ -126,7 +128,7 @@ def _sorted(seen: Mapping[str, Any]) -> dict[str, Any]:
     """Turn a test's description of the host into facts, lease and other inputs."""
     faults = [replace(fault, number=number) for number, fault in enumerate(seen.get("faults", ()))]
     lists = (*seen.get("banned", ()), *faults, *seen.get("recovered", ()), *seen.get("parted", ()))
-    single = [seen[name] for name in ("paused", "health", "hang_report") if seen.get(name) is not None]
+    single = [seen[name] for name in ("paused", "health", "hang_report", "stepped") if seen.get(name) is not None]
     lease = Lease(incarnation="", counter=0, **{name: seen[name] for name in IN_LEASE if name in seen})
     rest = {name: value for name, value in seen.items() if name not in (*IN_LEASE, *FACTS)}
     return {**rest, "lease": lease, "facts": (*lists, *single)}
