@@ -7,6 +7,7 @@ function in it.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection
 from functools import cache
@@ -14,7 +15,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 GUARANTEES = TESTS.parent / "docs" / "guarantees.md"
-QUICK_SEEDS = 100
+QUICK_SEEDS = {"sim/test_seeds.py": 100, "sim/quorum/test_seeds.py": 24}
 
 PARTS = {
     "quick": "unit, golden and property tests, and the first seeds of the simulator",
@@ -55,6 +56,7 @@ NEEDS = {
     "e2e/test_size.py": "size",
     "e2e/test_watching.py": "browser",
     "sim/test_size.py": "size",
+    "sim/quorum/test_size.py": "seeds",
 }
 """The part of tests that need root, a large program or the frameworks. A function's entry counts before its file's."""
 
@@ -92,9 +94,9 @@ def part_of(test: str, seed: int = 0) -> str:
         return NEEDS[entry]
     if test.startswith("e2e/"):
         return "guarantees" if test in guaranteed() else "agents"
-    if test.startswith(("contract/", "device/", "sim/test_mutants.py")):
+    if test.startswith(("contract/", "device/", "sim/test_mutants.py", "sim/quorum/test_mutants.py")):
         return "contracts"
-    return "seeds" if test.startswith("sim/test_seeds.py") and seed >= QUICK_SEEDS else "quick"
+    return "seeds" if seed >= QUICK_SEEDS.get(test.partition("::")[0], math.inf) else "quick"
 
 
 def runs_alone(test: str) -> bool:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+from contextlib import nullcontext
+from functools import partial
 
-from tests.sim.mutants import MUTANTS, planted
+from tests.sim.mutants import MUTANTS
 from tests.sim.oracle import Violation
+from tests.sim.quorum import mutants as quorum_mutants
+from tests.sim.quorum import run as quorum_run
 from tests.sim.run import run_seed
 
 
@@ -17,13 +21,15 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=1)
     parser.add_argument("--trace", action="store_true")
     parser.add_argument("--everything", action="store_true", help="each kind of fault in each seed")
-    parser.add_argument("--mutant", choices=sorted(MUTANTS))
+    parser.add_argument("--quorum", action="store_true", help="the seeds of mode: quorum")
+    parser.add_argument("--mutant", choices=sorted(MUTANTS | quorum_mutants.MUTANTS))
     args = parser.parse_args()
+    play = quorum_run.run_seed if args.quorum else partial(run_seed, everything=args.everything)
     began, bad = time.monotonic(), 0
     for seed in range(args.seed, args.seed + args.count):
         try:
-            with planted(args.mutant):
-                world = run_seed(seed, trace=args.trace, everything=args.everything)
+            with (MUTANTS | quorum_mutants.MUTANTS).get(args.mutant, nullcontext)():
+                world = play(seed, trace=args.trace)
         except Violation as violation:
             bad += 1
             print(f"seed {seed}: {violation}", flush=True)

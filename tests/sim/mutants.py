@@ -359,9 +359,9 @@ MUTANTS: dict[str, Patch] = {
     "torn_lease_skipped": _replaced(LeaseTable, "observe", _torn_lease_skipped),
     "name_never_taken": _replaced(Joining, "_claim_name", _name_always_free),
     "quarantine_forgotten": _replaced(planning, "_still_held", lambda view, item: False),
-    "success_of_one": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _finish_early),
-    "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _standby_counts),
-    "slots_by_name": lambda: mock.patch("lmres.rendezvous.protocol.agent.decide", _slots_by_name),
+    "success_of_one": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _finish_early),
+    "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _standby_counts),
+    "slots_by_name": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _slots_by_name),
     "slots_by_arrival": _replaced(ordering, "first_slots", lambda members, config: list(members)),
     "broken_connection_blames": _replaced(blame, "charged_node", _blame_anybody),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ from lmres.rendezvous.protocol.records import (
     Paused,
 )
 from lmres.rendezvous.protocol.rounds import End, Outcome
+from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Put, Txn
 
@@ -129,7 +131,7 @@ class Oracle:
     ``torn`` the keys under which it can not be read now; ``deciding`` the agent that wrote the newest plan; ``reads``
     what the writer of each plan knew, by the plan's name. ``gone`` and ``finished`` outlive the records."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, invariants: Iterable[type[Invariant]] | None = None) -> None:
         from tests.sim.invariants import ALL
 
         self.world = world
@@ -150,7 +152,7 @@ class Oracle:
         self.readmitted: dict[str, int] = {}
         self.deciding: Process | None = None
         self.reads: dict[str, Read] = {}
-        self.invariants = [kind(self) for kind in ALL]
+        self.invariants = [kind(self) for kind in (ALL if invariants is None else invariants)]
 
     # -- what invariants ask ------------------------------------------------------------------------------------------
 
@@ -229,10 +231,13 @@ class Oracle:
         for op in txn.success:
             plan = _read(self.world.keys, op.key, op.value) if isinstance(op, Put) and "/plan/" in op.key else None
             if isinstance(plan, Plan):
-                self.reads[plan.plan_id] = self._known(process, plan.from_generation)
+                self.sends(process, plan)
 
-    def _known(self, process: Process, generation: int) -> Read:
-        view, leases = process.agent.view, process.agent.cache.leases
+    def sends(self, process: Process, plan: Plan) -> None:
+        self.reads[plan.plan_id] = self.known(process, process.agent.view, plan.from_generation)
+
+    def known(self, process: Process, view: View, generation: int) -> Read:
+        leases = process.agent.cache.leases
         head, members = view.head(), view.live_members()
         active = {n.node_id: n.incarnation for n in head.active} if head is not None else {}
         told = view.by_node(HangReport, generation)
@@ -395,6 +400,11 @@ def _shown(record: Any, value: str) -> str:
             return f"{record.incarnation} {'fit' if record.fit else f'unfit: {record.reason}'}"
         case HangReport():
             return f"sighting {record.number} of generation {record.generation}{' ALARM' if record.alarm else ''}"
+        case records.Epoch():
+            members = " ".join(m.life + " (leaves)" * m.leaves for m in record.members)
+            return f"epoch {record.number} [{members}] finished {record.finished}"
+        case records.Begun():
+            return str(record)
         case records.Finished():
             return f"{record.outcome} {record.exit_code}: {record.reason}"
         case _:

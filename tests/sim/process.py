@@ -15,7 +15,17 @@ from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
 from lmres.rendezvous.protocol.planner.preemption import Notice, heard
-from lmres.rendezvous.protocol.records import Banned, Evidence, Lease, Member, Paused, PeerLoss, RunConfig, Saved
+from lmres.rendezvous.protocol.records import (
+    Banned,
+    Evidence,
+    Lease,
+    Member,
+    Paused,
+    PeerLoss,
+    RunConfig,
+    Saved,
+    Stepped,
+)
 from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Leave, Outcome, Save
 from lmres.scout.evidence import Weight, classify_exception, classify_exit
 from lmres.scout.hangs.report import HangReport
@@ -23,7 +33,7 @@ from lmres.store.api import Txn, TxnResult
 from tests import orders
 
 if TYPE_CHECKING:
-    from tests.sim.states import Vault
+    from tests.sim.states import States, Vault
     from tests.sim.world import Host, World
 
 LEAVE_MS = 5_000
@@ -87,6 +97,7 @@ class Process:
         self.observations = 0
         self.paused_word: int | None = None
         self.stands: Paused | None = None
+        self.stepped: Stepped | None = None
         self.restored: Key | None = None
         self.ever: set[int] = set()
         self.deaf_until_ms = 0
@@ -146,10 +157,11 @@ class Process:
             recovery=s.recovery,
             join_timeout_ms=s.join_timeout_ms,
             form_timeout_ms=s.form_timeout_ms,
-            checkpointing=self.world.states.checkpointing,
+            checkpointing=self.states.checkpointing,
             watched=self.world.looks.on,
             ends_store=self.node_id == self.world.store_host,
             order_wait_ms=ORDER_MS,
+            quorum=s.quorum,
         )
 
     def _new_incarnation(self) -> str:
@@ -167,6 +179,16 @@ class Process:
     @property
     def clock_ms(self) -> int:
         return self.host.clock_ms(self.world.now_ms)
+
+    @property
+    def states(self) -> States:
+        """The vaults among which its own is."""
+        return self.world.states
+
+    @property
+    def step(self) -> int | None:
+        """The newest that its workers have completed."""
+        return self.world.program.step
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
@@ -204,7 +226,7 @@ class Process:
             self._poked = True
             return
         self._poked = False
-        more = (self.world.doubts.health(self), self.hang_report, self.stands)
+        more = (self.world.doubts.health(self), self.hang_report, self.stands, self.stepped)
         peer_losses = sorted(self.peer_losses.values(), key=lambda p: p.number)
         inputs = Inputs(
             now_ms=self.clock_ms,
@@ -214,7 +236,7 @@ class Process:
             succeeded=self.succeeded,
             restarts_left=self.restarts_left,
             master_port=self._port,
-            lease=Lease(incarnation="", counter=0, step=self.world.program.step),
+            lease=Lease(incarnation="", counter=0, step=self.step),
             facts=(*self.banned, *self.faults, *(fact for fact in more if fact is not None), *peer_losses),
             holdings=self.holdings,
             notice=self.notice,
@@ -282,9 +304,9 @@ class Process:
             world.links.follow(self)
         if world.looks.on:
             world.looks.follow(self)
-        if self.world.states.on:
+        if self.states.on:
             self._mind_the_vault(outcome)
-            self.world.states.save(self, orders.save(outcome))
+            self.states.save(self, orders.save(outcome))
             self.world.standing.follow(self)
         if outcome.end is not None:
             self._end(outcome)
@@ -308,7 +330,7 @@ class Process:
 
     def _mind_the_vault(self, outcome: Outcome) -> None:
         """As the agent: it follows plans, and is frozen and told of when that is asked for."""
-        states, wanted = self.world.states, orders.freeze(outcome)
+        states, wanted = self.states, orders.freeze(outcome)
         if outcome.plan is not None and outcome.plan.action != "stop":
             states.follow(self, outcome.plan)
         asked = (self.round_epoch, wanted) if wanted is not None else None
@@ -332,16 +354,16 @@ class Process:
         if self.round_epoch != epoch:
             return
         slot = self.outcome.slot if self.outcome is not None else None
-        vault = self.world.states.vault(self)
+        vault = self.states.vault(self)
         vault.frozen = vault.frozen or (generation > 0 and (slot is None or self.workers_generation == generation))
         self._told_epoch = epoch
-        self.holdings = self.world.states.holdings(self, generation, "", lists_all=self._lists_all)
+        self.holdings = self.states.holdings(self, generation, "", lists_all=self._lists_all)
         self.world.log(f"{self.name} holds in generation {generation}: {_shown_copies(self.holdings)}")
         self.wake(1)
 
     def _thaw(self, plan: Plan, slot: int | None) -> None:
         """No plan is coming any more."""
-        vault, now_ms = self.world.states.vault(self), self.world.now_ms
+        vault, now_ms = self.states.vault(self), self.world.now_ms
         has_begun = slot is None or self.workers_generation == plan.generation
         if not vault.frozen or not has_begun or self.holdings is None or self.holdings.generation != plan.generation:
             self._thaw_since_ms = None
@@ -359,7 +381,7 @@ class Process:
 
     def _prepare(self, workers: Workers, plan: Plan) -> None:
         """The chosen image is put in place, or the state is banned and a plan with another one asked for."""
-        states, key = self.world.states, Key(plan.recovery_step, plan.recovery_origin)
+        states, key = self.states, Key(plan.recovery_step, plan.recovery_origin)
         self.holdings = None
         states.assign(self, plan, workers.slot)
         workers.vault = states.vault(self)
@@ -441,7 +463,7 @@ class Process:
         self.world.program.joined(self, self.workers)
         if self.world.looks.on:
             self.world.looks.watch(self, self.workers)
-        if self.world.states.on:
+        if self.states.on:
             assert self.outcome is not None and self.outcome.plan is not None
             self._prepare(self.workers, self.outcome.plan)
 
@@ -546,7 +568,7 @@ class Process:
             local_rank=0,
             exit_status=exit_status,
             exception=ExceptionInfo(type_name=exception[0], message=exception[1]) if exception is not None else None,
-            step=self.world.program.step,
+            step=self.step,
         )
         self._witness(workers.generation, finding.weight, cause)
         self.world.oracle.failed(workers.group)

@@ -4,6 +4,9 @@ nothing does and a healthy rest must come to an end."""
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
 from unittest import mock
 
 from lmres.rendezvous.protocol import records, store_cache
@@ -28,16 +31,16 @@ def run_seed(
         for part in (world.states, world.links, world.looks, world.doubts, world.cluster):
             part.on = True
     with mock.patch("lmres.rendezvous.protocol.removal.KEPT_GENERATIONS", KEPT_GENERATIONS):
-        _run(world)
+        play(world, faults.schedule)
     return world
 
 
-def _run(world: World) -> None:
+def play(world: World, schedule: Callable[[Any], None]) -> None:
     s = world.scenario
     for number in range(s.agents):
         delay_ms = world.rng.choice((0, world.rng.randint(0, 5_000)))
         world.after(delay_ms, lambda n=number: world.launch(f"n{n}"))  # type: ignore[misc]
-    faults.schedule(world)
+    schedule(world)
     world.run(s.safety_ms, lambda: False)
     settle(world)
     world.run(world.now_ms + s.patience_ms, lambda: not world.living())
@@ -52,11 +55,17 @@ def run_large(seed: int, *, trace: bool = False) -> World:
 
 def run_as_large(seed: int, *, trace: bool = False) -> World:
     """An ordinary seed, with its faults, under the rules of a large run: two agents decide, and read in tiny pages."""
-    with (
-        mock.patch.object(records, "ALL_OBSERVE_UP_TO", 2),
-        mock.patch.multiple(store_cache, ALL_OBSERVE_UP_TO=2, OBSERVERS=2, PAGE=2),
-    ):
+    with as_large():
         return run_seed(seed, trace=trace)
+
+
+@contextmanager
+def as_large(*, is_large: bool = True) -> Iterator[None]:
+    with ExitStack() as patches:
+        if is_large:
+            patches.enter_context(mock.patch.object(records, "ALL_OBSERVE_UP_TO", 2))
+            patches.enter_context(mock.patch.multiple(store_cache, ALL_OBSERVE_UP_TO=2, OBSERVERS=2, PAGE=2))
+        yield
 
 
 def settle(world: World) -> None:

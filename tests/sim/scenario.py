@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from lmres.policy.schema import Recovery
+from lmres.policy.schema import Quorum, Recovery
 
 THEMES = ("workers", "pauses", "store", "comings", "ends", "success", "garbage")
 
@@ -40,6 +40,7 @@ class Scenario:
     poison_step: int | None = None
     patience_ms: int = 180_000
     rack_size: int | None = None
+    quorum: Quorum | None = None
 
     @property
     def client_timeout_ms(self) -> int:

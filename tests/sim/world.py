@@ -49,6 +49,8 @@ class Host:
 class World:
     """Everything of one seed. ``now_ms`` is the simulation's own time, which no agent ever sees."""
 
+    process_class = Process
+
     def __init__(self, seed: int, *, scenario: Scenario | None = None, trace: bool = False) -> None:
         self.seed = seed
         self.rng = random.Random(seed)
@@ -122,7 +124,9 @@ class World:
         """Starts an agent. The same node id again is a new process, as a scheduler would start it."""
         self._pids += 1
         number = sum(p.node_id == node_id for p in self.processes)
-        process = Process(self, node_id=node_id, number=number, host=self.host(host_name or node_id), pid=self._pids)
+        process = self.process_class(
+            self, node_id=node_id, number=number, host=self.host(host_name or node_id), pid=self._pids
+        )
         self.processes.append(process)
         process.boot()
         return process

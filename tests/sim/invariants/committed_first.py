@@ -25,5 +25,5 @@ class CommittedFirst(Invariant):
         self._last[process.name] = generation
 
     def stops(self, process: Process, outcome: Outcome) -> None:
-        if outcome.plan is not None and outcome.plan not in self.oracle.plans.values():
+        if outcome.plan is not None and all(outcome.plan.plan_id != p.plan_id for p in self.oracle.plans.values()):
             self.fail(f"{process.name} stops its workers for {outcome.plan.plan_id}, which is not committed")

@@ -1,0 +1,52 @@
+"""Bugs of quorum mode, planted on purpose. Each must be found by the invariant that is named with it."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest import mock
+
+from lmres.quorum import epoch
+from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.leases import LeaseTable
+from lmres.rendezvous.protocol.planner import replicas
+from lmres.rendezvous.protocol.records import Epoch
+from lmres.rendezvous.protocol.rounds import Inputs, StopWorkers
+from lmres.system.silence import Silence
+from tests.sim.mutants import Patch
+
+_orders_for_workers, _let_leave = Agent._orders_for_workers, replicas._GroupRules._let_leave
+
+
+def _stop_for_any_plan(self: Agent, inputs: Inputs) -> Any:
+    if self.end is None and inputs.workers_generation < self.view.generation:
+        return (StopWorkers(generation=inputs.workers_generation),)
+    return _orders_for_workers(self, inputs)
+
+
+def _drain_at_once(self: Any, head: Any, slots: Any, going: Any) -> Any:
+    return None if going or slots.filled else _let_leave(self, head, slots, going)
+
+
+def _on_plain_clock(self: Silence, now_ms: int) -> bool:
+    return now_ms - self.looked_ms >= self.limit_ms
+
+
+def _patch(owner: object, name: str, new: object) -> Patch:
+    return lambda: mock.patch.object(owner, name, new)
+
+
+PLANTED: dict[str, tuple[Patch, str, int]] = {
+    "any_plan_stops_all": (_patch(Agent, "_orders_for_workers", _stop_for_any_plan), "groups_apart", 0),
+    "one_group_ends_the_run": (_patch(replicas._GroupRules, "donors", ()), "groups_apart", 0),
+    "drained_without_asking": (_patch(replicas._GroupRules, "_let_leave", _drain_at_once), "last_state_stays", 0),
+    "the_last_one_leaves": (
+        _patch(epoch, "leavers", lambda now, present: tuple(i for i in present if now.members[i].leaves)),
+        "last_state_stays",
+        0,
+    ),
+    "replicas_count_their_stop": (_patch(Silence, "is_over", _on_plain_clock), "stops_are_no_silence", 0),
+    "agents_count_their_stop": (_patch(LeaseTable, "_forgive_gap", lambda *_, **__: None), "stops_are_no_silence", 0),
+    "latecomer_trains_alone": (_patch(Epoch, "is_last", False), "one_result", 0),
+}
+"""Name to patch, invariant, and the seed at which the search begins: the one that found the bug last time."""
+MUTANTS = {name: patch for name, (patch, _, _) in PLANTED.items()}

@@ -1,0 +1,355 @@
+"""The workers of quorum mode, played after ``lmres/quorum/README.md``.
+
+Each change of the epoch, each meeting and each judgement of silence is the shipped pure function. Played is what lies
+around them: a replica sets itself up, joins, meets the others, makes steps with them, leaves when it is asked to,
+finishes, or finds that it came too late. A commit is one request, as a compare-and-set that is repeated would be.
+
+A training state is a digest of all steps so far, each with the replicas that made it. So two histories differ.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
+
+from lmres.gemini.protocol.inventory import Key
+from lmres.quorum import epoch as rules
+from lmres.quorum.epoch import Holds, MemberProgress, StateLost
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.records import Begun, Epoch, EpochMember, Stepped
+from lmres.store.api import Put, Txn
+from lmres.system.silence import Silence
+from tests.sim.program import STEP_MS, Group
+
+if TYPE_CHECKING:
+    from tests.sim.process import Process, Workers
+    from tests.sim.quorum.world import QuorumWorld
+
+NOT_FIT = 75
+LAST_MS = 5_000
+CONNECT_MS = 30_000
+NEWCOMER_MS = 45_000
+Phase = Literal["set-up", "to the loop", "member", "finishing", "left", "ended"]
+
+
+@dataclass(slots=True, eq=False)
+class Replica:
+    """One start of the workers of a group. ``is_stopped``: by SIGSTOP. ``due_ms``: when its phase is over.
+    ``unheard_ms``: how long its neighbour has truly been silent while this one ran. ``result``: the state with which
+    it has completed the training."""
+
+    name: Group
+    group: int
+    nodes: dict[int, tuple[Process, Workers]] = field(default_factory=dict)
+    phase: Phase = "set-up"
+    due_ms: int | None = None
+    holds: Holds = Holds.NOTHING
+    is_in_loop: bool = False
+    least: int = 1
+    step: int = 0
+    state: str = "new"
+    is_stopped: bool = False
+    watched: EpochMember | None = None
+    silence: Silence | None = None
+    unheard_ms: int = 0
+    result: str | None = None
+
+    @property
+    def life(self) -> str:
+        return f"{self.group}g{self.name[1]}" + "'" * (self.name[0] - 1)
+
+    @property
+    def is_whole(self) -> bool:
+        return all(workers.state == "running" for _, workers in self.nodes.values())
+
+    @property
+    def runs(self) -> bool:
+        return self.is_whole and not self.is_stopped
+
+    @property
+    def has_state(self) -> bool:
+        return self.is_whole and self.holds is Holds.TRAINED and self.phase in ("member", "finishing")
+
+
+class Replicas:
+    """``step``: that of the replicas that trained last. ``present``: those that make the next step together."""
+
+    def __init__(self, world: QuorumWorld) -> None:
+        self.world = world
+        self.step = 0
+        self.all: dict[str, Replica] = {}
+        self.present: list[Replica] = []
+        self.at_the_end: Callable[[], None] | None = None
+        self._by_workers: dict[Workers, Replica] = {}
+        self._running: list[Replica] = []
+        self._captured: dict[tuple[int, Key], str] = {}
+        self._trained: set[Group] = set()
+        self._epoch: Epoch | None = None
+        self._met: Epoch | None = None
+        self._unconnected_ms = 0
+        world.after(STEP_MS, self._tick)
+
+    # -- what agents and faults ask -----------------------------------------------------------------------------------
+
+    def of(self, workers: Workers | None) -> Replica | None:
+        return self._by_workers.get(workers) if workers is not None else None
+
+    def joined(self, process: Process, workers: Workers) -> None:
+        assert process.outcome is not None and process.outcome.group is not None
+        new = Replica(name=workers.group, group=process.outcome.group)
+        replica = self._by_workers[workers] = self.all.setdefault(new.life, new)
+        replica.nodes[workers.slot] = (process, workers)
+        if len(replica.nodes) == self.world.quorum.replica_nodes:
+            self._running.append(replica)
+
+        def started() -> None:
+            if workers.state == "starting":
+                workers.state = "running"
+
+        process.later(self.world.rng.randint(100, 800), started)
+
+    def members(self) -> list[tuple[Process, Workers]]:
+        return [(p, w) for r in self._running for p, w in r.nodes.values() if p.alive and w.state == "running"]
+
+    def with_state(self) -> list[Replica]:
+        return [replica for replica in self._running if replica.has_state]
+
+    def has_trained(self, name: Group) -> bool:
+        return name in self._trained
+
+    def changed(self, name: Group) -> None:
+        """Workers have gone. Each tick looks for that."""
+
+    def steps_again(self, process: Process, workers: Workers) -> None:
+        """Workers do not stand still any more. Each tick looks for that."""
+
+    # -- the store ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _has_store(self) -> bool:
+        return self.world.now_ms >= self.world.frozen_until_ms
+
+    def _get(self, kind: type) -> object:
+        return self.world.oracle.records.get(self.world.keys.of(kind))
+
+    def _put(self, record: Epoch | Begun | None) -> None:
+        if record is not None and record != self._get(type(record)):
+            self.world.apply(Txn(success=(Put(key=self.world.keys.of_record(record), value=encode(record)),)), None)
+        self._epoch = self._get(Epoch)  # type: ignore[assignment]
+
+    def _without(self, replica: Replica, *, has_finished: bool = False) -> None:
+        self._put(self._epoch and rules.without(self._epoch, replica.life, has_finished=has_finished))
+
+    # -- one replica --------------------------------------------------------------------------------------------------
+
+    def _tick(self) -> None:
+        self.world.after(STEP_MS, self._tick)
+        if self._has_store:
+            self._put(None)
+        for replica in list(self._running):
+            if any(w.state not in ("starting", "running", "done") for _, w in replica.nodes.values()):
+                self._running.remove(replica)
+                self._break(replica)
+            elif replica.runs and replica.name[0] == self.world.oracle.epoch:
+                self._watch(replica)
+                if self._has_store:
+                    self._go_on(replica)
+        if self._epoch is not None and self._epoch != self._met and self._has_store:
+            self._meet(self._epoch)
+        self._make_step()
+
+    def _break(self, replica: Replica) -> None:
+        """One of its nodes has no workers any more. The others lose a connection, are left out, or just wait."""
+        rng = self.world.rng
+        for process, workers in replica.nodes.values():
+            how = rng.choice(("connection", "left out", "waits"))
+            if workers.state == "running" and replica.phase not in ("left", "ended") and how != "waits":
+                lost = ("RuntimeError", "Connection closed by peer [10.0.0.7]:4711") if how == "connection" else None
+                self._fail(process, workers, rng.randint(5, 1_500), NOT_FIT if lost is None else 1, lost)
+
+    def _fail(
+        self, process: Process, workers: Workers, delay_ms: int, status: int, exception: tuple[str, str] | None
+    ) -> None:
+        def failed() -> None:
+            if workers.state == "running":
+                process.worker_failed(workers, exit_status=status, exception=exception)
+
+        process.later(delay_ms, failed)
+
+    def _end(self, replica: Replica, status: int, exception: tuple[str, str] | None = None) -> None:
+        self.world.log(f"replica {replica.life} ends with {status}")
+        replica.phase = "ended"
+        for process, workers in replica.nodes.values():
+            delay_ms = self.world.rng.choice((5, 50, 300, 300 if status else 2_000))
+            if status:
+                self._fail(process, workers, delay_ms, status, exception)
+            else:
+                process.later(delay_ms, lambda p=process, w=workers: p.workers_succeeded(w))  # type: ignore[misc]
+
+    def _lose_state(self, replica: Replica) -> None:
+        self._without(replica)
+        self._end(replica, 1, ("lmres.quorum.epoch.StateLost", "all replicas begin again"))
+
+    def _is_due(self, replica: Replica, *waits_ms: int) -> bool:
+        """Whether one of these times has passed since this was first asked."""
+        if replica.due_ms is None:
+            replica.due_ms = self.world.now_ms + self.world.rng.choice(waits_ms)
+        if self.world.now_ms < replica.due_ms:
+            return False
+        replica.due_ms = None
+        return True
+
+    def _go_on(self, replica: Replica) -> None:
+        epoch, quorum, has_begun = self._epoch, self.world.quorum, self._get(Begun) == Begun(has_begun=True)
+        is_member = epoch is not None and epoch.index(replica.life) is not None
+        match replica.phase:
+            case "set-up" if quorum.world == "dynamic":
+                self._join(replica, Holds.INITIAL, quorum.min_replicas)
+            case "set-up" if not has_begun:
+                self._join(replica, Holds.ALIKE, len(self.world.groups))
+            case "set-up":
+                replica.phase = "to the loop"
+            case "to the loop" if self._is_due(replica, 0, 500, 500, 3_000):
+                replica.is_in_loop = True
+                if has_begun:
+                    self._join(replica, Holds.NOTHING, quorum.min_replicas)
+                else:
+                    self._lose_state(replica)
+            case "member" | "finishing" if not is_member:
+                self._end(replica, NOT_FIT)
+            case "member" if epoch is not None and replica.holds < Holds.TRAINED:
+                if not epoch.is_last:
+                    replica.due_ms = None
+                elif self._is_due(replica, LAST_MS):  # it came too late
+                    self._without(replica)
+                    self._end(replica, 0)
+            case "finishing" if self._is_due(replica, 0, 250, 2_000):
+                replica.result = replica.state
+                self._without(replica, has_finished=True)
+                self._end(replica, 0)
+
+    def _join(self, replica: Replica, holds: Holds, least: int) -> None:
+        stored = replica.nodes[0][0].restored
+        replica.phase, replica.holds, replica.least = "member", holds, least
+        if stored is not None and stored.step:
+            replica.holds, replica.step = Holds.STORED, stored.step
+            replica.state = self._captured[replica.group, stored]
+        self._put(rules.joined(self._epoch, EpochMember(slot=replica.group, life=replica.life, pulses=("",))))
+
+    def _watch(self, replica: Replica) -> None:
+        """The next member in the ring is removed if its connections close, or if it is silent."""
+        epoch, now_ms = self._epoch, replica.nodes[0][0].clock_ms
+        watched = rules.watched_by(epoch, replica.life) if epoch and replica.phase in ("member", "finishing") else None
+        if watched is None:
+            return
+        if watched != replica.watched or replica.silence is None:
+            limit_ms = self.world.scenario.timeout_ms if replica.holds is Holds.TRAINED else NEWCOMER_MS
+            replica.watched, replica.unheard_ms = watched, 0
+            replica.silence = Silence(limit_ms=limit_ms, turn_ms=STEP_MS, looked_ms=now_ms)
+        other = self.all[watched.life]
+        if not other.is_whole or other.phase == "ended":
+            if self._has_store:
+                self._without(other)
+        elif not other.is_stopped:
+            replica.silence.heard(now_ms)
+            replica.unheard_ms = 0
+        else:
+            replica.unheard_ms += STEP_MS
+            if replica.silence.is_over(now_ms) and self._has_store:
+                self.world.oracle.tell("found_silent", replica, other)
+                self._without(other)
+
+    # -- all together -------------------------------------------------------------------------------------------------
+
+    def _meet(self, epoch: Epoch) -> None:
+        members = [self.all[member.life] for member in epoch.members]
+        if not members or not all(r.runs and r.phase == "member" for r in members) or self._stands(members):
+            return
+        if absent := [r for r in members if len(members) < r.least and not epoch.is_last]:
+            self._miss(absent, members)
+            return
+        self._met, self._unconnected_ms = epoch, 0
+        progress = [
+            MemberProgress(holds=r.holds, can_give=True, step=r.step, finished=(), log_bytes=0 if r.is_in_loop else -1)
+            for r in members
+        ]
+        if epoch.is_last and all(r.holds < Holds.TRAINED for r in members):
+            return
+        try:
+            agreed = None if rules.is_divided(progress) else rules.agree(progress)
+        except StateLost:
+            agreed = None
+            self._put(Begun(has_begun=False))
+        if agreed is None:
+            for replica in (r for r in members if r.is_in_loop):
+                self._lose_state(replica)
+            return
+        first = members[agreed.sender if agreed.sender is not None else agreed.present[0]]
+        is_start = first.holds < Holds.TRAINED
+        for replica in (members[i] for i in (*agreed.receivers, *agreed.far)):
+            if not is_start and not replica.is_in_loop and self.world.quorum.world == "fixed":
+                self._end(replica, NOT_FIT)  # it has waited to begin together, but the others train already
+            replica.step, replica.state = first.step, first.state
+        self.present, self.step = [r for r in members if r.phase == "member"], first.step
+        for replica in self.present:
+            replica.holds, replica.is_in_loop, replica.least = Holds.TRAINED, False, self.world.quorum.min_replicas
+        self.world.log(f"epoch {epoch.number}: {[r.life for r in self.present]} go on from step {self.step}")
+        if is_start and self.world.quorum.world == "fixed":
+            self._put(Begun(has_begun=True))
+        self._let_leave(epoch, members)
+
+    def _miss(self, absent: list[Replica], members: list[Replica]) -> None:
+        """Some wait for more members. Those that train go on without them after a while."""
+        is_awaited = any(r.holds is Holds.TRAINED and r not in absent for r in members)
+        self._unconnected_ms = self._unconnected_ms + STEP_MS if is_awaited else 0
+        for replica in absent if self._unconnected_ms >= CONNECT_MS else ():
+            self._without(replica)
+
+    def _let_leave(self, epoch: Epoch, members: list[Replica]) -> None:
+        for index in rules.leavers(epoch, [i for i, r in enumerate(members) if r in self.present]):
+            self.world.oracle.tell("leaves", members[index])
+            members[index].phase = "left"
+            self._without(members[index])
+
+    def _stands(self, replicas: list[Replica]) -> bool:
+        return any(workers.stands_at is not None for r in replicas for _, workers in r.nodes.values())
+
+    def _make_step(self) -> None:
+        world, present, epoch = self.world, self.present, self._epoch
+        if not present or epoch is None or self._stands(present):
+            return
+        if not all(r.runs and r.phase == "member" and epoch.index(r.life) is not None for r in present):
+            return
+        if len(present) < world.quorum.min_replicas and not epoch.is_last:
+            return
+        if self.step + 1 == world.scenario.poison_step:
+            process, workers = present[0].nodes[0]
+            process.worker_failed(workers, exception=("ValueError", "this sample can not be read"))
+            return
+        if self.step < world.scenario.total_steps:
+            self.step += 1
+            is_captured = world.states.chance.random() < 0.3
+            for replica in present:
+                self._complete_step(replica, is_captured=is_captured)
+        if self.step < world.scenario.total_steps:
+            world.standing.boundary([pair for replica in present for pair in replica.nodes.values()])
+            return
+        for replica in present:
+            replica.phase, replica.due_ms = "finishing", None
+        if self.at_the_end is not None:
+            self.at_the_end()
+
+    def _complete_step(self, replica: Replica, *, is_captured: bool) -> None:
+        self._trained.add(replica.name)
+        text = f"{replica.state} {[r.group for r in self.present]}"
+        replica.step, replica.state = self.step, hashlib.md5(text.encode()).hexdigest()[:8]
+        for process, workers in replica.nodes.values():
+            if process.stepped is None or process.stepped.generation != workers.generation:
+                process.stepped = Stepped(generation=workers.generation, node_id="", incarnation="", step=self.step)
+                process.wake(1)
+            if workers.vault is not None:
+                self._captured[replica.group, Key(self.step, workers.vault.origin)] = replica.state
+                if is_captured:
+                    workers.vault.capture(self.step)
