@@ -97,9 +97,14 @@ def drain_all(world: QuorumWorld) -> None:
 
 
 def drain_and_crash(world: QuorumWorld) -> None:
-    """Another replica may die just when one is asked to leave."""
-    drain_active(world)
-    world.after(world.rng.randint(0, 300), lambda: faults.crash_worker(world))
+    """The other replicas die just when one is asked to leave."""
+    trained, delay_ms = world.program.with_state(), world.rng.randint(0, 300)
+    for replica in trained:
+        process, workers = replica.nodes[0]
+        if replica is trained[0]:
+            faults.operator(world, "drain", process.node_id)
+        else:
+            process.later(delay_ms, partial(process.worker_failed, workers, exit_status=-9))
 
 
 def corruption(world: QuorumWorld) -> None:
