@@ -32,3 +32,10 @@ def test_after_a_wrong_hop_the_next_process_repeats_all_steps(nursery: Nursery, 
     assert kind == "ResumeError" and "calls was 401" in message
     shutil.rmtree(tmp_path / "resume400")
     assert hops.repeated(hops.resumed(failures=1)) == 400
+
+
+def test_a_run_hops_again_after_its_code_has_changed(nursery: Nursery, tmp_path: Path) -> None:
+    hops = Hops(nursery, tmp_path, "odd_edited", 700)
+    hops.record(400)
+    assert hops.repeated(hops.resumed(400, keep=[700])) == 400
+    assert hops.repeated(hops.resumed(700)) == 32 + 700 - 512

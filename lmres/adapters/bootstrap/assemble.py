@@ -68,6 +68,7 @@ def build(
     *,
     on_failure: Callable[[ResumeError], None],
     on_aside: Callable[[], None] | None = None,
+    is_replica: bool = False,
 ) -> Attachment:
     """Install everything. ``vault`` is a ``WorkerVault``; ``restored`` is the state it gave for this worker start.
     ``ResumeEngine`` describes the callbacks. Raises StateError when the state cannot be read."""
@@ -90,6 +91,7 @@ def build(
         on_aside=on_aside,
         limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
         has_failed=settings.failures > 0,
+        is_replica=is_replica,
     )
     for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step, ResumeEngine.read):
         untraced(ours.__code__, all_below=True)

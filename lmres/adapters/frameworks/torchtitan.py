@@ -47,7 +47,7 @@ class TorchTitan(Framework):
         )
         loaders = "torchdata.stateful_dataloader.stateful_dataloader"
         when_imported(loaders, _count_batches_once, "a data loader of torchdata may skip batches at its second resume")
-        if engine.begins_late:
+        if engine.begins_late and not engine.is_followed:  # a new replica is alone in its set-up
             self.after_import(
                 engine,
                 "torchtitan.trainer",

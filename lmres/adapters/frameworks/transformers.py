@@ -31,7 +31,7 @@ class Transformers(Framework):
 
         if engine.may_jump:
             self.after_import(engine, "transformers.trainer", jump)
-        if engine.begins_late:
+        if engine.begins_late and not engine.is_followed:  # a new replica is alone in its set-up
             self.after_import(
                 engine, "transformers.trainer", lambda module: _begin_late(engine, self.fit, module.Trainer)
             )

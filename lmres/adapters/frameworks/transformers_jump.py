@@ -50,6 +50,7 @@ class _LeaveEpoch(Exception):
 
 class TrainerJump(LoopJump):
     packages = ("transformers", "accelerate")
+    lends = True
 
     def __init__(self, engine: Loop, trainer: Any, loader: Any, untested: str) -> None:
         super().__init__(engine, trainer.model, trainer.args.world_size, untested)
@@ -122,6 +123,9 @@ class TrainerJump(LoopJump):
     def position(self) -> Any:
         values = [[] if name == "log_history" else getattr(owner, name) for owner, name in self._places()]
         return {"epoch": self._epoch, "batches": self._batches, "values": values}
+
+    def objection(self, position: Any, evidence: Any) -> str:
+        return "" if len(position["values"]) == len(self._places()) else "its position is one of other callbacks"
 
     def run_epoch(self, run: Any, given: dict[str, Any]) -> Any:
         """Run an epoch, a part of it, or nothing of it. ``given``: the arguments for ``run``."""

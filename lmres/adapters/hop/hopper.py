@@ -4,7 +4,7 @@
                    │     │ a change │     │ then the data is checked       │              │ variables compared
 
 Before the first hop a doubt only means that all steps are repeated. After it the process is spoilt: it fails, and the
-next one repeats all steps.
+next one repeats all steps. A process that finds no fitting note of step 32 takes its own there, so later ones can hop.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from lmres.adapters.hop.slots import Doubt
 from lmres.adapters.hop.views import DIGEST, SAMPLED, checksum
 from lmres.adapters.resume.findings import Findings
 from lmres.adapters.resume.interfaces import HopEngine
-from lmres.adapters.resume.jump import file_problem
-from lmres.adapters.resume.patches.loaders import Loaders
+from lmres.adapters.resume.jump import file_problem, of_all_ranks
+from lmres.adapters.resume.patches.loaders import Loaders, SkippedIterator
 from lmres.adapters.resume.variables import frames
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
@@ -64,7 +64,9 @@ class Hopper:
         self._outcome = self._file_problem = ""
         torch_views.install()
         loader_views.install(loaders)
-        loaders.fetches_all = not has_failed and bool(history.possible(self._history))
+        may_hop = not has_failed and bool(history.possible(self._history))
+        loaders.fetches_all = may_hop or not self._history["problem"]  # a framework's loop has one, and jumps instead
+        engine.hooks.outdated.append(self._forget)
         engine.hooks.began.insert(0, self._look_at_files)  # before the output is diverted to other descriptors
         engine.hooks.skipped.append(self._skipped)
         engine.hooks.ended.append(self._ended)
@@ -78,6 +80,8 @@ class Hopper:
         engine = self._engine
         if engine.phase != "live" or engine.checkpointer is None or engine.started_at:
             return
+        if any(each.iterator and isinstance(each.iterator(), SkippedIterator) for each in self._loaders.live.values()):
+            return  # a new replica has such an iterator until its epoch ends
         try:
             # Without a limit of time, since it waits for the batches of loader workers.
             with engine.ours, torch_views.without_weights(engine.roots, engine.optimizers):
@@ -123,6 +127,10 @@ class Hopper:
 
     # -- on the way back -----------------------------------------------------------------------------------------------
 
+    def _forget(self) -> None:
+        self._history.update(History(notes=[], changes={}, problem=""))
+        self._noted = {}
+
     def _look_at_files(self) -> None:
         self._file_problem = file_problem()
 
@@ -144,33 +152,52 @@ class Hopper:
         """Agree on the hops with all ranks."""
         if self._engine.started_at:
             return
+        fits = False
         try:
-            offer, problem = self._offer(), self._history["problem"] or "the run is too young"
+            self._check_first_note()
+            fits = FIRST_STEP in self._noted
+            lack = "the run is too young" if self._noted else "this worker has no notes of earlier steps"
+            offer, problem = self._offer(), self._history["problem"] or lack
         except Exception as error:
             pass_on(error)
             offer, problem = [], _reason(error)
-        self._hops = history.route(_of_all_ranks(offer))
+        self._hops = history.route(_of_all_ranks(self._engine, offer))
         if self._hops:
             self._findings.shortcut = "the hop"
             self._outcome = f"hopped {', '.join(f'from step {a} to step {b}' for a, b in self._hops.items())}"
             if self._history["problem"] and max(self._noted) + EVERY_STEPS <= self._engine.resume_step:
                 self._outcome += f", but no further: {problem}"
         else:
+            if not fits and self._loaders.fetches_all:
+                self._begin_anew()
             self._loaders.fetches_all = False
             self._outcome = f"could not hop: {'another rank cannot' if offer else problem}"
 
     def _offer(self) -> list[Hop]:
         """Return the hops that this rank could make. Raises Doubt."""
-        checkpointer, offer = self._engine.checkpointer, history.possible(self._history)
+        offer = history.possible(self._history)
         if self._has_failed:
             raise Doubt("the last way back has failed")
-        if checkpointer is None or checkpointer.has_new_settings():
-            raise Doubt("the program has new settings")
         if offer and self._file_problem:
             raise Doubt(self._file_problem)
-        if offer and FIRST_STEP in self._noted:
-            self._check_shape(self._walk()[0], self._noted[FIRST_STEP])
         return offer
+
+    def _check_first_note(self) -> None:
+        """Raise Doubt if the notes are those of another program."""
+        checkpointer = self._engine.checkpointer
+        if checkpointer is None or checkpointer.has_new_settings():
+            raise Doubt("the program has new settings")
+        if FIRST_STEP in self._noted:
+            self._check_shape(self._walk()[0], self._noted[FIRST_STEP])
+
+    def _begin_anew(self) -> None:
+        """Replace all notes by one of this step, from which a later process can hop to the next ones."""
+        self._forget()
+        try:
+            self._note(FIRST_STEP)
+        except Exception as error:  # it costs only the hop
+            pass_on(error)
+            self._history["problem"] = _reason(error)
 
     def _check_shape(self, now: Note, then: Entry) -> None:
         """Raise Doubt, with the first difference, unless the program has the shape of that note."""
@@ -277,11 +304,13 @@ def _restored_memory() -> set[int]:
     return storages | set(map(id, held.arrays.values()))
 
 
-def _of_all_ranks(offer: list[Hop]) -> list[list[Hop]]:
+def _of_all_ranks(engine: HopEngine, offer: list[Hop]) -> list[list[Hop]]:
     """Return the different offers of all ranks. It waits until all have come here."""
     distributed = torch.distributed
     if not distributed.is_initialized() or distributed.get_world_size() == 1:
         return [offer]
+    if engine.is_followed:  # only the groups know which replicas repeat their steps together
+        return of_all_ranks(engine, distributed.get_world_size(), offer)
     store, text = distributed.distributed_c10d._get_default_store(), json.dumps(offer)
     if store.add(f"{_KEY}/{len(offer)}/{zlib.crc32(text.encode())}", 1) == 1:
         store.set(f"{_KEY}/offer/{store.add(f'{_KEY}/offers', 1)}", text)

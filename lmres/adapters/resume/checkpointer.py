@@ -650,6 +650,10 @@ class Checkpointer:
         """See ``Restorer.keep_variables``."""
         self._restorer.keep_variables()
 
+    def check_shortcut(self) -> None:
+        """See ``Restorer.check_shortcut``."""
+        self._restorer.check_shortcut()
+
     def take(self, restored: Any, equal: Mapping[str, torch.Tensor]) -> None:
         """Restore the state of another replica at the end of fast-forward. See ``Restorer.take``."""
         self._restored, self._lacks_tensors = restored, bool(equal)

@@ -136,6 +136,7 @@ class ResumeEngine:
         on_aside: Callable[[], None] | None = None,
         limit: AbstractContextManager[None] | None = None,
         has_failed: bool = False,
+        is_replica: bool = False,
     ) -> None:
         """``on_step`` gets each new step, ``on_problem`` why protection ends, ``on_failure`` why the way back failed.
         With ``on_aside``, protection ends after the first step after the restore, and it is called. ``limit`` bounds
@@ -162,7 +163,9 @@ class ResumeEngine:
         self.has_failed = has_failed
         self.has_loaded = False
         """The program's set-up has loaded a file."""
-        self.is_followed = False
+        self.has_read_step = False
+        """It has asked for the step to return to."""
+        self.is_followed = is_replica
         self.left_out = 0
         """How many steps a jump or a hop would leave out of the way back to the present step."""
         self.hooks = Hooks()
@@ -290,9 +293,10 @@ class ResumeEngine:
 
     def expect_jump(self, *, is_guess: bool = False) -> None:
         """Note that the program starts its loop at the wanted step itself. ``is_guess``: it has only read that step,
-        perhaps to print it."""
-        self.jump = True
-        self._is_jump_guessed |= is_guess
+        perhaps to print it. A replica has more steps to repeat all the same: the others train on."""
+        self.has_read_step = True
+        self.jump = not self.is_followed
+        self._is_jump_guessed |= is_guess and self.jump
 
     def count_iterator(self) -> int:
         """Return the number of a new iterator of a data loader."""

@@ -154,10 +154,12 @@ class SharedState(KeptState, Protocol):
 
     def keep_variables(self) -> None: ...
 
+    def check_shortcut(self) -> None: ...
+
     def take(self, restored: Any, equal: Mapping[str, Any]) -> None: ...
 
 
-class ReplicaEngine(Position, Protocol):
+class ReplicaEngine(Memory, Protocol):
     """For quorum mode, in a replica that trains."""
 
     @property
@@ -193,6 +195,9 @@ class NewcomerEngine(ReplicaEngine, Protocol):
 
     @property
     def reader(self) -> JournalReader | None: ...
+
+    @property
+    def has_read_step(self) -> bool: ...
 
     def follow(self, reader: JournalReader) -> None: ...
 

@@ -13,6 +13,8 @@ The position is small, and is captured with the state. The rules:
 4. Whole epochs are left out, so the order of an epoch must not depend on earlier ones (``loader_problem``).
 5. All ranks jump to the same step, or none jumps. Everything is checked before anything is changed, so without a jump
    fast-forward simply goes on.
+6. A new replica of ``mode: quorum`` jumps to its own position. It may *borrow* that of another replica if the framework
+   finds each rank's data by itself, and the jump needs no proof: a proof holds for one rank only.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from lmres.adapters.resume.variables import frames
 from lmres.adapters.resume.variables.changes import ObjectNumbers, Survey, foreign_hooks
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
-from lmres.adapters.spi.engine import Loop
+from lmres.adapters.spi.engine import Loop, Memory
 
 FIRST_STEPS = (8, 16, 32, 64, 128)
 EVERY_STEPS = 256
@@ -66,6 +68,8 @@ class LoopJump(ABC):
     every_steps: ClassVar = EVERY_STEPS
     follows_checkpoint: ClassVar = False
     """Whether a loop that has begun at the program's own checkpoint can jump too."""
+    lends: ClassVar = False
+    """Whether a position has nothing of one rank's data."""
 
     def __init__(self, engine: Loop, model: Any, ranks: int, untested: str = "") -> None:
         """``ranks`` run this loop together. ``untested``: a sentence if this version of the framework is not tested."""
@@ -79,6 +83,7 @@ class LoopJump(ABC):
         self._histories: dict[str, History] = defaultdict(History)
         self._noted: dict[str, Any] | None = None
         self._jumps_at: int | None = None  # 0: no more
+        engine.hooks.outdated.append(self._forget)
 
     @abstractmethod
     def problem(self) -> str:
@@ -160,7 +165,8 @@ class LoopJump(ABC):
         (random, schedules, groups), histories = self._common
         del self._common
         with engine.ours:
-            rng.set_rng(rng.unpack(random))
+            if not noted.get("is borrowed"):  # else two replicas would draw the same numbers
+                rng.set_rng(rng.unpack(random))
             for scheduler, state in zip(engine.schedulers, schedules, strict=True):
                 scheduler.load_state_dict(with_code(state, scheduler.state_dict()))
             for group, settings in zip(self._groups(), groups, strict=True):
@@ -171,6 +177,9 @@ class LoopJump(ABC):
         engine.jump_to(noted["step"], iterators=noted["iterators"], log_length=noted["log"])
         engine.leaves_out(self._left_out(noted))
         self._step = engine.steps
+
+    def _forget(self) -> None:
+        self.engine.learned.pop(_POSITION, None)
 
     def _tried(self, call: Any) -> Any:
         """Return the result of the call, None if it fails. That costs only the jump."""
@@ -212,6 +221,7 @@ class LoopJump(ABC):
             "histories": {name: self._histories[name].update(entries) for name, entries in histories.items()},
             "evidence": self.evidence(),
             "is proven": self._needs_proof(),
+            "is lent": self.lends and not self._needs_proof(),
         }
 
     def _plan(self) -> int:
@@ -222,7 +232,7 @@ class LoopJump(ABC):
             noted, engine.learned[_PROBLEM] = {}, "its position has the old settings"
         if noted and engine.has_failed and not engine.begins_late:  # after this attempt the loop's place is given up
             noted, engine.learned[_PROBLEM] = {}, "the last way back has failed"
-        spans = _of_all_ranks(engine, self._ranks, (noted.get("from", 1), noted.get("step", 0)))
+        spans = of_all_ranks(engine, self._ranks, (noted.get("from", 1), noted.get("step", 0)))
         start, ends = max(engine.steps, *(first for first, _ in spans)), {last for _, last in spans}
         if len(ends) == 1 and start < min(ends):
             return int(start)
@@ -238,7 +248,7 @@ class LoopJump(ABC):
         if not problem:
             with engine.ours:
                 problem = self.objection(found[0], noted.get("evidence"))
-        if any(_of_all_ranks(engine, self._ranks, bool(problem))):
+        if any(of_all_ranks(engine, self._ranks, bool(problem))):
             self._refuse(problem or "another rank cannot")
             return None
         position, self._common = found
@@ -317,17 +327,30 @@ class LoopJump(ABC):
 
 
 def is_first_loop(engine: Loop) -> bool:
-    """Return whether a loop that begins now may jump. A replica that joins others repeats their steps alone."""
-    return engine.phase == "setup" and not engine.steps and engine.outside() and not engine.is_followed
+    """Return whether a loop that begins now may jump."""
+    return engine.phase == "setup" and not engine.steps and engine.outside()
 
 
 def agreed_step(engine: Loop, ranks: int) -> int:
     """Return the step of the position that all ranks have, 0 if there is none. All ranks must call this together."""
-    steps = _of_all_ranks(engine, ranks, engine.learned.get(_POSITION, {}).get("step", 0))
+    steps = of_all_ranks(engine, ranks, engine.learned.get(_POSITION, {}).get("step", 0))
     return int(steps[0]) if len(set(steps)) == 1 else 0
 
 
-def _of_all_ranks(engine: Loop, ranks: int, value: Any) -> list[Any]:
+def lent_position(engine: Memory) -> dict[str, Any] | None:
+    """Return the position that another replica may borrow, None if there is none."""
+    noted = engine.learned.get(_POSITION, {})
+    return noted if noted.get("is lent") else None
+
+
+def borrow_position(engine: Memory, noted: dict[str, Any] | None) -> None:
+    """Use the position of another replica, if it is later than this one's own."""
+    if noted is not None and noted["step"] > engine.learned.get(_POSITION, {}).get("step", 0):
+        engine.learned[_POSITION] = noted | {"is borrowed": True}
+
+
+def of_all_ranks(engine: Loop, ranks: int, value: Any) -> list[Any]:
+    """Return the value of each rank. For a new replica, its own ranks play those of the others."""
     values = [value]
     if ranks > 1:
         values *= torch.distributed.get_world_size()

@@ -35,7 +35,7 @@ from lmres.adapters.resume.variables.verify import MISSING, Difference, one_of_e
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
-from lmres.errors import CaptureError, StateError, StateMismatch
+from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch
 from lmres.policy.messages import listed
 from lmres.system.torch_names import describe
 
@@ -61,6 +61,7 @@ class Restorer:
         self._is_others = self._has_own_iterators = False
         self._older: dict[str, torch.Tensor] = {}
         self._older_step = 0
+        self._own: Captured | None = None
         self._equal_storages: frozenset[int] = frozenset()
 
     def prepare(self, restored: Any, log: memoryview) -> None:
@@ -70,6 +71,7 @@ class Restorer:
             captured = self.captured = Captured(restored, {})
         except (CaptureError, KeyError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
+        self._own = captured if engine.is_followed else None
         engine.read_from(JournalReader(log, 0))
         with self._part("the program's variables"):
             captured.read_notes()
@@ -100,6 +102,17 @@ class Restorer:
         it. The other one may lack some: many programs average their weights on rank 0 only."""
         self._older = {path: self.captured.tensor(path).clone() for path in self.captured.notes["tensors"]}
         self._older_step = self.captured.step
+
+    def check_shortcut(self) -> None:
+        """Compare the variables of a new replica with its own stored ones, at their step, if a shortcut has led there.
+        The state that it gets later is another replica's, and proves nothing. Raises ResumeError."""
+        own, self._own = self._own, None
+        shortcut, self._findings.shortcut = self._findings.shortcut, ""
+        if own is None or not shortcut:
+            return
+        differing = Comparison(own, self._contents, has_own_start=False).write_back(is_compared=True)
+        if found := one_of_each(each for each in differing if each.kind in ("loop", "derived", "value")):
+            raise self._engine.fail(ResumeError(f"{shortcut} has failed: {sentence(list(found))}"))
 
     def take(self, restored: Any, equal: Mapping[str, torch.Tensor]) -> None:
         """Use the state of another replica. Its random numbers and batches are not those of this process.
@@ -165,6 +178,7 @@ class Restorer:
                 put_back()
         if not self._has_own_iterators and "iterators" in notes:
             engine.recall_iterators(int(notes["iterators"]))
+        self._own = None
         del self.captured  # the state of another replica lies in this process's memory
 
     def _weigh(self, differing: Sequence[Difference]) -> Callable[[], None] | None:

@@ -28,6 +28,8 @@ class Hooks:
     """Fast-forward ends, also if it has failed."""
     restored: list[Callable[[], None]] = field(default_factory=list)
     """After that, if the state is in place."""
+    outdated: list[Callable[[], None]] = field(default_factory=list)
+    """Before all these, in a new replica: the others have not made the steps of its stored state."""
 
 
 class Position(Protocol):

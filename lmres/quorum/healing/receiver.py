@@ -4,6 +4,9 @@ Only the program's own loop knows its position. So the loop runs again, fast, as
 The new replica was not there in these steps, so it has no log of what the program read from its tensors. It uses the
 log of another replica: values that were reduced over all replicas are the same, and others are close.
 
+If the vault has a state of this slot, the loop first goes to that step as after a restart: with its own log, and with
+the positions in that state for a jump or a hop. The other replica's log begins where the own one ends.
+
 The log grows while the loop runs. So the new replica asks for the rest each time that it reaches the end. Once it is
 near, the others hand it their state too, and wait until its loop has reached their step. A large state is sent before,
 beside the training (``precopy.py``).
@@ -28,7 +31,9 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.tensors import as_bytes, memory_of
 from lmres.adapters.resume.interfaces import NewcomerEngine
 from lmres.adapters.resume.journal import JournalReader, Mark, Unread, find_value, marks_left, read_marks
+from lmres.adapters.resume.jump import borrow_position
 from lmres.adapters.resume.position import Counted
+from lmres.errors import ResumeError
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.gradients import ddp_modules
 from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
@@ -118,13 +123,27 @@ class OwnLog:
     """
 
     def __init__(self, memory: memoryview) -> None:
-        marks = marks_left(memory)
+        marks = self._marks = marks_left(memory)
         self._end = marks[-1].start if marks else 0
         self._memory = bytes(memory[: self._end])
         self._places = {mark.step: (mark.end, after.start) for mark, after in itertools.pairwise(marks)}
         self._at = self._step_end = 0
         self._firsts: dict[int, Any] = {}
         """A search takes longer the older the run is, and a line may ask in each step."""
+
+    def seam(self, other: bytes, present: int, stored: int, every: int) -> tuple[int, int] | None:
+        """Return where this log ends, and where the ``other`` one goes on from there, which has reached the step
+        ``present``. None: the others have not made the steps that led to the ``stored`` one, for example because they
+        began again without this slot. Replicas have equal parameters after ``every`` steps."""
+        reader = JournalReader(other, len(other), 0)
+        own = {mark.step: mark for mark in self._marks if (stored - 1) // every * every <= mark.step <= present}
+        for step in sorted(own, reverse=True):
+            theirs = reader.marks_at(step) if own[step].fingerprint and not step % every else ()
+            if any(mark.fingerprint == own[step].fingerprint for mark in theirs):
+                seam = max(step, stored)
+                starts = [mark.start for mark in reader.marks_at(seam)] or [len(other)] * (seam == present)
+                return (own[seam].start, starts[-1]) if starts and seam in own else None
+        return None
 
     def go_to(self, step: int) -> None:
         """Continue with the first value that was read after this step."""
@@ -173,6 +192,8 @@ class HealReceiver(JournalReader):
         if stored is not None and engine.reader is not None and engine.reader.extent.fixed:
             stored = replace(stored, log_length=engine.reader.extent.length)  # the state has brought the newest entries
         self._stored = stored
+        self._stored_step = stored.step if stored is not None else 0
+        self._begins_at, self._must_read = 0, False
         self._places: dict[int, tuple[int, int]] = {}
         self._end = 0
         self._known: dict[int, Any] = {}
@@ -204,6 +225,13 @@ class HealReceiver(JournalReader):
         """Bring the program to the step of the others, once its loop begins."""
         self._engine.follow(self)
 
+    def choose_first_step(self, given: int) -> int:
+        """Return the step at which the program must start its loop by itself. ``given``: that of this slot's state,
+        which the program may have read already. Replicas that begin together need the same step."""
+        self._begins_at = self._received.mark.step if self._received is not None else given
+        self._must_read = self._begins_at != given
+        return self._begins_at
+
     def open(self) -> None:
         """Join the others, unless that is done. The program is at its first forward."""
         self._replicas.first_results = None
@@ -233,10 +261,22 @@ class HealReceiver(JournalReader):
         self.pass_mark(mark.step)
 
     def seek(self, step: int, position: int | None) -> None:
-        self.pass_mark(step)  # positions differ between replicas
+        """A position lies between this step and its mark. It may be one of another log."""
+        self.pass_mark(step - 1)
+        if position is not None and self._at <= position <= self._end:
+            self._at = position
 
     def choose_start(self, found: Mark | None) -> Mark:
-        return self._loop_start.choose(self.marks, found, self._counted)
+        if not self._begins_at:
+            return self._loop_start.choose(self.marks, found, self._counted)
+        if self._must_read and not self._engine.has_read_step:
+            raise ResumeError(
+                f"the replicas continue at step {self._begins_at}, but the program has read another LMRES_RESUME_STEP"
+                " before it imported torch. This worker starts once more; to avoid that, read the variable later"
+            )
+        for mark in self.marks_at(self._begins_at):
+            return mark
+        raise ResumeError(f"the program starts its loop at step {self._begins_at}, which the others have not made")
 
     def _learn(self, received: ForNewcomer | None) -> None:
         """Take what another replica has sent: its step, its log from the end of the known part on, and its state if
@@ -249,15 +289,14 @@ class HealReceiver(JournalReader):
             step = self._stored.step
             self._extend_log(self._stored.log_length)
         else:
-            (step, *_), log, image, self._unordered, self._counted, equal = received
-            if self._stored is not None:  # from now on the others have the newest state
-                self._stored = None
-                assert self._engine.checkpointer is not None
-                self._engine.checkpointer.keep_variables()
-                self._vault.begin_log()
+            (step, *_), log, image, self._unordered, self._counted, equal, position = received
+            more = as_bytes(log)
+            if self._stored is not None:
+                more = self._leave_stored(self._stored, more, step)
                 if image is None:  # else it takes part already
                     self._replicas.note_lost_state()
-            self._append(as_bytes(log))
+            self._append(more)
+            borrow_position(self._engine, position)
             state = _as_restored(step, image, self._length) if image is not None else None
         if received is not None and state is None:  # the program may have loaded a checkpoint of this very step
             self.marks.append(received.mark._replace(start=self._length, end=self._length))
@@ -268,8 +307,22 @@ class HealReceiver(JournalReader):
             self._has_state, self._replicas.memory = True, None
             self._replicas.step = step
 
+    def _leave_stored(self, stored: Restored, other: bytes, present: int) -> bytes:
+        """Handle that the others have a newer state. Keep what is valid of the own log, and return the rest."""
+        self._stored = None
+        assert self._engine.checkpointer is not None
+        self._engine.checkpointer.keep_variables()
+        kept, start = self._own.seam(other, present, stored.step, self._replicas.enters_every) or (0, 0)
+        if kept < stored.log_length:  # else the vault keeps the state, for another failure
+            self._vault.begin_log()
+        if not kept:
+            for call in self._engine.hooks.outdated:
+                call()
+        self._extend_log(kept)
+        return other[start:]
+
     def _append(self, more: bytes) -> None:
-        self._vault.log[self._length : self._length + len(more)] = more
+        self._vault.log[self._length : self._length + len(more) + 1] = more + b"\0"  # older entries are not valid
         self._extend_log(self._length + len(more))
 
     def _extend_log(self, length: int) -> None:
@@ -284,7 +337,10 @@ class HealReceiver(JournalReader):
 
     def read_on(self) -> bool:
         """Ask the others for more once the log is used up. Return False if the program takes part from now on."""
-        with self._engine.ours:
+        engine = self._engine
+        with engine.ours:
+            if engine.steps == self._stored_step and engine.checkpointer is not None:
+                engine.checkpointer.check_shortcut()
             return self._follow_or_join()
 
     def _follow_or_join(self) -> bool:

@@ -11,6 +11,7 @@ from lmres.adapters.capture.image import in_pieces, plan_layout
 from lmres.adapters.capture.state import ProgramSnapshot
 from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.adapters.resume.journal import JournalReader, Mark
+from lmres.adapters.resume.jump import lent_position
 from lmres.adapters.resume.position import Counted
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.copies import equalize_copies
@@ -26,7 +27,8 @@ from lmres.quorum.healing.precopy import PreCopySender
 class ForNewcomer(NamedTuple):
     """``mark``: the sender's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
     is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
-    counters, in the first answer. ``equal``: the tensors that the image lacks, because the newcomer has them."""
+    counters, in the first answer. ``equal``: the tensors that the image lacks, because the newcomer has them.
+    ``position``: where the newcomer's framework may jump to, in the first answer."""
 
     mark: Mark
     log: torch.Tensor
@@ -34,6 +36,7 @@ class ForNewcomer(NamedTuple):
     unordered: list[int]
     counted: Counted | None = None
     equal: frozenset[str] = frozenset()
+    position: dict[str, Any] | None = None
 
 
 def give(engine: ReplicaEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
@@ -118,6 +121,7 @@ class HealSender:
             unordered=[group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets],
             counted=checkpointer.counted() if newcomer.log_bytes == 0 else None,
             equal=equal,
+            position=lent_position(self._engine) if newcomer.log_bytes == 0 else None,
         )
 
 

@@ -6,6 +6,7 @@ import atexit
 import functools
 import logging
 import os
+import sys
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,6 +18,7 @@ from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
 from lmres.adapters.resume.pace import FIRST_OF_REPLICA
+from lmres.adapters.resume import reads_env
 from lmres.adapters.resume.patches import checkpoint_loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.adapters.runtime.agent_link import WorkerSession
@@ -116,7 +118,8 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     _watch_waits(replicas, RunStore(store.clone(), f"{keys.quorum}groups/"), session)
     reporter = Reporter(session)
     resume, vault, stored = _open_vault(state, place.rank, session, reporter)
-    resume = replace(resume, adapter=settings.adapter)
+    starts_itself = resume.resume == "env"
+    resume = replace(resume, adapter=settings.adapter, resume="fast_forward" if starts_itself else resume.resume)
     counter.follow(0)
 
     def on_step(step: int) -> None:
@@ -129,7 +132,8 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     def on_failure(error: Exception) -> None:
         end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
 
-    session.attachment = attachment = build(resume, vault, stored, reporter, on_step, on_failure=on_failure)
+    attachment = build(resume, vault, stored, reporter, on_step, on_failure=on_failure, is_replica=True)
+    session.attachment = attachment
     engine, log_handler.say = attachment.engine, attachment.suppressor.say
     if stored is None:  # else it does so already
         checkpoint_loads.watch(engine)
@@ -153,6 +157,11 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         receiver.follow()
     else:
         receiver.begin_together()
+    if starts_itself:
+        step = receiver.choose_first_step(int(os.environ[reads_env.NAMES[0]]))
+        os.environ.update(dict.fromkeys(reads_env.NAMES, str(step)))
+        reads_env.watch(engine)
+        engine.leaves_out(sys.maxsize)
     replicas.least = settings.least
     replicas.nccl = NcclUse() if settings.backend == "nccl" else None
     ProgramGroup.replicas = replicas
@@ -210,7 +219,7 @@ def _open_vault(
             vault, stored = open_vault(settings, rank, reporter)
             settings = replace(
                 settings,
-                resume="fast_forward",
+                exact_only=False,  # no replica trains the batches of one that is away
                 steps_made=0,
                 overhead_budget=settings.overhead_budget / RARELY,
                 first_interval_steps=FIRST_OF_REPLICA,
@@ -220,4 +229,5 @@ def _open_vault(
             end_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:
             reporter.off(str(error))
+            return replace(WITHOUT_VAULT, resume=settings.resume), LogMemory(), None  # all ranks agree on a jump
     return WITHOUT_VAULT, LogMemory(), None

@@ -59,7 +59,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     memory = LogMemory()
     report = SimpleNamespace(off=print, restored=print, returned=print, captured=print, armed=print, pause_at=lambda: 0)
     report.forecast = lambda *values: None
-    attachment = build(WITHOUT_VAULT, memory, None, report, lambda step: None, on_failure=fail)
+    attachment = build(WITHOUT_VAULT, memory, None, report, lambda step: None, on_failure=fail, is_replica=True)
     engine, set_up_log("info").say = attachment.engine, attachment.suppressor.say
     trouble.install(out, slot)
     shared = RunStore(store.clone(), "/lmres/test/program/")
