@@ -86,7 +86,7 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
 
 EXTENSIONS = Extensions(start_metrics=_start_metrics)
 
-_NOT_IN_QUORUM = ("workers.resume",)
+_NOT_IN_QUORUM = ("workers.resume: mine 'exact'",)  # no replica trains the batches of one that is away
 
 
 def warn_of_idle_settings(policy: Policy) -> None:

@@ -53,7 +53,8 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
         log_level=policy.observe.log_level,
         search=SearchSettings.of(policy),
     )
-    return {REPLICA_VARIABLE: settings.encode(), **first}
+    starts_itself = policy.workers.resume == "env"  # only then the program may know the stored step
+    return {REPLICA_VARIABLE: settings.encode(), **({} if starts_itself else first)}
 
 
 def conf_of_replicas(options: AgentOptions) -> str:

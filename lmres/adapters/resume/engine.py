@@ -156,7 +156,7 @@ class ResumeEngine:
 
         # The way back.
         self.resume_step = resume_step
-        self.jump = resume == "env"
+        self.jump = resume == "env" and not is_replica
         """The program starts its loop at the wanted step itself, without fast-forward."""
         self.may_jump = resume in ("auto", "framework")
         self.begins_late = resume == "framework"

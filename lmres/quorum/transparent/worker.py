@@ -17,8 +17,9 @@ import msgspec
 from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
-from lmres.adapters.resume.pace import FIRST_OF_REPLICA
 from lmres.adapters.resume import reads_env
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.pace import FIRST_OF_REPLICA
 from lmres.adapters.resume.patches import checkpoint_loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.adapters.runtime.agent_link import WorkerSession
@@ -118,8 +119,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     _watch_waits(replicas, RunStore(store.clone(), f"{keys.quorum}groups/"), session)
     reporter = Reporter(session)
     resume, vault, stored = _open_vault(state, place.rank, session, reporter)
-    starts_itself = resume.resume == "env"
-    resume = replace(resume, adapter=settings.adapter, resume="fast_forward" if starts_itself else resume.resume)
+    resume = replace(resume, adapter=settings.adapter)
     counter.follow(0)
 
     def on_step(step: int) -> None:
@@ -153,15 +153,9 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         before.append(search.at_boundary)
     give(engine, replicas, *before)
     receiver = HealReceiver(engine, replicas, membership, vault, begun, loop_start, stored)
-    if is_new:
-        receiver.follow()
-    else:
-        receiver.begin_together()
-    if starts_itself:
-        step = receiver.choose_first_step(int(os.environ[reads_env.NAMES[0]]))
-        os.environ.update(dict.fromkeys(reads_env.NAMES, str(step)))
-        reads_env.watch(engine)
-        engine.leaves_out(sys.maxsize)
+    receiver.follow() if is_new else receiver.begin_together()
+    if resume.resume == "env":
+        _tell_first_step(engine, receiver)
     replicas.least = settings.least
     replicas.nccl = NcclUse() if settings.backend == "nccl" else None
     ProgramGroup.replicas = replicas
@@ -185,6 +179,14 @@ def _watch_waits(replicas: Replicas, store: RunStore, session: WorkerSession) ->
         desync.look()
 
     gloo.on_wait, ProgramGroup.before_unit = on_wait, desync.before_unit
+
+
+def _tell_first_step(engine: ResumeEngine, receiver: HealReceiver) -> None:
+    """Set the step at which the program starts its loop by itself."""
+    step = receiver.choose_first_step(int(os.environ[reads_env.NAMES[0]]))
+    os.environ.update(dict.fromkeys(reads_env.NAMES, str(step)))
+    reads_env.watch(engine)
+    engine.leaves_out(sys.maxsize)
 
 
 class _SayingHandler(logging.Handler):

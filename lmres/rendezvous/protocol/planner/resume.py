@@ -54,7 +54,7 @@ class Checkpointing:
         return Checkpointing(
             enabled=wanted,
             replicas=policy.checkpoint.replicas,
-            exact=policy.workers.resume == "exact",
+            exact=policy.workers.resume == "exact" and policy.mode != "quorum",  # a replica needs no stored state
             directory=policy.checkpoint.durable.directory if wanted else None,
         )
 
