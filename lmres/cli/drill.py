@@ -72,9 +72,10 @@ def without_waiting(policy: Policy, own: Policy) -> Policy:
     return replace(policy, detection=detection, checkpoint=checkpoint)
 
 
-def summary(bursts: Sequence[BurstScore]) -> list[list[str]]:
-    """Return a table with a row for each kind of fault. Times are medians."""
-    rows = [["fault", "times", "reported s", "class right", "place right", "next step s", "longest", "steps lost", ""]]
+def summary(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[list[str]]:
+    """Return a table with a row for each kind of fault. Times are medians, apart from the longest and the pause."""
+    times = ("back s", "others stood s") if is_quorum else ("next step s", "longest")
+    rows = [["fault", "times", "reported s", "class right", "place right", *times, "steps lost", ""]]
     groups: dict[str, list[BurstScore]] = {}
     for burst in bursts:
         groups.setdefault(burst.faults[0].kind if len(burst.faults) == 1 else "several at once", []).append(burst)
@@ -82,6 +83,7 @@ def summary(bursts: Sequence[BurstScore]) -> list[list[str]]:
         faults = [burst.faults[0] for burst in group if len(burst.faults) == 1]
         reported = [fault.reported_s for fault in faults if fault.reported_s is not None]
         steps = [burst.step_s for burst in group if burst.step_s is not None]
+        pauses = [burst.pause_s for burst in group if burst.pause_s is not None]
         failed = sum(bool(burst.problems) for burst in group)
         rows.append(
             [
@@ -91,7 +93,7 @@ def summary(bursts: Sequence[BurstScore]) -> list[list[str]]:
                 _share([fault.class_right for fault in faults]),
                 _share([fault.place_right for fault in faults]),
                 seconds(median(steps) if steps else None),
-                seconds(max(steps, default=None)),
+                seconds(max(pauses if is_quorum else steps, default=None)),
                 str(sum(burst.steps_lost for burst in group)),
                 f"{failed} FAILED" if failed else "ok",
             ]
@@ -107,7 +109,8 @@ def _share(values: Sequence[bool | None]) -> str:
 
 def render(result: DrillResult, effective: Effectiveness | None, *, width: int) -> str:
     """Format the result as text."""
-    lines = ["", *table(summary(result.bursts), width=width), ""] if result.bursts else [""]
+    rows = summary(result.bursts, is_quorum=result.is_quorum)
+    lines = ["", *table(rows, width=width), ""] if result.bursts else [""]
     problems = [f"{burst.faults[0].kind}: {problem}" for burst in result.bursts for problem in burst.problems]
     for title, texts in (
         ("does not hold", [*problems, *result.problems]),
@@ -119,7 +122,10 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
                 lines += wrap(line, width=width, indent="    " if number else "  - ", hanging="    ")
         lines += [f"  and {len(texts) - MAX_LISTED} more"] if len(texts) > MAX_LISTED else []
     if result.digest is not None and not result.problems:
-        lines.append(f"the final state is the same as without faults (digest {result.digest})")
+        same = "the final state is the same as without faults"
+        if result.is_quorum:
+            same = f"the replicas were equal at each of {result.steps[-1].number} steps"
+        lines.append(f"{same} (digest {result.digest})")
     if effective is not None:
         lines += wrap(
             f"a fault costs {effective.lost_s_per_fault:.1f} s of training here; at the {effective.faults_per_day:.2f} "

@@ -19,6 +19,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 
 from lmres.drill.faults import KINDS
+from lmres.drill.score import LEAST_VOTERS
 from lmres.errors import ConfigError
 from lmres.policy.load import on_this_host, read_text
 from lmres.policy.messages import nearest_name, shown
@@ -106,8 +107,21 @@ class Campaign(Section):
             why = "found auto, with which a busy host computes layers again only after minutes"
             yield "policy.checkpoint.interval_steps", f"{why}; allowed with wrong_layer: a number, such as 4"
         if self.policy.mode == "quorum":
-            instead = "to try quorum mode, start your program with this policy, kill a worker, and watch lmres top"
-            yield "policy.mode", f"found quorum; allowed in a drill: restart; {instead}"
+            yield from self._quorum_problems()
+
+    def _quorum_problems(self) -> Iterator[tuple[str, str]]:
+        quorum, active = self.policy.quorum, self.cluster.active
+        if quorum.world != "fixed":
+            yield "policy.quorum.world", f"found {quorum.world}; allowed in a drill, which follows each slot: fixed"
+        if quorum.algorithm != "ddp" and not self.program:
+            why = f"found {quorum.algorithm}, whose replicas differ between two averages"
+            yield "policy.quorum.algorithm", f"{why}; use ddp, or a campaign with a program of your own"
+        voted = sorted(k for k in self.kinds if KINDS[k].expected in ("silent_corruption", "collective_desync"))
+        least = max(LEAST_VOTERS if voted else 2, quorum.min_replicas)
+        if active % quorum.replica_nodes or active < least * quorum.replica_nodes:
+            allowed = f"{least} or more whole replicas of quorum.replica_nodes: {quorum.replica_nodes}"
+            why = f", because {voted[0]} is found by a majority" if voted else ""
+            yield "cluster.active", f"found {active}; allowed: {allowed}{why}; set it in a campaign of your own"
 
 
 def _unknown(field: str, kinds: tuple[str, ...]) -> Iterator[tuple[str, str]]:

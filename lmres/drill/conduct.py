@@ -14,6 +14,7 @@ from lmres.drill.campaign import Campaign
 from lmres.drill.cluster import C10D, Cluster, ClusterError, wait_until
 from lmres.drill.faults import KINDS
 from lmres.drill.nodes import START_S, DrillNodes, RunFailed, health_command, replace_text
+from lmres.drill.replicas import step_problems
 from lmres.drill.schedule import Due
 from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score
 from lmres.drill.watch import DrillWatch
@@ -44,7 +45,7 @@ UNDISTURBED_S = 3600.0
 class DrillResult:
     """The outcome of a campaign. ``problems``: what did not hold at the end, apart from the bursts.
 
-    ``digest``: that of the final state, None if the program printed none.
+    ``digest``: that of the final state, None if the program printed none. ``is_quorum``: the run's mode.
     """
 
     bursts: tuple[BurstScore, ...]
@@ -52,6 +53,7 @@ class DrillResult:
     degraded: tuple[str, ...]
     digest: str | None
     problems: tuple[str, ...]
+    is_quorum: bool = False
 
     @property
     def holds(self) -> bool:
@@ -76,6 +78,7 @@ def rules_of(campaign: Campaign) -> Rules:
         ranks=ranks,
         only_reported=frozenset(name for name, reaction in reactions.items() if reaction == "report"),
         patience_s=5 + max(campaign.policy.heartbeat.timeout_s, 0 if hang_s == AUTO else hang_s),
+        replica_nodes=campaign.policy.quorum.replica_nodes if campaign.policy.mode == "quorum" else None,
     )
 
 
@@ -231,7 +234,7 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
         max_restarts=100_000,
         policy=policy_to_yaml(policy_of(campaign, folder)),
         program=campaign.program or (str(shutil.copy(PROGRAM, folder)),),
-        env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(STEP_S)},
+        env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(STEP_S), "DRILL_MODE": campaign.policy.mode},
     )
     watch, observer = DrillWatch(cluster), Observer(RunAddress(cluster.endpoint, cluster.run_id))
     chance = random.Random(campaign.seed)
@@ -246,8 +249,11 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
             conductor.run(due)
             say("all faults were caused; waiting for the end of the program")
             problems = conductor.end()
-            found = digests(cluster)
-            if found:
+            if campaign.policy.mode == "quorum":  # batches were left out, so no run without faults has this result
+                if not campaign.program:
+                    digest = max(watch.steps, key=lambda step: step.at_s).digest
+                    problems += step_problems(watch.steps, conductor.planted, size.active * size.workers)
+            elif found := digests(cluster):
                 say("running the program again without faults, to compare the final state")
                 expected = undisturbed(cluster, size.active * size.workers, watch.steps[-1].number)
                 digest = ", ".join(sorted(found))
@@ -262,4 +268,5 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
         degraded=tuple(sorted(degraded)),
         digest=digest,
         problems=tuple(problems),
+        is_quorum=campaign.policy.mode == "quorum",
     )

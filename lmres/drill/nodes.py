@@ -173,12 +173,13 @@ class DrillNodes:
         if not there or (kind in LETHAL and len(joined) == 1):
             return None
         name = self.chance.choice(there)
-        at_s, rank = time.time(), None
+        at_s, rank, pid = time.time(), None, None
         if kind in ("kill_worker", "stop_worker", "slow") or KINDS[kind].inside:
             worker = self._pick_worker(name)
             if worker is None:
                 return None
             rank, process = worker
+            pid = process.pid
             if KINDS[kind].inside:
                 at_s = self._ask_program(kind, rank)
             else:
@@ -190,7 +191,7 @@ class DrillNodes:
         self._hit.add(name)
         if kind not in ("kill_worker", "kill_vault", "kill_guardian"):
             self.repair_later(name, back_s)
-        return Planted(kind=kind, node=name, rank=rank, at_s=at_s, burst=burst)
+        return Planted(kind=kind, node=name, rank=rank, at_s=at_s, burst=burst, slot=joined[name].slot, pid=pid)
 
     def _pick_worker(self, name: str) -> tuple[int, psutil.Process] | None:
         """Return the rank and the process of a worker, None while there is none."""

@@ -2,6 +2,8 @@
 
 The two are kept apart: the drill notes what it did, where and when; the agents know nothing of it and write their usual
 events. Faults that were caused before the run had recovered from the one before are judged together, as one *burst*.
+
+In ``mode: quorum`` each replica is judged by the rules for a whole run, with the faults that hit it.
 """
 
 from __future__ import annotations
@@ -25,21 +27,31 @@ Event = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Planted:
-    """A fault that was caused. ``rank``: None if it hit a whole node. ``at_s``: Unix seconds. ``burst``: its number."""
+    """A fault that was caused. ``at_s``: Unix seconds. ``burst``: its number.
+
+    ``rank`` and ``pid`` are None if it hit a whole node, ``slot`` if that was a standby.
+    """
 
     kind: str
     node: str
     rank: int | None
     at_s: float
     burst: int
+    slot: int | None = None
+    pid: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepSeen:
-    """A worker had completed this step of the training. ``at_s``: Unix seconds."""
+    """A worker had completed this step of the training. ``at_s``: Unix seconds.
+
+    In ``mode: quorum`` each worker of the built-in program tells its ``pid``, and the ``digest`` of its state.
+    """
 
     at_s: float
     number: int
+    pid: int = 0
+    digest: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,11 +60,19 @@ class Rules:
 
     - ``ranks``: their number. ``only_reported``: failure classes after which nothing is restarted.
     - ``patience_s``: if training continues for so long after several faults, none of them had a later effect.
+    - ``replica_nodes``: None in ``mode: restart``.
     """
 
     ranks: int
     only_reported: frozenset[str] = frozenset()
     patience_s: float = 10.0
+    replica_nodes: int | None = None
+
+    def restarts(self, fault: Planted) -> bool:
+        return KINDS[fault.kind].restarts and KINDS[fault.kind].expected not in self.only_reported
+
+    def replica(self, fault: Planted) -> int | None:
+        return None if self.replica_nodes is None or fault.slot is None else fault.slot // self.replica_nodes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +95,8 @@ class BurstScore:
     """How the run dealt with one fault, or with several at once.
 
     ``step_s``: seconds from the last fault to the first step of new workers. ``pause_s``: seconds without a step.
-    Both are None if nothing was restarted. ``problems``: the expectations that do not hold.
+    Both are None if nothing was restarted. In ``mode: quorum``, ``pause_s`` is the longest time in which no replica
+    made a step. ``problems``: the expectations that do not hold.
     """
 
     at_s: float
@@ -108,44 +129,60 @@ def _burst(
     since_s, last_s = faults[0].at_s, faults[-1].at_s
     committed = _named(events, "plan_committed")
     # An agent that was frozen may still report what happened to its workers before.
-    generation = max((g for g, plan in committed.items() if plan["time"] <= since_s), default=0)
+    before = {n: g for g, plan in sorted(committed.items()) if plan["time"] <= since_s for n in _replicas(plan)}
     reports = [e for e in events if e["event"] == "fault_detected" and since_s <= e["time"] < until_s]
-    reports = [e for e in reports if e["generation"] >= generation]
+    reports = [e for e in reports if e["generation"] >= before.get(e.get("replica"), 0)]
     false = {e["detail"] for e in reports if _accuses(e) and not any(_names(e, fault) for fault in faults)}
     scores = tuple(_fault(fault, reports) for fault in faults)
+    is_reported = len(faults) > 1 or scores[0].class_right is None or scores[0].reported_s is not None
 
-    starts = {g: e for g, e in _named(events, "training_resumed").items() if since_s < e["time"] < until_s}
-    plans = [g for g, e in committed.items() if since_s < e["time"] < until_s and e["action"] != "stop"]
-    kinds = [KINDS[fault.kind] for fault in faults]
-    must_restart = any(kind.restarts and kind.expected not in rules.only_reported for kind in kinds)
-    resumed = next((e for e in starts.values() if e["time"] > last_s), None)
-    if max(plans, default=0) > max(starts, default=0):
-        recovered = False  # the workers of the newest plan have made no step yet
-    elif resumed is None and (len(faults) > 1 or not must_restart):
+    window = [e for e in events if since_s < e["time"] < until_s]
+    starts = [e for e in window if e["event"] == "training_resumed"]
+    plans = [e for e in window if e["event"] == "plan_committed" and e["action"] != "stop"]
+    needed = {rules.replica(fault) for fault in faults if rules.restarts(fault)}
+    started = {e.get("replica") for e in starts}
+
+    def has_recovered(replica: int | None) -> bool:
+        own = [e for e in starts if e.get("replica") == replica]
+        newest = max((e["generation"] for e in plans if replica in _replicas(e)), default=0)
+        if newest > max((e["generation"] for e in own), default=0):
+            return False  # the workers of the newest plan have made no step yet
+        hit_s = max((fault.at_s for fault in faults if rules.replica(fault) == replica), default=since_s)
+        is_back = any(e["time"] > hit_s for e in own)
+        if is_back or (len(faults) == 1 and replica in needed):
+            return is_back
         # One of several faults may hit what another one has already ended. So it is enough that training continues.
-        calm_s = last_s + (rules.patience_s if must_restart else STEADY_S)
-        is_reported = len(faults) > 1 or scores[0].class_right is None or scores[0].reported_s is not None
-        recovered = is_reported and any(calm_s < step.at_s < until_s for step in steps)
-    else:
-        recovered = resumed is not None
+        calm_s = last_s + (rules.patience_s if replica in needed else STEADY_S)
+        return is_reported and any(calm_s < step.at_s < until_s for step in steps)
 
-    problems = [] if recovered else ["training did not continue"]
+    recovered = all(map(has_recovered, {*map(rules.replica, faults), *(n for e in plans for n in _replicas(e))}))
+    problems = [] if recovered else ["training did not continue" + (" on all replicas" if rules.replica_nodes else "")]
     problems += [f"false verdict: {detail}" for detail in sorted(false)]
-    if len(faults) == 1:
-        problems += _problems(faults[0], scores[0], rules)
-        problems += ["the workers were restarted without need"] if starts and not must_restart else []
+    problems += _problems(faults[0], scores[0], rules) if len(faults) == 1 else []
+    if len(faults) == 1 or rules.replica_nodes:
+        whose = sorted("" if replica is None else f" of replica {replica}" for replica in started - needed)
+        problems += [f"the workers{of} were restarted without need" for of in whose]
     begun = {g: float(e["time"]) for g, e in _named(events, "generation_started").items()}
-    pauses = [_pause(start, begun, steps) for start in starts.values()]
+    pauses = [_pause(start, begun, steps) for start in _named(starts, "training_resumed").values()]
+    pause_s = sum(seconds for seconds, _ in pauses) if pauses else None
+    if rules.replica_nodes:
+        pause_s = max((b.at_s - a.at_s for a, b in pairwise(steps) if since_s < b.at_s < until_s), default=None)
+    back = {e.get("replica"): e["time"] - last_s for e in reversed(starts) if e["time"] > last_s}
     return BurstScore(
         at_s=since_s,
         faults=scores,
         false_verdicts=tuple(sorted(false)),
         recovered=recovered,
-        step_s=None if resumed is None else resumed["time"] - last_s,
-        pause_s=sum(seconds for seconds, _ in pauses) if pauses else None,
+        step_s=max(back.values(), default=None),
+        pause_s=pause_s,
         steps_lost=sum(lost for _, lost in pauses),
         problems=tuple(problems),
     )
+
+
+def _replicas(plan: Event) -> list[int | None]:
+    """Return the replicas that the plan starts or stops. None stands for a whole run in ``mode: restart``."""
+    return [part["replica"] for part in plan.get("replicas", ())] or [None]
 
 
 def _accuses(report: Event) -> bool:
@@ -194,7 +231,8 @@ def _once(events: Iterable[Event]) -> list[Event]:
     """Return each event once, by time. All agents report the same, and one that joins later reports old plans too."""
     found: dict[tuple[object, ...], Event] = {}
     for event in sorted(events, key=lambda e: float(e["time"])):
-        found.setdefault((event["event"], event["generation"], event.get("detail")), event)
+        replica = None if event["event"] == "plan_committed" else event.get("replica")
+        found.setdefault((event["event"], event["generation"], replica, event.get("detail")), event)
     return list(found.values())
 
 
@@ -232,8 +270,8 @@ def effectiveness(
     scores: Sequence[BurstScore], steps: Iterable[StepSeen], faults_per_day: float
 ) -> Effectiveness | None:
     """Return the effective training time. A lost step costs the time that it had taken. None without any fault."""
-    times = sorted(step.at_s for step in steps)
-    step_s = median(after - before for before, after in pairwise(times)) if len(times) > 1 else 0.0
+    pairs = pairwise(sorted(steps, key=lambda s: s.at_s))
+    step_s = median([after.at_s - before.at_s for before, after in pairs if after.number != before.number] or [0.0])
     lost = [(s.pause_s or 0.0) + s.steps_lost * step_s for s in scores]
     if not lost:
         return None

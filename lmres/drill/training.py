@@ -6,7 +6,8 @@ generators. The folder ``DRILL_FOLDER`` tells it what to do:
 - ``fault-RANK`` has the kind of a fault, which this rank causes once. It notes the time in ``fault-RANK.when``.
 - ``last-step``: the training ends after this step, or at once if it is later. The ranks agree on that.
 
-``DRILL_STEP_S`` is the time that each step computes.
+``DRILL_STEP_S`` is the time that each step computes. With ``DRILL_MODE=quorum`` every rank prints its steps, as
+``step N TIME PID DIGEST``.
 """
 
 import hashlib
@@ -23,6 +24,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 FOLDER = Path(os.environ["DRILL_FOLDER"])
 STEP_S = float(os.environ["DRILL_STEP_S"])
+IS_QUORUM = os.environ.get("DRILL_MODE") == "quorum"
 LONG_S = 3600
 
 
@@ -104,6 +106,13 @@ def digest(model: Any, optimizer: Any) -> str:
     return found.hexdigest()[:16]
 
 
+def short_digest(model: Any, optimizer: Any) -> str:
+    """Return a sum of the bits of parameters and moments. It is cheap enough for each step."""
+    held = [tensor for state in optimizer.state.values() for tensor in state.values()]
+    bits = torch.cat([tensor.detach().reshape(-1) for tensor in [*model.parameters(), *held]]).view(torch.int32)
+    return f"{(bits * torch.arange(1, len(bits) + 1)).sum().item() % 2**64:016x}"
+
+
 def main() -> None:
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -124,7 +133,9 @@ def main() -> None:
             optimizer.zero_grad()
             schedule.step()
             step += 1
-            if rank == 0:
+            if IS_QUORUM:  # one write, because the workers of a node share their output
+                print(f"step {step} {time.time()} {os.getpid()} {short_digest(model, optimizer)}\n", end="", flush=True)
+            elif rank == 0:
                 print("step", step, time.time(), flush=True)
             go_wrong(model, optimizer)
             ends = is_last(step)

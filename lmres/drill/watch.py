@@ -19,11 +19,12 @@ NAMES = frozenset(
 
 
 def parse_step(line: str) -> StepSeen | None:
-    """Return the step if the line is ``step NUMBER TIME``."""
+    """Return the step if the line is ``step NUMBER TIME``, or ``step NUMBER TIME PID DIGEST``."""
     with contextlib.suppress(ValueError):
-        word, number, at_s = line.split(" ")
+        word, number, at_s, *more = line.split(" ")
+        pid, digest = more or ("0", "")
         if word == "step":
-            return StepSeen(at_s=float(at_s), number=int(number))
+            return StepSeen(at_s=float(at_s), number=int(number), pid=int(pid), digest=digest)
     return None
 
 

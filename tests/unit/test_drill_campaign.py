@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from dataclasses import replace
 from itertools import islice, pairwise
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import pytest
 
 from lmres.cli.drill import without_waiting
 from lmres.cli.main import main
-from lmres.drill.campaign import SHIPPED, RandomFaults, load_campaign
+from lmres.drill.campaign import SHIPPED, FaultLine, RandomFaults, load_campaign
 from lmres.drill.faults import KINDS
 from lmres.drill.schedule import LEAST_GAP_S, due_faults, random_faults, replayed
 from lmres.drill.trace import read_trace
@@ -93,9 +94,26 @@ def test_a_users_policy_is_completed_and_must_fit_the_faults(
     strict = parse_policy(HEAD + "detection: {hang_timeout_s: 60}\n", source="policy")
     assert without_waiting(strict, own) == strict
     path = tmp_path / "policy.yaml"
-    path.write_text(HEAD + "mode: quorum\n")
+    path.write_text(HEAD + "mode: quorum\nquorum: {replica_nodes: 2}\n")
     assert main(["drill", "smoke", "--policy", str(path)]) == 64
-    assert "policy.mode: found quorum" in capsys.readouterr().err
+    assert "cluster.active: found 2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("quorum", "kind", "field"),
+    [
+        ("{}", "hang", None),
+        ("{}", "flip_bit", "cluster.active"),
+        ("{}", "skip_collective", "cluster.active"),
+        ("{min_replicas: 3}", "hang", "cluster.active"),
+        ("{world: dynamic}", "hang", "policy.quorum.world"),
+        ("{algorithm: diloco}", "hang", "policy.quorum.algorithm"),
+    ],
+)
+def test_what_two_replicas_can_not_show_is_refused(quorum: str, kind: str, field: str | None) -> None:
+    policy = parse_policy(f"{HEAD}mode: quorum\nquorum: {quorum}\ndetection: {{hang_timeout_s: 5}}\n", source="policy")
+    campaign = replace(load_campaign("smoke"), policy=policy, faults=(FaultLine(what=kind),))
+    assert [name for name, _ in campaign.problems()] == ([field] if field else [])
 
 
 def test_random_faults_repeat_with_their_seed() -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from lmres.drill.replicas import step_problems
 from lmres.drill.score import BurstScore, Planted, Rules, StepSeen, effectiveness, score
 from tests.messages import mentions
 
@@ -170,3 +172,60 @@ def test_effective_training_time() -> None:
     assert found is not None and found.lost_s_per_fault == 2.5 + 2 * 0.5
     assert found.fraction == pytest.approx(1 - 24 * 3.5 / 86_400)
     assert effectiveness([], seen, 1) is None
+
+
+# -- mode: quorum -----------------------------------------------------------------------------------------------------
+
+REPLICAS = Rules(ranks=3, replica_nodes=1)
+KILLED = replace(planted("kill_worker"), slot=1)
+CRASH = {**reported(100.2, "process_crash", ("b", 1)), "replica": 1}
+
+
+def comeback(time: float, generation: int, step: int, replica: int) -> list[Event]:
+    plan, *others = ({**event, "replica": replica} for event in restart(time, generation, step))
+    return [{**plan, "replicas": [{"replica": replica}]}, *others]
+
+
+def test_a_replica_comes_back_while_the_others_go_on() -> None:
+    """The report is of generation 1, although another replica has had a plan since."""
+    events = [*comeback(50, 2, 101, replica=0), CRASH, *comeback(101, 3, 202, replica=1)]
+    found = one(KILLED, events, [*steps(1, 1, 100), *steps(199, 100.25, 110)], REPLICAS)
+    assert (found.problems, found.step_s, found.pause_s, found.steps_lost) == ((), 2, 0.75, 0)
+
+
+def test_a_healthy_replica_must_not_restart() -> None:
+    events = [CRASH, *comeback(101, 2, 202, replica=0)]
+    assert not one(KILLED, events, steps(1, 1, 120), REPLICAS).recovered
+    (problem,) = one(KILLED, [*events, *comeback(103, 3, 206, replica=1)], steps(1, 1, 120), REPLICAS).problems
+    assert mentions(problem, "replica 0", "restarted")
+
+
+def test_each_replica_that_was_hit_must_come_back() -> None:
+    both = [KILLED, replace(planted("stop_agent", 100.1, "a", None), slot=0)]
+    first, second = [*BEGIN, CRASH, *comeback(101, 2, 202, replica=1)], comeback(105, 3, 210, replica=0)
+    assert not score(both, first, steps(1, 1, 104), REPLICAS)[0].recovered
+    assert not score(both, [*first, second[0]], steps(1, 1, 130), REPLICAS)[0].recovered
+    assert score(both, [*first, *second], steps(1, 1, 108), REPLICAS)[0].problems == ()
+
+
+def worker(pid: int, first: int, digests: str, late_s: float = 0) -> list[StepSeen]:
+    """A step each second, with one letter as its digest."""
+    return [StepSeen(at_s=n + late_s, number=n, pid=pid, digest=each) for n, each in enumerate(digests, first)]
+
+
+@pytest.mark.parametrize(
+    ("seen", "problem"),
+    [
+        (worker(1, 1, "abcdef") + worker(2, 1, "abX") + worker(3, 5, "ef"), None),  # lost within its last step
+        (worker(1, 1, "abcd") + worker(2, 1, "abcd") + worker(3, 2, "wxyz", 9) + worker(4, 2, "wxyz", 9), None),
+        (worker(1, 1, "abcdef") + worker(9, 1, "abXY") + worker(3, 6, "f"), None),  # after the flip
+        (worker(1, 1, "abcdef") + worker(9, 1, "aXYZ") + worker(3, 6, "f"), "different states after step 2"),
+        (worker(1, 1, "abcdef") + worker(2, 1, "ab") + worker(3, 5, "eX"), "different states after step 6"),
+        (worker(1, 1, "abcdef") + worker(2, 1, "ab") + worker(2, 4, "def"), "from step 2 to step 4"),
+        (worker(1, 1, "ab") + worker(2, 4, "def") + worker(3, 4, "def"), "step 3"),
+        (worker(1, 1, "abcdef") + worker(2, 1, "ab"), "1 of 2 ranks"),
+    ],
+)
+def test_the_steps_of_replicas(seen: list[StepSeen], problem: str | None) -> None:
+    found = list(step_problems(seen, [replace(planted("flip_bit", 2.5), pid=9)], ranks=2))
+    assert len(found) == (problem is not None) and (problem or "") in "".join(found)
