@@ -54,15 +54,18 @@ def test_a_replica_with_shards_and_tensor_parallel_comes_back(tmp_path: Path) ->
     assert alone["losses"][:2] == alone["losses"][2:], "the first replica plays the missing one"
 
 
-@pytest.mark.parametrize(
-    ("program", "says"), [("quorum_hsdp.py", "quorum.replica_nodes"), ("quorum_pipeline.py", "a pipeline (2 ranks)")]
-)
-def test_what_cannot_work_is_refused_before_the_first_step(tmp_path: Path, program: str, says: str) -> None:
-    """The first program has two shards, and a replica has one rank."""
-    with training(tmp_path, "a", "b", program=program, max_restarts=0) as run:
+def test_shards_across_replicas_are_refused_before_the_first_step(tmp_path: Path) -> None:
+    """The program has two shards, and a replica has one rank."""
+    with training(tmp_path, "a", "b", program="quorum_hsdp.py", max_restarts=0) as run:
         assert all(node.wait_exit() != 0 for node in run.agents.nodes.values())
-        assert any(mentions(node.log, "ProgramError", says) for node in run.agents.nodes.values())
+        assert any(mentions(node.log, "ProgramError", "quorum.replica_nodes") for node in run.agents.nodes.values())
         assert run.notes(0) == run.notes(1) == []
+
+
+def test_a_pipeline_gets_a_warning_and_runs(tmp_path: Path) -> None:
+    with training(tmp_path, "a", nnodes="1:1", nproc=2, program="quorum_pipeline.py") as run:
+        assert run.agents.nodes["a"].wait_exit() == 0
+        assert mentions(run.agents.nodes["a"].log, "a pipeline (2 ranks)", "can not come back")
 
 
 @pytest.mark.frameworks

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import importlib
 import inspect
+import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import parse_qs, urlparse
@@ -61,20 +62,21 @@ def _hide_from_compiler() -> None:
             untraced(inspect.unwrap(method).__code__, all_below=True)
 
 
-def _refuse_pipelines(module: Any) -> None:
+def _warn_of_pipelines(module: Any) -> None:
     """The ranks of a new replica meet before their forward, where a later stage still waits for an earlier one."""
     create = module._PipelineStageBase.__init__
 
     @functools.wraps(create)
-    def create_alone(self: Any, *args: Any, **settings: Any) -> None:
+    def create_and_warn(self: Any, *args: Any, **settings: Any) -> None:
         create(self, *args, **settings)
         if self.group_size > 1:
-            raise ProgramError(
-                f"mode: quorum does not support a pipeline ({self.group_size} ranks): a lost replica could not come"
-                " back. Divide the model of a replica with shards or tensor parallelism, or use mode: restart"
+            logging.getLogger("lmres").warning(
+                "in mode: quorum a replica with a pipeline (%d ranks) can not come back once it is lost. Divide the"
+                " model of a replica with shards or tensor parallelism, or use mode: restart",
+                self.group_size,
             )
 
-    module._PipelineStageBase.__init__ = create_alone
+    module._PipelineStageBase.__init__ = create_and_warn
 
 
 def _use_store(store: dist.Store, rank: int, size: int) -> None:
@@ -164,7 +166,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
     _allow_copies()
     _replace_builtin_hooks()
     _hide_from_compiler()
-    when_imported("torch.distributed.pipelining.stage", _refuse_pipelines, "a pipeline is not refused")
+    when_imported("torch.distributed.pipelining.stage", _warn_of_pipelines, "a pipeline is not noticed")
     dcp.install()
     ddp_join.install(engine, replicas)
 
