@@ -61,14 +61,14 @@ def test_replicas_post_each_thing_once(tmp_path: Path) -> None:
         first = run.pid(0)
         lost = run.holder(first)
         lost.kill_node()
-        assert server.wait("fault_detected")["failure_class"] == "node_lost"
         server.wait("no_standby")
         run.wait_back(0, first)
         for node in run.agents.living():
             node.signal(signal.SIGTERM)
         for node in run.agents.nodes.values():
             node.wait_exit()
-        assert server.events == ["plan_committed", "fault_detected", "no_standby", "run_finished"], server.bodies
+        assert server.events == ["plan_committed", "plan_committed", "no_standby", "run_finished"], server.bodies
+        assert "node_lost in replica 0" in server.bodies[1]["text"]
         assert server.bodies[-1]["outcome"] == "failed"
         assert_secret(run.agents)
 
