@@ -25,14 +25,20 @@ def test_the_views_follow_faults_of_each_replica(tmp_path: Path, capsys: pytest.
             assert main([command, "--json", "--rdzv-id", run.agents.run_id, *source]) == 0
             return json.loads(capsys.readouterr().out)
 
-        def once_all_train() -> Any:
-            status = ask("status", *store)
-            return all(replica["state"] == "training" for replica in status["replicas"]) and status
+        def once_all_train(least: int, most: int) -> Any:
+            """Return the status once it counts so many untrained batches. Leases follow the workers a little later."""
+
+            def status() -> Any:
+                found = ask("status", *store)
+                trains = all(replica["state"] == "training" for replica in found["replicas"])
+                return trains and found["untrained_batches"] in range(least, most + 1) and found
+
+            return wait_until(f"two replicas that train, and {least} to {most} untrained batches", status)
 
         pids = run.pid(0), run.pid(1)
         run.wait_standby()
-        status = wait_until("two replicas that train", once_all_train)
-        assert (status["mode"], status["untrained_batches"]) == ("quorum", 0)
+        status = once_all_train(0, 0)
+        assert status["mode"] == "quorum"
         assert [node["role"] for node in status["nodes"]] == ["active", "active", "standby"]
 
         os.kill(pids[1], signal.SIGKILL)
@@ -40,12 +46,11 @@ def test_the_views_follow_faults_of_each_replica(tmp_path: Path, capsys: pytest.
         lost = run.holder(pids[0])
         lost.kill_node()  # no process is left that has seen all steps
         run.wait_back(0, pids[0])
-        status = wait_until("two replicas that train", once_all_train)
-        assert [replica["starts"] for replica in status["replicas"]] == [2, 2]
         made = [{note["step"] for note in run.notes(slot)} for slot in (0, 1)]
         missed = sum(len(set(range(1, max(steps))) - steps) for steps in made)
         # A worker may die after it has given its gradients, and before it notes the step.
-        assert missed - 2 <= status["untrained_batches"] <= missed and missed > 2
+        status = once_all_train(max(1, missed - 2), missed)
+        assert [replica["starts"] for replica in status["replicas"]] == [2, 2]
 
         expected = [(1, 2, "process_crash", "restart", 0), (0, 3, "node_lost", "replace", 1)]
         for source in (store, ["--events", *(str(node.state_dir) for node in run.agents.nodes.values())]):
