@@ -41,8 +41,7 @@ log = logging.getLogger("lmres")
 class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     """Created once per agent, and used only by torch's main thread."""
 
-    _generation = 0
-    """That of the newest group."""
+    _is_started = False
     _leave_code = int(ExitCode.TRAINING_FAILED)
     """In place of exit code 1, if another agent can continue the run."""
 
@@ -50,9 +49,8 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         self._options = options
         self._policy = policy
         self._extensions = extensions
-        self._node: AgentNode | None = None
         self._agent: Any | None = None
-        self._pending = AgentNode(options, policy, extensions)
+        self._node = AgentNode(options, policy, extensions)
         when_dropped(self._lines_dropped)
         torch_agent.install_signal_handlers(self._on_signal)
 
@@ -76,12 +74,12 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def next_rendezvous(self) -> RendezvousInfo:
         with self._ending_on_errors():
             self._leave_code = leave_code()
-            node = self._started_unless_told_to_end()
-            torch_agent.keep_logs(self._agent, self._generation)
-            group = node.next_group(torch_agent.restarts_left(self._agent))
+            if not self._is_started:
+                self._start()
+            torch_agent.keep_logs(self._agent, self._node.generation)
+            group = self._node.next_group(torch_agent.restarts_left(self._agent))
         if isinstance(group, End):
             self._end(group)
-        self._generation = group.generation
         # All nodes run the same number of workers (checked when they join), so ranks follow from the slot.
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
         return RendezvousInfo(
@@ -92,7 +90,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         )
 
     def num_nodes_waiting(self) -> int:
-        if self._node is None:
+        if not self._is_started:
             return 0
         with self._ending_on_errors():
             torch_agent.install_signal_handlers(self._on_signal)
@@ -103,8 +101,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     def shutdown(self) -> bool:
         report_dropped()
-        if self._node is not None:
-            self._node.close(torch_agent.group_state(self._agent))
+        self._node.close(torch_agent.group_state(self._agent))
         if self._extensions.notifier is not None:
             self._extensions.notifier.close()
         return True
@@ -124,46 +121,34 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
                 log.exception("an error of lmres in this agent")
             self._leave_with(int(ours.exit_code), str(ours))
 
-    def _started_unless_told_to_end(self) -> AgentNode:
+    def _start(self) -> None:
+        self._agent, self._is_started = torch_agent.calling_agent(), True
+        local_world_size, role, event_handler = torch_agent.worker_settings(self._agent)
+        if torch_agent.restarts_left(self._agent) == 0:
+            log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
+        if self._policy is None:
+            log.info("no policy file: after a failure, the program starts from its own checkpoint")
+        else:
+            # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
+            os.environ.setdefault("PYTHONHASHSEED", str(zlib.crc32(self._options.run_id.encode()) or 1))
         try:
-            return self._started()
+            launch = torch_agent.expected_launch(self._agent)
+            self._node.start(local_world_size=local_world_size, role=role, event_handler=event_handler, launch=launch)
         except SignalException as error:  # it still waits for the store, so torch has nothing to stop
             self._leave_with(self._leave_code, f"{error.sigval.name} received")
 
-    def _started(self) -> AgentNode:
-        if self._node is None:
-            self._agent = torch_agent.calling_agent()
-            local_world_size, role, event_handler = torch_agent.worker_settings(self._agent)
-            if torch_agent.restarts_left(self._agent) == 0:
-                log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
-            if self._policy is None:
-                log.info("no policy file: after a failure, the program starts from its own checkpoint")
-            self._node = self._pending
-            if self._policy is not None:
-                # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
-                os.environ.setdefault("PYTHONHASHSEED", str(zlib.crc32(self._options.run_id.encode()) or 1))
-            self._node.start(
-                local_world_size=local_world_size,
-                role=role,
-                event_handler=event_handler,
-                launch=torch_agent.expected_launch(self._agent),
-            )
-        return self._node
-
     def _lines_dropped(self, stream: str, lines: int) -> None:
-        self._pending.events.emit("output_dropped", self._pending.generation, stream=stream, lines=lines)
+        self._node.events.emit("output_dropped", self._node.generation, stream=stream, lines=lines)
 
     def _on_signal(self, name: str) -> bool:
-        return self._node is not None and self._node.leave_on_signal(name)
+        return self._node.leave_on_signal(name)
 
     def _end(self, end: End) -> NoReturn:
-        node = self._node
-        assert node is not None
         can_continue = not end.run_over or end.by_signal  # another agent can, in this job or in the next
         if end.exit_code == ExitCode.TRAINING_FAILED != self._leave_code and can_continue:
             self._leave_with(self._leave_code, end.reason)
         if end.cause is not None and end.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
-            error = torch_agent.child_failed(self._name(), end.cause, node.state_dir)
+            error = torch_agent.child_failed(self._name(), end.cause, self._node.state_dir)
             log.error("%s", end.reason)
             if end.exit_code == ExitCode.TRAINING_FAILED:
                 raise error

@@ -98,11 +98,8 @@ def keep_logs(agent: Any | None, generation: int) -> None:
         return
     spec = agent._worker_group.spec  # type: ignore[union-attr]
     current = Path(folder, f"attempt_{spec.max_restarts - agent._remaining_restarts}")  # type: ignore[union-attr]
-    kept = Path(f"{current}.generation_{generation}")
-    if kept.exists():  # in quorum mode, generations begin anew after a node was drained
-        kept = Path(f"{kept}.{time.time_ns()}")
     with contextlib.suppress(FileNotFoundError):
-        current.rename(kept)
+        current.rename(f"{current}.generation_{generation}")
 
 
 def group_state(agent: Any | None) -> str:

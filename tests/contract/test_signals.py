@@ -98,7 +98,7 @@ def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None
             config={"state_dir": str(tmp_path / "state"), "timeout": "10"},
         )
         handler = LmresHandler(options, None, EXTENSIONS)
-        events = handler._pending.events
+        events = handler._node.events
 
         def send() -> None:
             with silent.accept()[0]:
@@ -119,11 +119,13 @@ def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None
 )
 def test_a_signal_while_a_group_forms_is_no_error_of_ours(error: Exception, expected: type[BaseException]) -> None:
     class Forming:
+        generation = 0
+
         def next_group(self, restarts_left: int | None) -> None:
             raise error
 
     handler = LmresHandler.__new__(LmresHandler)
-    handler._agent, handler._node = None, Forming()  # type: ignore[assignment]
+    handler._agent, handler._is_started, handler._node = None, True, Forming()  # type: ignore[assignment]
     with pytest.raises(expected) as raised:
         handler.next_rendezvous()
     if isinstance(raised.value, SystemExit):

@@ -579,8 +579,7 @@ class ControlLoop:
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; the workers are stopped", exc_info=error)
         self._left.set()
-        if hasattr(self, "workers"):  # it may still wait for the store
-            self.workers.stop()
+        self.workers.stop()
         with self._changed:
             self._error = self._error or error
             self._changed.notify_all()

@@ -63,7 +63,8 @@ class StateDir:
                     log.warning("the folder of this agent is gone and can not be made again: %s", error)
                 self._problem = str(error)
                 return
-            _close(old)
+            for descriptor in old:
+                os.close(descriptor)
             self._problem = ""
             log.warning("files in %s were removed, and earlier events may be lost; training continues", self.path)
 
@@ -79,11 +80,6 @@ class StateDir:
             return os.path.samestat(os.fstat(self._locks[0]), (self.path / _LOCK_NAME).stat())
         except OSError:
             return False
-
-
-def _close(descriptors: list[int]) -> None:
-    for descriptor in descriptors:
-        os.close(descriptor)
 
 
 def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] | None = None) -> Path:
