@@ -17,13 +17,7 @@ from functools import partial
 from typing import NoReturn
 
 from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
-from lmres.quorum.epoch import (
-    is_outdated,
-    joined,
-    renewed,
-    watched_by,
-    without,
-)
+from lmres.quorum.epoch import is_outdated, joined, renewed, watched_by, without
 from lmres.quorum.membership.heartbeat import HeartbeatWatch, is_alive
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -71,8 +65,6 @@ class Membership:
         self._takes_over = takes_over
         self._deletes, self._groups = deletes, groups
         self._lost_after_s = lost_after_s
-        self._is_alone = bool(groups) and lost_after_s < math.inf
-        """Whether this is a process that trains without an agent."""
         self.is_new = False
         """Whether this replica does not take part in the training yet."""
         self._watch: HeartbeatWatch | None = None
@@ -118,7 +110,7 @@ class Membership:
         self._stop_watching()
         with contextlib.suppress(StoreError):
             self._commit(lambda newest: newest and without(newest, self._me.life, has_finished=has_finished))
-            epoch, revision = self._read(self._store) if self._deletes else (None, 0)
+            epoch, revision = self._read() if self._deletes else (None, 0)
             if epoch is not None and not epoch.members:
                 unchanged = (Compare(key=self._key, mod_revision=revision),)
                 txn = Txn(compares=unchanged, success=(DeletePrefix(prefix=self._deletes),))
@@ -135,10 +127,6 @@ class Membership:
         self._over.set()
         if self._watch is not None:
             self._watch.close()
-
-    def newest(self) -> Epoch | None:
-        """Return the newest epoch in the store."""
-        return self._read(self._store)[0]
 
     def next(self, after: int) -> Epoch:
         """Wait for an epoch newer than ``after``, and return the newest."""
@@ -167,7 +155,7 @@ class Membership:
     def _commit(self, change: Callable[[Epoch | None], Epoch | None]) -> Epoch | None:
         """Commit what ``change`` makes of the newest epoch, None for no change. Try again if another was faster."""
         while True:
-            epoch, revision = self._read(self._store)
+            epoch, revision = self._read()
             wanted = change(epoch)
             if wanted is None:
                 return epoch
@@ -184,10 +172,10 @@ class Membership:
             if self._known is None or epoch.number > self._known.number:
                 self._known = epoch
 
-    def _read(self, store: Store) -> tuple[Epoch | None, int]:
+    def _read(self) -> tuple[Epoch | None, int]:
         """Return the newest epoch, and the revision of its key. If others have written there, or a member has restored
         an older epoch, return the newest one that is known here, so that the next change restores it."""
-        result = self._ask(store)
+        result = self._ask(self._store)
         known = self._known
         try:
             found = _epoch_in(result)
@@ -223,8 +211,8 @@ class Membership:
                     self.renew(self._known.number)
                 pause.wait(_RETRY_S)
             except StoreError as error:
-                if isinstance(error, StoreLost) and self._is_alone:  # newcomers would begin a second training
-                    self._end(error)
+                if isinstance(error, StoreLost) and self._lost_after_s < math.inf:
+                    self._end(error)  # no agent does that, and newcomers would begin a second training
                 log.debug("the epochs can not be read: %s", error)
                 pause.wait(_RETRY_S)
 

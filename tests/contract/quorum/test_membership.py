@@ -80,7 +80,7 @@ def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatc
     newest = second.join()
     write(store, replace(older, number=newest.number))
     second.renew(newest.number)
-    restored = second.newest()
+    restored = second._read()[0]
     assert restored is not None
     assert (restored.number, restored.slots) == (newest.number + 1, (0, 1))
     for each in (first, second):
