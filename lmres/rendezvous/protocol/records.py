@@ -21,7 +21,6 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Literal, TypeVar
 
-from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.scout.hangs.report import HangReport, RankPace
@@ -249,20 +248,11 @@ class Removed:
 @stored("reg/stop")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequest:
-    """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``.
-
-    ``exit_code``: that of all agents if the store ends. It is another than 75 if its host has failed for good."""
+    """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``."""
 
     reason: str
     store_host: str = ""
     within_ms: int = 0
-    exit_code: ExitCode = ExitCode.INFRASTRUCTURE_LOST
-
-
-def after_store_end(reason: str, exit_code: ExitCode) -> str:
-    """Return why the store ends, and what that means for the job."""
-    is_lost = exit_code == ExitCode.INFRASTRUCTURE_LOST
-    return f"{reason}, so the job {'must be started again' if is_lost else 'has failed'}"
 
 
 @stored("reg/rehearsal")

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import decode
@@ -359,15 +358,11 @@ def test_a_request_without_the_stores_fields_is_the_operators() -> None:
     assert decode(StopRequest, '{"reason":"enough","record":"StopRequest"}').store_host == ""
 
 
-def test_a_request_of_the_stores_host_without_a_code_asks_for_a_new_start() -> None:
-    assert decode(StopRequest, '{"reason":"r","record":"StopRequest","store_host":"a"}').exit_code == 75
-
-
 @pytest.mark.parametrize("min_nodes", [2, 3], ids=["started", "not started"])
-def test_all_end_with_the_code_of_the_stores_host(engine: StoreEngine, min_nodes: int) -> None:
+def test_the_end_of_the_store_asks_for_a_new_job(engine: StoreEngine, min_nodes: int) -> None:
     a, b = nodes_of(engine, "ab", min_nodes=min_nodes)
     let(a, b, ms=500)
-    request = StopRequest(reason="r", store_host="z", within_ms=1_000, exit_code=ExitCode.NO_PROGRESS)
+    request = StopRequest(reason="r", store_host="z", within_ms=1_000)
     put(engine, KEYS.of(StopRequest), request)
     let(a, b, ms=3_000)
-    assert ends(a, b) == [76, 76]
+    assert ends(a, b) == [75, 75]

@@ -27,7 +27,7 @@ from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import PART_NAMES, Holdings, Key, StatePart
 from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.resume import Resume
-from lmres.rendezvous.protocol.records import Saved, StopRequest, after_store_end
+from lmres.rendezvous.protocol.records import Saved, StopRequest
 from lmres.rendezvous.protocol.view import View
 
 Phase = Literal["gather", "pause", "tell", "over"]
@@ -153,7 +153,7 @@ def store_request(node_id: str, why: str, within_ms: int) -> StopRequest:
 def before_start(stop: StopRequest) -> tuple[str, ExitCode]:
     """Return the reason and the exit code of a run that is stopped before its first plan."""
     if stop.store_host:
-        return f"the run has not started: {stop.reason}", stop.exit_code
+        return f"the run has not started: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST
     return f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED
 
 
@@ -199,13 +199,14 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
 
 
 def _without_store(view: View, stop: StopRequest, phase: Phase) -> Shutdown:
-    """End the run before its store ends. Unless all nodes were told to end, the request has the exit code."""
+    """End the run before its store ends. Unless all nodes were told to end, the exit code asks for a new job."""
     untold = [m.node_id for m in view.live_members() if view.leaving(m.node_id) is None]
     if not untold:
         return Shutdown(reason=f"the job was told to end, and {stop.reason}", whole=True)
     if phase == "gather" and view.leaving(stop.store_host) is not None:
         return Shutdown(reason=f"{stop.reason}; waiting to see whether the whole job was told to end", gathering=True)
-    return Shutdown(reason=after_store_end(stop.reason, stop.exit_code), whole=True, exit_code=stop.exit_code)
+    reason = f"{stop.reason}, so the job must be started again"
+    return Shutdown(reason=reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
 
 
 # -- the last plan ----------------------------------------------------------------------------------------------------
