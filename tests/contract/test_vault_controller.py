@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -337,3 +338,19 @@ def test_a_full_disk_does_not_end_the_vault(agent: Agent, caplog: pytest.LogCapt
     agent.settle()
     assert agent.safe._supervisor.vault is not None and "problem" not in agent.told
     assert mentions(caplog.text, "vault", "empty")
+
+
+def test_a_vault_that_turns_to_another_group_reports_nothing_of_the_last(agent: Agent) -> None:
+    agent.safe.confirm("token", 0, 1)
+    agent.settle()
+    before, may_go_on = agent.pid(), threading.Event()
+    agent.safe._orders.put(lambda: may_go_on.wait(BOUND_S))
+    agent.safe.confirm("token", 1, 3)
+    agent.safe.confirm("token", 0, 1)
+    assert agent.safe.holdings is None, "the vault that made the last report is about to end"
+    agent.safe.confirm("token", 1, 3)
+    may_go_on.set()
+    agent.settle()
+    held = agent.safe.holdings
+    assert held is not None and (held.group, held.generation, held.port) == (1, 3, agent.vault().port)
+    assert agent.pid() != before and "gone" not in agent.told

@@ -97,13 +97,13 @@ class VaultController:
         """Report the token of the run's records, and the group whose states are kept. The vault then reports as after
         ``freeze``.
 
-        A vault that was found on this host may hold snapshots of other records or of another group, in which the same
-        origins mean other snapshots. Such a vault is replaced.
+        The vault of another group is replaced. So is one that was found on this host and may hold snapshots of other
+        records, in which the same origins mean other snapshots.
         """
         if (self._token, self._group) == (token, group):
             return
         if self._group != group:
-            self._frozen, self._newest, self._vault_plan = -1, 0, None
+            self._frozen, self._newest, self._vault_plan, self._reported = -1, 0, None, None
         self._token, self._group = token, group
         self._orders.put(lambda: self._confirm(token, group))
         self.freeze(generation, lists_all=lists_all)
@@ -217,7 +217,7 @@ class VaultController:
             distrusts_log=plan.failure_class == "silent_corruption",
             is_new_job=plan.is_new_job,
             failures=plan.fallback.failures,
-            is_managed=self._context.policy.mode == "quorum" and self._context.policy.quorum.world == "dynamic",
+            is_managed=self._context.is_replica and self._context.policy.quorum.world == "dynamic",
         )
 
     def close(self, *, hurry: bool = False) -> None:
@@ -304,7 +304,6 @@ class VaultController:
         if self._supervisor.group != group:
             self._supervisor.end()
             self._supervisor.group, self._had_state, self._order, self.keeping = group, False, None, None
-        token = token if group is None else f"{token}.{group}"
         note = self._context.state_dir / TOKEN_NAME
         known = note.read_text() if note.exists() else ""
         if self._supervisor.living().adopted and known != token:
