@@ -151,7 +151,7 @@ class KeptState:
         meter.capture_s += took_ms / 1000
         span = meter.cut(steps=max(1, step - self._measured), steps_s=0.0)
         if not self._sealed:
-            self._report.armed("lmres.quorum", ["state_dict"], "")
+            self._report.armed("manager", ["state_dict"], "")
         elif not self._is_due:
             self._pace.passed(span)
             self._send_pace()

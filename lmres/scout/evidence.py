@@ -76,7 +76,7 @@ _BY_ORIGIN: dict[Origin, tuple[FailureClass, Weight]] = {
 _UNCAUGHT = re.compile(r"what\(\): +|(?=Process group watchdog thread terminated)|(?=Watchdog caught collective)")
 """Where the message begins in what the C++ runtime, or NCCL's watchdog, prints before an abort."""
 ABORT_TYPE = "C++ exception"
-DESYNC_TYPE = "lmres.errors.CollectiveDesync"
+DESYNC_TYPE = "CollectiveDesync"
 """A worker has found that its collectives differ from those of other replicas. With ``NO_MAJORITY`` theirs may be the
 wrong ones."""
 NO_MAJORITY = "there is no majority"

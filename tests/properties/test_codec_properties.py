@@ -13,7 +13,7 @@ from lmres.errors import ExitCode, RecordError
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, encode
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan, Streak
-from lmres.rendezvous.protocol.records import PLACES, Lease
+from lmres.rendezvous.protocol.records import PLACES, Call, Lease
 from lmres.scout.hangs.report import WORK_PHASES, DevicePace
 from tests.unit.rendezvous.test_codec import RECORDS
 
@@ -69,6 +69,7 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
         ExitCode: st.sampled_from(ExitCode),
         float: st.floats(allow_nan=False, allow_infinity=False),
         type(None): st.none(),
+        Call: st.builds(Call, node_id=TEXT, incarnation=TEXT, generation=NUMBER, group=NUMBER),  # as a part
         DevicePace: st.builds(DevicePace, kernels_us=NUMBER, stream_us=PHASES, host_us=PHASES, held_us=PHASES),
     }
     return plain[hint] if hint in plain else records(hint)

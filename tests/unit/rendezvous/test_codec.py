@@ -44,6 +44,13 @@ PLAN = Plan(
 )
 RECORDS: tuple[Any, ...] = (
     PLAN,
+    records.Begun(has_begun=True),
+    records.Epoch(
+        number=4, members=(records.EpochMember(slot=1, life="l", pulses=("10.0.0.1 29402",)),), finished=(0,)
+    ),
+    records.GroupFormed(generation=3, group=0, master_address="10.0.0.1", master_port=29500),
+    records.LeaveRequest(generation=3, group=1),
+    records.Stepped(generation=3, node_id="a", incarnation="i", step=12),
     records.VaultAddress(node_id="a", incarnation="i", address="10.0.0.1", port=29401),
     records.Removed(number=2, generation=7, paths=("ctl/plan/3", "ctl/ready/3/")),
     records.Call(node_id="a", incarnation="i", generation=3, pause=True, target=12, pause_at=12, going=("b",)),
