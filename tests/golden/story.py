@@ -452,7 +452,7 @@ class Story:
         decision = decide(self.view, self.policy, Observed(**observed), self.checkpointing, watched=self.watched)
         if observed:
             self.lines.append("seen: " + ", ".join(f"{k} {_plain(v)}" for k, v in sorted(observed.items())))
-        self.lines += _told(decision)
+        self.lines += told(decision)
         return decision
 
     def commits(self, **observed: Any) -> Plan:
@@ -510,7 +510,7 @@ def _plain(value: Any) -> str:
     return " ".join(sorted(value)) if isinstance(value, frozenset) else str(value)
 
 
-def _told(decision: Decision) -> list[str]:
+def told(decision: Decision) -> list[str]:
     match decision:
         case Wait():
             lines = [f"=> wait{' for a standby' if decision.for_standby else ''}: {decision.reason}"]

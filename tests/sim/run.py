@@ -78,7 +78,7 @@ def settle(world: World) -> None:
     for process in world.living():
         process.resume()
     world.after(REST_MS, world.oracle.at_rest)
-    if not world.oracle.finished:
+    if not world.oracle.finished and world.scenario.has_spares:
         for number in range(world.scenario.min_nodes):
             world.after(2_000 * number, lambda n=number: bring(world, n))  # type: ignore[misc]
 

@@ -15,7 +15,7 @@ class Scenario:
     """Times in milliseconds of the simulation's own clock; shares are probabilities.
 
     ``poison_step``: at this step one rank raises the same exception each time. ``theme``: the kind of fault that this
-    seed has more of.
+    seed has more of. ``has_spares``: in the end the scheduler brings more nodes, if too few are left.
     """
 
     agents: int
@@ -41,6 +41,7 @@ class Scenario:
     patience_ms: int = 180_000
     rack_size: int | None = None
     quorum: Quorum | None = None
+    has_spares: bool = True
 
     @property
     def client_timeout_ms(self) -> int:

@@ -17,7 +17,12 @@ from tests.sim.run import run_seed
 from tests.sim.world import World
 
 ROOT = Path(__file__).parents[2]
-PROGRAM = "from tests.sim.run import run_seed\nfor seed in (3, 19, 27, 40): print(run_seed(seed).digest())"
+PROGRAM = """
+from tests.sim import run
+from tests.sim.quorum import run as quorum
+for seed in (3, 19, 27, 40): print(run.run_seed(seed).digest())
+for seed in (2, 43): print(quorum.run_seed(seed).digest())
+"""
 
 
 def digests(hash_seed: str) -> list[str]:
@@ -30,7 +35,7 @@ def digests(hash_seed: str) -> list[str]:
 
 def test_same_log_under_two_hash_seeds() -> None:
     first = digests("1")
-    assert len(set(first)) == 4
+    assert len(set(first)) == 6
     assert first == digests("2")
 
 

@@ -35,6 +35,7 @@ from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (
     ALL_OBSERVE_UP_TO,
     PLACES,
+    Banned,
     Begun,
     Call,
     Declined,
@@ -42,6 +43,7 @@ from lmres.rendezvous.protocol.records import (
     Epoch,
     Finished,
     Formed,
+    GroupBanned,
     GroupFormed,
     Keys,
     Member,
@@ -256,6 +258,8 @@ class Agent:
                 is_void = generation <= self.view.removed_generation and (
                     not generation or generation not in self.view.in_force
                 )
+            if isinstance(fact, Banned) and self.group is not None:
+                fact = GroupBanned(step=fact.step, origin=fact.origin, reason=fact.reason, group=self.group)  # noqa: PLW2901
             if isinstance(fact, PeerLoss):
                 has_report = self.view.get(PeerLoss, fact.node_id, self.me.node_id) is not None
                 is_void = not self.view.is_live(fact.node_id, fact.incarnation) or (fact.back and not has_report)
@@ -446,7 +450,7 @@ class Agent:
                 if decision.leave is not None and (epoch := self.view.get(Epoch)) is not None:
                     asked = asked_to_leave(epoch, decision.leave.group)
                     yield from self.cache.replace(asked, decision.leave, unless_changed=next_plan)
-                if timing.note_wait(decision, now_ms) and timing.group is None:
+                if decision.reason and timing.note_wait(decision, now_ms) and timing.group is None:
                     self._finish(ExitCode.INFRASTRUCTURE_LOST, f"no group within join_timeout: {decision.reason}")
             case Commit():
                 if self._schedule_commit(timing, decision, now_ms):

@@ -23,6 +23,7 @@ from lmres.rendezvous.protocol.records import (
     Finished,
     Formed,
     Gone,
+    GroupBanned,
     GroupFormed,
     Hold,
     HostHealth,
@@ -37,7 +38,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import Stored, View
 
-_OF_ALL = (RunConfig, Finished, Removed, StopRequest, Banned)
+_OF_ALL = (RunConfig, Finished, Removed, StopRequest)
 _OF_NODE = (Member, Gone, Hold, PreemptionNotice, HostHealth)
 _Entries = list[tuple[str, Stored]]
 
@@ -78,6 +79,8 @@ def _group_view(view: View, group: int) -> View:
         record = stored.record
         if isinstance(record, GroupFormed):
             own.keep(Formed, view.keys.of(Formed, record.generation), stored)
+        elif isinstance(record, GroupBanned):
+            own.keep(Banned, key, stored)
         elif not isinstance(record, Plan):
             own.keep(type(record), key, stored)
         elif view.get(Plan, newest) is not None:  # else an older part would seem to be in force
@@ -106,11 +109,13 @@ def _sort_out(view: View) -> dict[int | None, _Entries]:
 def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | None]]) -> Collection[int | None]:
     if isinstance(record, _OF_ALL):
         return (None,)
+    if isinstance(record, _OF_NODE) and view.head() is None:  # else each group would have all nodes
+        return _groups_of(view, view.get(Holdings, record.node_id), owners)
     if isinstance(record, _OF_NODE):
         return (group_of(view, record.node_id),)
     if isinstance(record, Holdings | VaultAddress):
         return (record.group,) if record.group is not None else ()
-    if isinstance(record, GroupFormed | LeaveRequest):
+    if isinstance(record, GroupFormed | GroupBanned | LeaveRequest):
         return (record.group,)
     if isinstance(record, Plan):
         return [part.group for part in record.parts]

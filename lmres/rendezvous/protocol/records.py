@@ -690,6 +690,14 @@ class Banned:
     reason: str
 
 
+@stored("reg/group-banned/{group}/{step}/{origin}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupBanned(Banned):
+    """The same for one group of ``mode: quorum``. The others have states of their own with these numbers."""
+
+    group: int
+
+
 # -- replicas ---------------------------------------------------------------------------------------------------------
 
 

@@ -15,7 +15,7 @@ from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed,
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS, is_wanted, unseen
 from lmres.rendezvous.protocol.planner.preemption import Phase
 from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
-from lmres.rendezvous.protocol.records import Done, Member, Ready
+from lmres.rendezvous.protocol.records import Done, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
@@ -38,7 +38,7 @@ class Timing:
     - ``_head_seen``, ``_formed_seen``, ``_evidence_seen``, ``_proposed``: a generation, and when the agent first saw
       its plan, its formation, its first evidence of a failure, and the first proposal for it.
     - ``_files_ms``: when the decision first waited for a state in this generation. No other wait resets it.
-    - ``_holdings_awaited_ms``: by incarnation, since when the agent waits for the report of its vault.
+    - ``_holdings_awaited_ms``: by node id and incarnation, since when the agent waits for the report of its vault.
     - ``_reports_awaited_ms``: by node id, since when the agent waits for a report on its workers.
     """
 
@@ -56,7 +56,7 @@ class Timing:
     _unknown_ms: int | None = None
     _files_ms: int | None = None
     _abandoned: tuple[str, int] = ("", 0)
-    _holdings_awaited_ms: dict[str, int] = field(default_factory=dict)
+    _holdings_awaited_ms: dict[tuple[str, str], int] = field(default_factory=dict)
     _reports_awaited_ms: dict[str, int] = field(default_factory=dict)
 
     @property
@@ -113,7 +113,9 @@ class Timing:
             leaving=leaving,
             sightings_overdue=frozenset(n for n, ms in self._reports_awaited_ms.items() if attended_ms - ms >= LOOK_MS),
             holdings_overdue=frozenset(
-                m.node_id for m in self.view.live_members() if self._holdings_overdue(m, attended_ms)
+                who[0]
+                for who, ms in self._holdings_awaited_ms.items()
+                if attended_ms - ms >= TELL_MS and cache.view.is_live(*who)
             ),
             state_overdue=self._is_state_overdue(attended_ms),
             files_overdue=self._files_ms is not None and attended_ms - self._files_ms >= settings.files_timeout_ms,
@@ -191,10 +193,6 @@ class Timing:
         active = head.active if head is not None else ()
         return max((leases.seen(n.node_id).lease.step or 0 for n in active), default=0)
 
-    def _holdings_overdue(self, member: Member, attended_ms: int) -> bool:
-        since_ms = self._holdings_awaited_ms.get(member.incarnation)
-        return since_ms is not None and attended_ms - since_ms >= TELL_MS
-
     # -- after a decision ---------------------------------------------------------------------------------------------
 
     def note_abandoned(self, what: str, now_ms: int) -> None:
@@ -243,12 +241,10 @@ class Timing:
         if wait.for_state and self._files_ms is None:
             self._files_ms = attended_ms
         # Without a freeze no node has to report.
-        left, asked = set(untold(view, view.head(), frozenset()) if wait.freeze else ()), set(wait.untold)
-        live = {m.incarnation for m in view.live_members() if m.node_id in left or m.node_id in wait.takes}
-        self._holdings_awaited_ms = {i: ms for i, ms in self._holdings_awaited_ms.items() if i in live}
-        for member in view.live_members():
-            if member.node_id in asked:
-                self._holdings_awaited_ms.setdefault(member.incarnation, attended_ms)
+        left, whole = {*(untold(view, view.head(), frozenset()) if wait.freeze else ()), *wait.takes}, self.cache.view
+        self._holdings_awaited_ms = {who: ms for who, ms in self._holdings_awaited_ms.items() if who[0] in left}
+        for member in whole.live_among(wait.untold):
+            self._holdings_awaited_ms.setdefault((member.node_id, member.incarnation), attended_ms)
         return view.head() is None and self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms
 
     def left_ms(self, decision: Commit, now_ms: int) -> int:

@@ -67,7 +67,7 @@ class View:
     problems: dict[str, str] = field(default_factory=dict)
     group: int | None = None
     parts: dict[int, tuple[object, View]] = field(default_factory=dict)
-    _more_keepers: tuple[str, ...] = ()
+    _more_keepers: tuple[Member, ...] = ()
     _sections: dict[type, dict[str, Stored]] = field(default_factory=dict)
     _head: Plan | None = None
     _live: tuple[Member, ...] | None = None
@@ -278,12 +278,15 @@ class View:
         """Return the live members whose vaults keep the states of this group, and so must report before its plan."""
         if self.group is None:
             return self.live_members()
-        names = {*self._more_keepers, *(n.node_id for n in (self._head.active if self._head is not None else ()))}
+        names = {n.node_id for n in (self._head.active if self._head is not None else ())}
         names |= {h.node_id for _, h in self.under(Holdings) if self.is_live(h.node_id, h.incarnation)}
-        return tuple(m for m in self.live_members() if m.node_id in names)
+        return (*self.live_among(sorted(names)), *(m for m in self._more_keepers if m.node_id not in names))
 
-    def with_keepers(self, node_ids: tuple[str, ...]) -> View:
-        return replace(self, _more_keepers=node_ids, _derived={})
+    def with_keepers(self, members: tuple[Member, ...]) -> View:
+        return replace(self, _more_keepers=members, _derived={})
+
+    def live_among(self, node_ids: Iterable[str]) -> tuple[Member, ...]:
+        return tuple(m for m in map(self.member, node_ids) if m is not None and self.is_live(m.node_id, m.incarnation))
 
     def deciding_order(self) -> tuple[str, ...]:
         """Return the node ids of the live members: active nodes in slot order, then standbys."""

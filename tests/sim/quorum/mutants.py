@@ -36,17 +36,17 @@ def _patch(owner: object, name: str, new: object) -> Patch:
 
 
 PLANTED: dict[str, tuple[Patch, str, int]] = {
-    "any_plan_stops_all": (_patch(Agent, "_orders_for_workers", _stop_for_any_plan), "groups_apart", 0),
-    "one_group_ends_the_run": (_patch(replicas._GroupRules, "donors", ()), "groups_apart", 0),
-    "drained_without_asking": (_patch(replicas._GroupRules, "_let_leave", _drain_at_once), "last_state_stays", 0),
+    "any_plan_stops_all": (_patch(Agent, "_orders_for_workers", _stop_for_any_plan), "groups_apart", 2),
+    "one_group_ends_the_run": (_patch(replicas._GroupRules, "donors", ()), "groups_apart", 10),
+    "drained_without_asking": (_patch(replicas._GroupRules, "_let_leave", _drain_at_once), "last_state_stays", 43),
     "the_last_one_leaves": (
         _patch(epoch, "leavers", lambda now, present: tuple(i for i in present if now.members[i].leaves)),
         "last_state_stays",
-        0,
+        43,
     ),
-    "replicas_count_their_stop": (_patch(Silence, "is_over", _on_plain_clock), "stops_are_no_silence", 0),
-    "agents_count_their_stop": (_patch(LeaseTable, "_forgive_gap", lambda *_, **__: None), "stops_are_no_silence", 0),
-    "latecomer_trains_alone": (_patch(Epoch, "is_last", False), "one_result", 0),
+    "replicas_count_their_stop": (_patch(Silence, "is_over", _on_plain_clock), "stops_are_no_silence", 29),
+    "agents_count_their_stop": (_patch(LeaseTable, "_forgive_gap", lambda *_, **__: None), "stops_are_no_silence", 99),
+    "latecomer_trains_alone": (_patch(Epoch, "is_last", False), "one_result", 261),
 }
 """Name to patch, invariant, and the seed at which the search begins: the one that found the bug last time."""
 MUTANTS = {name: patch for name, (patch, _, _) in PLANTED.items()}

@@ -36,6 +36,7 @@ def scenario_of(seed: int) -> Scenario:
         faults=rng.randint(1, 8),
         poison_step=12 if rng.random() < 0.06 else None,
         theme=rng.choice(THEMES),
+        has_spares=rng.random() < 0.5,
     )
     return undisturbed(drawn, "suspended") if seed % 10 == 9 else drawn
 

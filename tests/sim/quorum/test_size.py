@@ -43,7 +43,7 @@ def test_a_large_run_loses_all_observers_and_drains_a_node(seed: int, size: int)
 
 @pytest.mark.parametrize(("seed", "size"), [(0, 1), (1, 2)])
 def test_old_records_are_removed_while_a_group_runs_by_the_first_plan(seed: int, size: int) -> None:
-    world, plans = world_of(seed, nodes=3 * size, standbys=0, size=size, steps=1000), KEPT_GENERATIONS + 6
+    world, plans = world_of(seed, nodes=3 * size, standbys=0, size=size, steps=600), KEPT_GENERATIONS + 6
     removed: list[Removed] = []
 
     def crash_the_first() -> None:

@@ -2,10 +2,16 @@
 
 from typing import Any
 
+from lmres.errors import ExitCode
+from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Quorum
-from lmres.rendezvous.protocol.records import Epoch, EpochMember, Stepped
-from lmres.rendezvous.protocol.rounds import ShowSuccess, StopWorkers
+from lmres.rendezvous.protocol.groups import group_view
+from lmres.rendezvous.protocol.planner.decide import Finish
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import Banned, Epoch, EpochMember, Stepped
+from lmres.rendezvous.protocol.rounds import Freeze, ShowSuccess, StopWorkers
 from lmres.store.tcp.engine import StoreEngine
+from tests.golden.replica_story import ReplicaStory
 from tests.sim.run import as_large
 from tests.unit.rendezvous.kit import KEYS, TIMEOUT, Node, let, put, running
 
@@ -46,3 +52,76 @@ def test_the_rest_of_a_broken_replica_is_stopped_when_the_run_succeeds() -> None
     assert [node.round().end.exit_code for node in (a, b, c)] == [0, 0, 0]
     assert a.round().orders == (ShowSuccess(),)
     assert c.round().orders == (StopWorkers(generation=1),)
+
+
+def test_before_the_first_plan_a_group_sees_only_the_nodes_that_keep_its_states() -> None:
+    """With all nodes in each group, a round took the square of their number: over a second at 512."""
+    story = ReplicaStory(Quorum(), min_nodes=3, checkpointing=True)
+    story.joins(*"abc")
+    story.of(1).holds("b")
+    assert [[m.node_id for m in group_view(story.view, n).live_members()] for n in range(3)] == [[], ["b"], []]
+    assert story.waits().reason.endswith("from a")
+
+
+def rank_0_came_too_late(standbys: str = "") -> ReplicaStory:
+    """Return a run of three replicas that have all ended, and must repeat the end of the program."""
+    story = ReplicaStory(Quorum(), min_nodes=3, max_nodes=4, checkpointing=True)
+    story.joins(*"abc", *standbys)
+    for group, node in enumerate("abc"):
+        story.of(group).holds(node)
+    story.commits()
+    story.trains(0, 1, 2).epoch(1, 2).of(0).exits("a", -9, step=9).holds("a")
+    story.commits()
+    story.epoch(finished=(1, 2)).of(0).forms()
+    for group, node in enumerate("abc"):
+        story.of(group).succeeds(node).holds(node)
+    return story
+
+
+def test_when_all_repeat_the_end_a_standby_goes_to_one_replica() -> None:
+    story = rank_0_came_too_late(standbys="s")
+    story.of(1).health("b", "ECC errors").health("c", "ECC errors").holds("s")
+    plan = story.commits()
+    assert plan.active_map() == {"0": "a", "1": "s", "2": "c"}
+    assert ([q.node_id for q in plan.quarantined], plan.standby) == (["b"], ())
+
+
+def test_when_all_repeat_the_end_a_drained_node_keeps_its_slot_without_a_standby() -> None:
+    """All begin together, so the run would wait for a standby and then fail."""
+    assert rank_0_came_too_late().operator("drain", "c").commits().active_map() == {"0": "a", "1": "b", "2": "c"}
+
+
+def test_the_end_does_not_wait_for_a_node_that_replica_0_has_dismissed() -> None:
+    """The host of the store stays although it is dismissed, and only the newest plan of the run had said so."""
+    story = ReplicaStory(Quorum(), min_nodes=2, checkpointing=True)
+    story.joins(*"ab").holds("a").of(1).holds("b").commits()
+    story.trains(0, 1).epoch(1).of(0).forms(restarts_left={"a": 0}).exits("a", -9, step=9).holds("a")
+    assert list(story.commits().dismissed) == ["a"]
+    story.of(1).exits("b", -9, step=9).holds("b").commits()
+    story.trains(1).epoch(finished=(1,)).succeeds("b")
+    assert isinstance(story.decides(), Finish)
+
+
+def test_a_damaged_state_is_banned_only_for_its_replica() -> None:
+    nodes = training(StoreEngine(), "ab")
+    nodes[1].see(banned=(Banned(step=64, origin=1, reason="damaged"),))
+    let(*nodes, ms=500)
+    assert [[ban.step for ban in node.agent.own.banned()] for node in nodes] == [[], [64]]
+
+
+def test_the_wait_for_a_standby_ends_although_the_last_plan_waits_for_another_vault() -> None:
+    engine = StoreEngine()
+    settings = {"quorum": Quorum(min_replicas=2), "checkpointing": Checkpointing(enabled=True, directory="/files")}
+    a, b = (Node(engine, name, **settings) for name in "ab")
+
+    def live(*nodes: Node, ms: int) -> None:
+        """Each vault reports in the round after it was asked, and only then."""
+        for node in nodes * (ms // 250):
+            outcome = node.round(after_ms=250)
+            asked, group = outcome.order(Freeze), outcome.group
+            held = asked and Holdings(node_id=node.name, incarnation="any", generation=asked.generation, group=group)
+            node.see(holdings=held)
+
+    live(a, b, ms=3000)
+    live(a, ms=TIMEOUT + 20_000 + 2000)
+    assert a.round().end.exit_code == ExitCode.INFRASTRUCTURE_LOST

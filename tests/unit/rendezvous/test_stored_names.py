@@ -20,6 +20,7 @@ KEYS = {
     "Finished": "ctl/finished",
     "Formed": "ctl/formed/{generation}",
     "Gone": "reg/gone/{node_id}",
+    "GroupBanned": "reg/group-banned/{group}/{step}/{origin}",
     "GroupFormed": "ctl/group/{generation}/{group}",
     "Hold": "reg/hold/{node_id}",
     "Holdings": "reg/holdings/{node_id}",

@@ -200,9 +200,12 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         starts = ((before.starts or 0) if before is not None else 0) + does_start
         kept.append(replace(part, generation=generation, group=group, starts=starts, standby=(), quarantined=()))
         nodes |= {first + n.slot: replace(n, slot=first + n.slot) for n in part.active}
-        sources |= {str(first + int(slot)): "replica" if joins_at else to for slot, to in part.recovery_source.items()}
+        heals = joins_at and does_start
+        sources |= {str(first + int(slot)): "replica" if heals else to for slot, to in part.recovery_source.items()}
         writers |= {f"{group}.{rank}": node_id for rank, node_id in part.writers.items()}
     held = head.quarantined if head is not None else ()
+    quarantined = {q.node_id: q for part in parts.values() for q in part.quarantined}
+    busy = {*quarantined, *(n.node_id for n in nodes.values())}
     plan = Plan(
         plan_id="",
         generation=generation,
@@ -210,8 +213,8 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         action=main.action,
         failure_class=main.failure_class,
         active=tuple(nodes[slot] for slot in range(groups * size)),
-        standby=main.standby,
-        quarantined=tuple(q if q in held else replace(q, generation=generation) for q in main.quarantined),
+        standby=tuple(node_id for node_id in main.standby if node_id not in busy),
+        quarantined=tuple(q if q in held else replace(q, generation=generation) for q in quarantined.values()),
         reason=f"replica {lead}: {main.reason}" if len(parts) == 1 and head is not None else main.reason,
         recovery_step=joins_at or main.recovery_step,
         recovery_source=sources,

@@ -44,7 +44,8 @@ from lmres.rendezvous.protocol.records import Begun, Declined, Done, Epoch, Fini
 from lmres.rendezvous.protocol.view import View
 
 Decisions: TypeAlias = dict[int | None, Decision]
-"""The decision for the whole run under None, and what each group needs under its number."""
+"""The decision for the whole run under None, and what each group needs under its number. A ``Wait`` without a reason
+stands for a group that has decided, and waits for the others."""
 
 
 def decide_run(
@@ -153,7 +154,7 @@ class _GroupRules(Rules):
 
     def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
         """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
-        return replace(self, view=self.view.with_keepers(nodes), _known=[])
+        return replace(self, view=self.view.with_keepers(self.run.view.live_among(nodes)), _known=[])
 
     def fill(self, head: Plan, case: Case, *, has_ended: bool = False) -> Decision:
         """``has_ended``: the workers do not train any more, although nothing has failed."""
@@ -161,6 +162,7 @@ class _GroupRules(Rules):
         is_whole = all(n.node_id for n in head.active)
         is_calm = case.first is None and not has_ended
         may_go = self.policy.on_no_standby != "fail" and (case.first is None or not is_whole)
+        may_go = may_go and not (has_ended and not self.donors)  # an empty slot would hold up the start of all
         going = tuple(v for v in slots.kept if may_go and (v.wanted or self._holds_up(v)))
         takes = () if going or slots.empty else tuple(m.node_id for m in slots.chosen.values())
         decision: Decision | None = self._let_leave(head, slots, going) if is_calm and is_whole else None
@@ -313,13 +315,17 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
         return None
     is_fixed = run.quorum.world == "fixed"
     if has_result and is_fixed and run.whole.checkpointing.enabled:
-        if absent == [0] and len(candidates(run.view)) >= run.quorum.replica_nodes:
+        if absent == [0] and len(candidates(views[0])) >= run.quorum.replica_nodes:
             return None
         causes = {n: _head(views[n]).cause for n in late}
         owing = [n for n, cause in causes.items() if n == 0 or (cause and not fallback.is_from_outside(cause))]
         if owing and all(map(is_complete, views)):
             why = f"replica {some_names(owing)} came back too late for the end of the program, so all repeat it"
-            return _together(run, {n: run.of(n).start_again(why) for n in ended})
+            found, taken = dict[int, Decision](), frozenset[str]()
+            for n in ended:
+                found[n] = replace(run.of(n), taken=taken).start_again(why)
+                taken |= _taken_by(run, found[n])
+            return _together(run, found)
     reason = f"{len(ended) - len(late) * has_result} of {len(views)} replicas ended the program with exit code 0"
     if has_result and is_fixed and (left_out := sorted((*late, *absent))):
         reason += (
@@ -339,16 +345,21 @@ def _recover(run: _Run, head: Plan) -> Decisions:
                 end = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
                 return _together(run, {**_last_parts(run, head, end), group: decision}, lead=group)
             decision = Commit(plan=_given_up(views[group], decision.plan), settle="window")  # others may fail alike
+        taken |= _taken_by(run, decision)
         if isinstance(decision, Commit):
-            taken |= {n.node_id for n in decision.plan.active if group_of(run.view, n.node_id) is None}
             step = run.whole.observed.step if run.of(group).donors else None
             decision = replace(decision, plan=run_plan(run.view, {group: decision.plan}, group, joins_at=step))
-        elif isinstance(decision, Wait):
-            taken |= set(decision.takes)
         found[group] = decision
     is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in found.values())
     wait = Wait(reason=f"{len(training(run.view))} of {len(views)} replicas train", is_steady=is_steady)
     return {None: _with_rehearsal(run, head, wait), **found}
+
+
+def _taken_by(run: _Run, decision: Decision) -> set[str]:
+    """Return the standbys that a group gets by this decision."""
+    if isinstance(decision, Commit):
+        return {n.node_id for n in decision.plan.active if group_of(run.view, n.node_id) is None}
+    return set(decision.takes if isinstance(decision, Wait) else ())
 
 
 def _with_rehearsal(run: _Run, head: Plan, wait: Wait) -> Wait:
