@@ -112,8 +112,8 @@ def _form_early(self: Agent, head: Any) -> Any:
         yield from self.cache.create(self.keys.of(Formed, head.generation), encode(formed))
 
 
-def _all_confirmed(self: Agent, inputs: Any) -> Any:
-    return replace(_observed(self, inputs), unconfirmed=frozenset())
+def _all_confirmed(self: Agent, *when: Any) -> Any:
+    return replace(_observed(self, *when), unconfirmed=frozenset())
 
 
 def _all_charged(self: Agent, inputs: Any) -> Any:
@@ -127,7 +127,7 @@ def _lost_keep_working(self: Agent, inputs: Any) -> Any:
     return replace(outcome, orders=tuple(order for order in outcome.orders if not isinstance(order, StopWorkers)))
 
 
-def _act_on_proposal(self: Agent, decision: Any, now_ms: int) -> bool:
+def _act_on_proposal(self: Agent, timing: Any, decision: Any, now_ms: int) -> bool:
     """Follows its own proposal without committing it."""
     self.view._head = decision.plan
     return False
