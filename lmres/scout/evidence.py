@@ -58,6 +58,7 @@ _CONNECTION_TYPES = frozenset(
         "torch.distributed.DistStoreError",
         "torch.DistNetworkError",
         "torch.DistStoreError",
+        "lmres.quorum.collectives.gloo.GroupBroken",  # another rank of the same replica has ended
     }
 )
 _OUT_OF_MEMORY_TYPES = frozenset({"MemoryError", "torch.OutOfMemoryError", "torch.cuda.OutOfMemoryError"})

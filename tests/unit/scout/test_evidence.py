@@ -4,6 +4,7 @@ import signal
 
 import pytest
 
+from lmres.quorum.collectives.gloo import GroupBroken
 from lmres.scout.evidence import (
     WEIGHT_ORDER,
     classify_exception,
@@ -18,6 +19,7 @@ CONSEQUENCES = [
     ("BrokenPipeError", "[Errno 32] Broken pipe"),
     ("torch.distributed.DistNetworkError", "The client socket has timed out after 60000ms"),
     ("torch.distributed.DistStoreError", "wait timeout after 300000ms"),
+    (f"{GroupBroken.__module__}.{GroupBroken.__name__}", "the group was cut"),
     (
         "RuntimeError",
         "[../third_party/gloo/gloo/transport/tcp/pair.cc:534] Connection closed by peer [10.0.0.4]:51200",
