@@ -66,7 +66,7 @@ def _last_try(view: View) -> WayBack:
 
 
 def worst_way_back(replicas: Sequence[WayBack]) -> WayBack:
-    """Return the worst of the replicas' last tries, with the longest forecast."""
-    worst = max(replicas, key=lambda tried: _WORST_LAST.index(tried.level))
+    """Return the worst of the replicas' last tries, the newest of equal ones, with the longest forecast."""
+    worst = max(replicas, key=lambda tried: (_WORST_LAST.index(tried.level), tried.generation or 0))
     longest = max(replicas, key=lambda each: -1 if each.now_s is None else each.now_s)
     return replace(worst, now_steps=longest.now_steps, now_s=longest.now_s, is_measured=longest.is_measured)

@@ -159,6 +159,7 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         run.wait_back(0, pids[0])
         assert "no standby" in ask("drain", second.name)
         wait_until("the second node is out of use", lambda: second.events("agent_parked"))
+        assert "drained" in second.events("agent_parked")[0]["reason"]
         assert "used again" in ask("readmit", first.name)
         run.wait_back(1, pids[1])
         assert not run.agents.all_events("fault_detected")

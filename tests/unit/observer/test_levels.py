@@ -61,6 +61,12 @@ def test_the_time_of_the_way_back_follows_the_step_unless_the_loop_jumps(grows, 
     assert run.restarts().status().way_back.now_s is None
 
 
+def test_of_replicas_that_came_back_equally_well_the_newest_try_is_shown():
+    older, newer = WayBack(level="exact", generation=2), WayBack(level="exact", generation=3)
+    assert worst_way_back([WayBack(), older, newer]) == newer
+    assert worst_way_back([replace(older, level="state"), newer]).generation == 2
+
+
 def test_the_lowest_level_and_the_slowest_node_count():
     run = Protected().restarts().reports("a", "exact", 3.0).reports("b", "state", reason=f"weight {EVIL}")
     assert run.status().way_back == WayBack(

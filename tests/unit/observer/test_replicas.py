@@ -31,6 +31,7 @@ from lmres.rendezvous.protocol.records import (
     Lease,
     LeaveRequest,
     Participation,
+    PreemptionNotice,
     Ready,
     Stepped,
     Unprotected,
@@ -71,10 +72,10 @@ class Replicas(Run):
         common = {"time": len(self.lines), "run_id": "demo", "node_id": "n", "generation": 1, "run_token": "t"}
         self.lines.append(json.dumps({"event": event, **common, "replica": 0, **fields}).encode())
 
-    def settle(self):
+    def settle(self, **seen):
         view = self.view
-        policy = run_policy(view.config)
-        found = decide_run(view, policy.quorum, policy.recovery, lambda _: Observed(step=STEP), Checkpointing())
+        policy, observed = run_policy(view.config), Observed(step=STEP, **seen)
+        found = decide_run(view, policy.quorum, policy.recovery, lambda _: observed, Checkpointing())
         plan = next(decision.plan for decision in found.values() if isinstance(decision, Commit))
         self.write(plan)
         for part in plan.parts:
@@ -221,6 +222,13 @@ def test_a_drain_says_what_the_agents_will_do(nodes, least, dead, heir, words):
         assert run.members(1).settle().active[0].node_id == (heir or "")
         assert run.roles()["a"] == "drained" and run.both()[0].name == "0.2"
         assert ("takes slot 0" in run.readmit("a").message) == (heir is None)
+
+
+def test_a_node_that_was_told_to_end_is_not_listed_as_a_standby():
+    run = Replicas("abs")
+    run.write(PreemptionNotice(node_id="b", incarnation="b1", reason="SIGTERM received", within_ms=25_000))
+    run.write(LeaveRequest(generation=1, group=1)).members(0).settle(leaving="pause")
+    assert (run.roles()["s"], run.both()[0].standby) == ("active", ())
 
 
 def test_one_standby_is_not_promised_to_two_drained_nodes():

@@ -89,7 +89,9 @@ class AgentReporter:
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
                 self._recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
-            log.warning("fault in generation %d (%s): %s", generation, fields["failure_class"], fields["detail"])
+            # A replica runs by a plan of its own, which may be older than the last one in the log.
+            where = f"generation {generation}" if fields.get("replica") is None else f"replica {fields['replica']}"
+            log.warning("fault in %s (%s): %s", where, fields["failure_class"], fields["detail"])
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
         elif note.event == "plan_committed":
@@ -108,10 +110,10 @@ class AgentReporter:
         if standing != self._standing:
             self._standing = standing
             if standing in ("quarantined", "standby"):
-                reason = standing if standing == "standby" else outcome.waiting_for
-                me = self._agent.me
-                self._events.emit("agent_parked", self._agent.view.generation, address=me.address, reason=reason)
-                log.info("this node is now %s", "a standby" if standing == "standby" else "quarantined")
+                view, me = self._agent.view, self._agent.me
+                held = view.quarantine_reason(me.node_id)
+                self._events.emit("agent_parked", view.generation, address=me.address, reason=held or standing)
+                log.info("this node is now %s", f"out of use until it is readmitted: {held}" if held else "a standby")
         shown = f"{standing}: {outcome.waiting_for}"
         if shown != self._shown and outcome.standing != "ended":
             self._shown = shown

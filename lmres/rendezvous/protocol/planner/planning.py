@@ -89,6 +89,7 @@ def recovery_plan(
         and m.node_id not in quarantined_ids
         and m.node_id not in dismissed
         and view.quarantine_reason(m.node_id) is None
+        and view.leaving(m.node_id) is None
     )
     first, charged = case.first, case.charged
     is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
