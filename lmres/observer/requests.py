@@ -169,6 +169,8 @@ def _drained(view: View, node_id: str, role: Role) -> tuple[str | None, str]:
     if own.group is None:
         return None, f"there is no standby: {node_id} keeps slot {role.slot} and trains until one joins; then {parked}"
     if _leaves(view, own) or isinstance(decision, Commit):
+        if own.group == 0 and policy is not None and policy.quorum.world == "fixed":
+            parked += "; while the slot is empty, rank 0 saves nothing, not even at the end"
         return None, f"there is no standby: slot {role.slot} is empty {when}, and the other replicas go on; {parked}"
     why = reason_of(decision or next_decisions(view)[None])
     return None, f"{node_id} keeps slot {role.slot} for now: {why}; then {parked}"

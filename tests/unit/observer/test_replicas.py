@@ -224,6 +224,11 @@ def test_a_drain_says_what_the_agents_will_do(nodes, least, dead, heir, words):
         assert ("takes slot 0" in run.readmit("a").message) == (heir is None)
 
 
+@pytest.mark.parametrize(("nodes", "node", "warns"), [("ab", "a", True), ("ab", "b", False), ("abs", "a", False)])
+def test_a_drain_warns_if_it_leaves_the_run_without_rank_0(nodes, node, warns):
+    assert ("rank 0" in Replicas(nodes).drain(node).message) == warns
+
+
 def test_a_node_that_was_told_to_end_is_not_listed_as_a_standby():
     run = Replicas("abs")
     run.write(PreemptionNotice(node_id="b", incarnation="b1", reason="SIGTERM received", within_ms=25_000))
