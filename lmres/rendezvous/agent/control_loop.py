@@ -222,7 +222,8 @@ class ControlLoop:
             heartbeat_interval_s=beat.interval_s,
             heartbeat_timeout_s=beat.timeout_s,
             first_request_ms=ETCD_REQUEST_MS if self._options.store.type == "etcd" else None,
-            lease=self._lease_fence(connection.store),
+            # A replica that is cut off can not change the epoch, so it needs no fence.
+            lease=None if context.is_replica else self._lease_fence(connection.store),
         )
         if self._attach and self._policy.workers.warm:
             self._forks = ForkServer(

@@ -21,7 +21,7 @@ from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.calls import merged_call, must_look, standing_call
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.events import EventDeriver
-from lmres.rendezvous.protocol.groups import asked_to_leave, cleared, group_of, group_view
+from lmres.rendezvous.protocol.groups import all_start_again, asked_to_leave, cleared, group_of, group_view
 from lmres.rendezvous.protocol.joining import Joining, run_is_over
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.pausing import target
@@ -382,8 +382,9 @@ class Agent:
         epoch, changes = view.get(Epoch), list[object]()
         if epoch is not None and (without := cleared(epoch, groups)) is not None:
             changes.append(without)
-        if len(parts) > 1 and head.group in groups and view.get(Begun) == Begun(has_begun=True):
-            changes.append(Begun(has_begun=False))  # all begin the program together
+        is_together = head.group in groups and (len(parts) > 1 or all_start_again(view))
+        if is_together and view.get(Begun) == Begun(has_begun=True):
+            changes.append(Begun(has_begun=False))  # all wait for each other, so the newest stored state counts
         return not changes or (yield from self.cache.replace(*changes))
 
     def _say_formed(self, head: Plan) -> Requests:

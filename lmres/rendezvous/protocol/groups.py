@@ -158,6 +158,17 @@ def training(view: View) -> tuple[int, ...]:
     return view.derived("training", lambda: tuple(n for n in members if trains(group_view(view, n))))
 
 
+def all_start_again(view: View) -> bool:
+    """Return whether there are several groups, the workers of each are lost, and each has the nodes to start again."""
+
+    def starts_again(own: View) -> bool:
+        has_failed = any(e.reaction == "recover" for e in own.evidence(own.generation))
+        return is_complete(own) and (has_failed or own.formed(own.generation) is None)
+
+    views = group_views(view)
+    return len(views) > 1 and all(map(starts_again, views))
+
+
 # -- what agents change in the epoch ----------------------------------------------------------------------------------
 
 

@@ -264,7 +264,7 @@ def test_a_program_may_end_with_exit(code: int | None, monkeypatch: pytest.Monke
     monkeypatch.delattr(sys, "last_type", raising=False)
     notes: list[bool] = []
     replicas: Any = SimpleNamespace(finish=lambda: None, stop=lambda: None)
-    membership: Any = SimpleNamespace(leave=lambda *, has_finished: notes.append(has_finished))
+    membership: Any = SimpleNamespace(is_new=False, leave=lambda *, has_finished: notes.append(has_finished))
     with pytest.raises(SystemExit):
         try:
             sys.exit(code)

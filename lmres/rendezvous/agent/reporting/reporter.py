@@ -149,6 +149,8 @@ class AgentReporter:
         self._end_reported = True
         outcome = "succeeded" if end.exit_code == 0 else "failed"
         self._events.emit("run_finished", self._agent.view.generation, outcome=outcome, reason=end.reason)
+        if end.exit_code == 0 and self._context.is_replica:  # it says which replicas were missing
+            log.info("the run has succeeded: %s", end.reason)
 
     def worker_note(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
         """Report what a worker has sent. Runs in the thread of the monitor."""
