@@ -89,7 +89,6 @@ def recovery_plan(
         and m.node_id not in quarantined_ids
         and m.node_id not in dismissed
         and view.quarantine_reason(m.node_id) is None
-        and view.leaving(m.node_id) is None
     )
     first, charged = case.first, case.charged
     is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
@@ -214,7 +213,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         action=main.action,
         failure_class=main.failure_class,
         active=tuple(nodes[slot] for slot in range(groups * size)),
-        standby=tuple(node_id for node_id in main.standby if node_id not in busy),
+        standby=tuple(node_id for node_id in main.standby if node_id not in busy and view.leaving(node_id) is None),
         quarantined=tuple(q if q in held else replace(q, generation=generation) for q in quarantined.values()),
         reason=f"replica {lead}: {main.reason}" if len(parts) == 1 and head is not None else main.reason,
         recovery_step=joins_at or main.recovery_step,
