@@ -1,9 +1,11 @@
 """Kill replicas in ``mode: quorum``, and measure how long the others wait.
 
     python -m benchmarks.quorum [--kills 20] [--every 4] [--replicas 3] [--width 512] [--json FILE]
+                                [--against PYTHON]
 
 Each kill hits a random worker at a random moment. The next one comes after ``--every`` seconds on average, and when the
 lost worker is back. 512 gives a model with 1 million parameters, 3584 one with 50 million.
+``--against`` takes turns with another version of ``lmres``: this one, the other twice, and this one again.
 
 - ``step``: median time of a step in ms
 - ``death``: the longest step of the others within a second after the kill, in ms: median and longest of all kills
@@ -25,6 +27,7 @@ import os
 import random
 import signal
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -65,7 +68,7 @@ def longest(times: list[float], moment: float) -> float:
 
 
 @contextmanager
-def training(replicas: int, width: int, kills: int) -> Iterator[Path]:
+def training(replicas: int, width: int, kills: int, python: str = sys.executable) -> Iterator[Path]:
     """Run the program until the block ends, and yield the folder of its notes."""
     exit_on_signals()
     with tempfile.TemporaryDirectory() as temporary:
@@ -74,7 +77,7 @@ def training(replicas: int, width: int, kills: int) -> Iterator[Path]:
         program = (str(HERE / "replicas.py"), str(folder), str(width))
         policy = "schema_version: 1\nmode: quorum\n"
         agents = Cluster(Path(temporary, "run"), nnodes=f"{replicas}:{replicas}", program=program, policy=policy)
-        agents.max_restarts = kills
+        agents.max_restarts, agents.python = kills, python
         with agents:
             for i in range(replicas):
                 agents.start(f"n{i}")
@@ -101,8 +104,8 @@ def kill_one(folder: Path, rank: int, every_s: float) -> Kill:
     return Kill(rank=rank, pid=pid, began=began, killed=killed, ended=time.time())
 
 
-def measure(replicas: int, kills: int, width: int, every_s: float) -> dict[str, float]:
-    with training(replicas, width, kills) as folder:
+def measure(replicas: int, kills: int, width: int, every_s: float, python: str = sys.executable) -> dict[str, float]:
+    with training(replicas, width, kills, python) as folder:
         wait_until("the first steps", lambda: all(len(notes(folder, rank)) > 20 for rank in range(replicas)))
         made = [kill_one(folder, random.randrange(replicas), every_s) for _ in range(kills)]
         noted = [notes(folder, rank) for rank in range(replicas)]
@@ -140,11 +143,16 @@ def main() -> None:
     parser.add_argument("--replicas", type=int, default=3)
     parser.add_argument("--width", type=int, default=512)
     parser.add_argument("--json", type=Path)
+    parser.add_argument("--against", type=os.path.abspath, metavar="PYTHON")
     given = parser.parse_args()
-    row = measure(given.replicas, given.kills, given.width, given.every)
-    show([list(row), [str(value) for value in row.values()]])
-    if given.json is not None:
-        given.json.write_text(json.dumps(row))
+    output = given.json and given.json.absolute()
+    os.chdir(HERE)  # in the top folder, each Python would import the lmres that lies there
+    pythons = {"this": sys.executable, "other": given.against}
+    turns = ["this", "other", "other", "this"] if given.against else ["this"]
+    rows = [measure(given.replicas, given.kills, given.width, given.every, pythons[name]) for name in turns]
+    show([["", *rows[0]], *([name, *map(str, row.values())] for name, row in zip(turns, rows, strict=True))])
+    if output is not None:
+        output.write_text(json.dumps(rows if given.against else rows[0]))
 
 
 if __name__ == "__main__":
