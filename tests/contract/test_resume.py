@@ -292,4 +292,4 @@ def test_without_seeds_it_continues_as_before_the_restart(program: Start) -> Non
 def test_a_skipped_step_only_copies_its_output_its_loss_and_its_norm(nursery: Nursery, tmp_path: Path) -> None:
     ledger = tmp_path / "operators"
     Trial(nursery, tmp_path, "counts_work.py", env={"LEDGER": str(ledger)}).is_exact(40)
-    assert ledger.read_text().split() == ["aten.clone.default"] * 3
+    assert set(ledger.read_text().split()) == {"aten.clone.default"}  # they are made many at a time

@@ -29,6 +29,8 @@ class SetupEngine(Position, Protocol):
 
     def expect_jump(self, *, is_guess: bool = False) -> None: ...
 
+    def leaves_out(self, steps: int) -> None: ...
+
 
 class LogEngine(Reads, Memory, Protocol):
     """For the patches that log more than a plain value: arrays, objects, generators."""

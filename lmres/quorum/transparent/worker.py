@@ -18,7 +18,7 @@ from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
 from lmres.adapters.resume import reads_env
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.interfaces import SetupEngine
 from lmres.adapters.resume.pace import FIRST_OF_REPLICA
 from lmres.adapters.resume.patches import checkpoint_loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
@@ -181,7 +181,7 @@ def _watch_waits(replicas: Replicas, store: RunStore, session: WorkerSession) ->
     gloo.on_wait, ProgramGroup.before_unit = on_wait, desync.before_unit
 
 
-def _tell_first_step(engine: ResumeEngine, receiver: HealReceiver) -> None:
+def _tell_first_step(engine: SetupEngine, receiver: HealReceiver) -> None:
     """Set the step at which the program starts its loop by itself."""
     step = receiver.choose_first_step(int(os.environ[reads_env.NAMES[0]]))
     os.environ.update(dict.fromkeys(reads_env.NAMES, str(step)))

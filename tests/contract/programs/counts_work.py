@@ -27,7 +27,7 @@ def main():
         x, y = batches[step % 3]
         if step == 32:
             optimizer.register_step_post_hook(lambda *_: hooked.append(len(hooked)))
-        with Counting() if step == 30 else torch.enable_grad():
+        with Counting() if 15 <= step <= 30 else torch.enable_grad():
             output = model(x)
             loss = functional.cross_entropy(output, y)
             loss.backward()

@@ -122,6 +122,7 @@ def train(kind, habit, settle):
             figures["registrations"] = -fakecuda.stats["registered"]
     figures["syncs"] += fakecuda.host_syncs()
     figures["registrations"] += fakecuda.stats["registered"] + fakecuda.stats["unregistered"]
+    side.synchronize()  # or its last write would hit whatever gets the memory of ``prefetched`` next
     return figures | {"peak": torch.cuda.max_memory_allocated(), "loss": loss.item()}
 
 

@@ -48,6 +48,7 @@ RECORDS: tuple[Any, ...] = (
     records.Epoch(
         number=4, members=(records.EpochMember(slot=1, life="l", pulses=("10.0.0.1 29402",)),), finished=(0,)
     ),
+    records.GroupBanned(group=1, step=8, origin=2, reason="damaged"),
     records.GroupFormed(generation=3, group=0, master_address="10.0.0.1", master_port=29500),
     records.LeaveRequest(generation=3, group=1),
     records.Stepped(generation=3, node_id="a", incarnation="i", step=12),
