@@ -16,7 +16,8 @@ pytestmark = pytest.mark.e2e
 
 PROGRAM = """
 import sys
-print("WARM" if "torch._dynamo" in sys.modules else "COLD", sys.argv[1:], __name__, flush=True)
+start = "WARM" if "torch._dynamo" in sys.modules else "COLD"
+print(f"{start} {sys.argv[1:]} {__name__}\\n", end="", flush=True)  # at once, or torch's tee may split it
 import os, time
 import torch
 def main():
