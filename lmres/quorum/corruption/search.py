@@ -31,6 +31,7 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.gemini.protocol.certify import Replayed, part_name
 from lmres.policy.schema import Corruption, Policy
+from lmres.quorum.collectives.gloo import as_wait
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.exchange import Gathering, LaneExchange
@@ -256,7 +257,7 @@ class CorruptionSearch:
         """Act on the digests of the others, if they come within this time. Return whether the exchange is over."""
         assert self._open is not None
         gathering, checks = self._open
-        if not TimeLimit(wait_s).wait(gathering.over.wait):
+        if not as_wait(TimeLimit(wait_s).wait, gathering.over.wait):
             return False
         self._open, size, fields = None, len(_Row._fields), len(Ballot._fields)
         rows = {slot: _Row(*row[:size]) for slot, row in gathering.rows.items()}
