@@ -102,13 +102,12 @@ def replica_state(view: View, own: View) -> ReplicaState:
     head, epoch, group = own.head(), view.get(Epoch) or Epoch(number=0, members=()), own.group
     done = own.by_node(Done, own.generation)
     missing = [n for n in head.active if not own.is_live(n.node_id, n.incarnation)] if head is not None else []
-    has_failed = any(e.reaction == "recover" for e in own.evidence(own.generation))
     rules: dict[ReplicaState, bool] = {  # the first that holds counts
         "stopped": head is not None and head.action == "stop",
         "finished": have_all(own, Done),
         "lost": any(n.node_id and n.node_id not in done for n in missing),
         "empty": any(not n.node_id for n in missing),
-        "recovering": has_failed or isinstance(next_decisions(view).get(group), Commit),
+        "recovering": own.has_failed() or isinstance(next_decisions(view).get(group), Commit),
         "leaving": was_asked(own),
         "training": group in training(view) or bool(done) or group in epoch.finished,
         "left_out": have_all(own, Stepped),

@@ -148,9 +148,7 @@ def training(view: View) -> tuple[int, ...]:
     """Return the groups that have the training state now: they take part, have made a step, and nothing has failed."""
 
     def trains(own: View) -> bool:
-        is_over = own.by_node(Done, own.generation) or any(
-            e.reaction == "recover" for e in own.evidence(own.generation)
-        )
+        is_over = own.by_node(Done, own.generation) or own.has_failed()
         return not is_over and is_complete(own) and have_all(own, Stepped)
 
     epoch, head = view.get(Epoch), view.head()
@@ -162,8 +160,7 @@ def all_start_again(view: View) -> bool:
     """Return whether there are several groups, the workers of each are lost, and each has the nodes to start again."""
 
     def starts_again(own: View) -> bool:
-        has_failed = any(e.reaction == "recover" for e in own.evidence(own.generation))
-        return is_complete(own) and (has_failed or own.formed(own.generation) is None)
+        return is_complete(own) and (own.has_failed() or own.formed(own.generation) is None)
 
     views = group_views(view)
     return len(views) > 1 and all(map(starts_again, views))

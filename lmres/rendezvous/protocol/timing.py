@@ -74,8 +74,7 @@ class Timing:
         Evidence that is read later in a round may be newer than the heartbeats that the next round reads.
         """
         view, generation = self.view, self.view.generation
-        failed = any(e.reaction == "recover" for e in view.evidence(generation))
-        if self._evidence_seen[0] != generation and failed:
+        if self._evidence_seen[0] != generation and view.has_failed():
             self._evidence_seen = (generation, now_ms)
 
     def mark_plan(self, now_ms: int) -> None:

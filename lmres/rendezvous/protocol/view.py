@@ -322,6 +322,10 @@ class View:
         found = sorted(self.under(Evidence, generation), key=lambda pair: pair[0].created)
         return tuple(e for _, e in found)
 
+    def has_failed(self) -> bool:
+        """Return whether evidence of the newest generation asks for a new plan."""
+        return any(e.reaction == "recover" for e in self.evidence(self.generation))
+
     def holdings(self) -> dict[str, tuple[int, Holdings]]:
         """Return the last report of each node's vault, with its revision."""
         return {h.node_id: (stored.revision, h) for stored, h in self.under(Holdings)}
