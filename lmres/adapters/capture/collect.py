@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import reductions
+from lmres.adapters.capture import naming, reductions
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, without_code
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
@@ -179,6 +179,7 @@ class _Fixed:
         roots = set(map(id, state.roots))
         self._inner = [module for root in state.roots for _, module in walk(root) if id(module) not in roots]
         self.roots = [self._root(index, root) for index, root in enumerate(state.roots)]
+        self.state_dicts = list(map(naming.describe, state.roots))
         optimizers = list(enumerate(state.optimizers))
         groups = [self._groups(index, optimizer) for index, optimizer in optimizers]
         self._steady: list[dict[Any, Any]] = []
@@ -321,6 +322,7 @@ class _Changing:
         fixed = self._fixed
         meta: dict[str, Any] = {"format": FORMAT, "torch": str(torch.__version__)}
         meta["roots"], meta["optimizers"], meta["items"] = fixed.roots, fixed.optimizers, fixed.notes
+        meta["state_dicts"] = fixed.state_dicts
         optimizers = list(enumerate(state.optimizers))
         meta["settings"] = [self._settings(index, optimizer) for index, optimizer in optimizers]
         meta["changing"] = [self._changing(index, optimizer) for index, optimizer in optimizers]

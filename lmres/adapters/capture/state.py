@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-FORMAT = 3
+FORMAT = 4
 """Of the image, its notes and the log. Any change of them needs a new number, and a step in ``upgrade``."""
 
 

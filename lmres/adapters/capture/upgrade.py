@@ -6,7 +6,8 @@ format release     differs from the next line in
 1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
 1      ``c543680`` no notes about the set-up; in the log, line numbers as sites (``resume.entries``)
 2      0.2.0       no note about the parts of the log; longer entries in the log, and no sync markers
-3
+3      0.4.0       no description of the models' ``state_dict`` (``naming``)
+4
 ====== =========== ===================================================================================================
 
 Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
@@ -61,7 +62,13 @@ def upgrade(meta: Meta, tensors: Tensors) -> None:
             _rewrite_notes(meta, tensors)
         if _FIRST_VALUES in dict(meta["extra_tensors"]):  # ``lmres.enable`` stores no notes
             _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{},"shapes":""}')
+    meta["state_dicts"] = state_dicts(meta)
     meta["format"] = FORMAT
+
+
+def state_dicts(meta: Meta) -> list[Meta]:
+    """Return the description of each model (``naming``), from the header of an image of any format."""
+    return list(meta["state_dicts"] if meta["format"] >= 4 else map(_guessed_state_dict, meta["roots"]))
 
 
 def repacked(data: bytes) -> bytes:
@@ -173,6 +180,23 @@ def _of_numpy(state: Any) -> Any:
         case dict():
             return {"dict": [[key, _of_numpy(value)] for key, value in state.items()]}
     return state
+
+
+# -- from format 3 to 4 ------------------------------------------------------------------------------------------------
+
+
+def _guessed_state_dict(root: Meta) -> Meta:
+    """Only the class of the outermost module is known. What ``torch.compile`` wraps counts as DDP if it looks so."""
+    prefix, names = "", [name for name, _ in (*root["parameters"], *root["buffers"])]
+    if root["class"] == "OptimizedModule":
+        prefix = "_orig_mod.module."
+    elif root["class"] in ("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"):
+        prefix = "module."
+    wrapped = [prefix] if prefix and all(name.startswith(prefix) for name in names) else []
+    return {"wrapped": wrapped, "aliases": [], "transient": None, "shapes": {}, "files": {}, "remarks": []}
+
+
+# -- for all steps -----------------------------------------------------------------------------------------------------
 
 
 def _set_note(meta: Meta, tensors: Tensors, name: str, data: bytes) -> None:

@@ -6,10 +6,12 @@ But it can also jump to its position (``transformers_jump``), or begin at one of
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
 from lmres.adapters.frameworks import checkpoints
+from lmres.adapters.frameworks.transformers_config import configurations
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework, release
@@ -21,6 +23,9 @@ class Transformers(Framework):
     versions = ("4.57", "5.27")
     cost = "jump"
     jumps_since = (5, 27)  # the jump needs inner methods of the Trainer that older ones lack
+
+    def model_files(self, root: Any) -> Iterator[tuple[Any, dict[str, str]]]:
+        return configurations(root)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         def jump(module: Any) -> None:

@@ -176,6 +176,11 @@ class Framework:
         """Yield tensors whose memory is not captured: it holds the parameters too, or nothing between two steps."""
         return ()
 
+    def model_files(self, root: Any) -> Iterable[tuple[Any, Mapping[str, str]]]:
+        """Yield the models in ``root`` that the framework loads from a folder, each with the texts that it needs beside
+        the weights, by file name. ``lmres checkpoints export`` writes them."""
+        return ()
+
     def steps_made(self, module: Any) -> int | None:
         """Return the steps that the framework has counted, also before it loaded a checkpoint, and with those that an
         overflow has skipped. None if it does not count them."""

@@ -31,6 +31,11 @@ def managed(root: Any) -> list[tuple[Framework, Any]]:
     return [(framework, module) for framework, module in found if framework is not PLAIN]
 
 
+def model_files(root: Any) -> list[tuple[Any, dict[str, str]]]:
+    """Return the models in ``root`` that need files beside their weights, each with the texts by file name."""
+    return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]
+
+
 def counters() -> frozenset[str]:
     """Return the names of variables that count what a process has done."""
     return frozenset().union(*(framework.counters for framework in _frameworks))

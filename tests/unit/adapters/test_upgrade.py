@@ -118,4 +118,4 @@ def test_the_tags_of_the_log_change_only_with_the_format():
     """If this fails, follow ``tests/stored/README.md``."""
     sizes = {b"S": 21, b"Z": 1, b"f": 11, b"i": 11, b"b": 4}
     sizes |= {b"s": 9, b"K": 16, b"F": 7, b"D": 11, b"I": 7, b"T": 4}
-    assert (FORMAT, entries.SIZES, entries.WITH_LENGTH, entries.HEAD.size) == (3, sizes, b"wrepvj", 7)
+    assert (FORMAT, entries.SIZES, entries.WITH_LENGTH, entries.HEAD.size) == (4, sizes, b"wrepvj", 7)

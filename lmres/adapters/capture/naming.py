@@ -1,0 +1,71 @@
+"""Describe how the ``state_dict`` of a model differs from its items, so that an export needs no code of the program.
+
+``state_dict`` itself is never called: its hooks may run collectives, or change the model. The description goes into the
+header of every image, so it holds only what is unusual. A prefix is the path of a module, with a dot at its end.
+
+| key | holds |
+| --- | --- |
+| ``wrapped`` | prefixes that end with the ``module.`` of a wrapper such as DDP. A program may use that name too |
+| ``aliases`` | for each module that is registered a second time: that prefix, and the first one |
+| ``transient`` | buffers that are not persistent. None in an image that is too old to know |
+| ``shapes`` | of the tensors that repeat their memory (``tensors.core``) |
+| ``files`` | by prefix, the texts that a framework needs beside the weights of that module, by their file names |
+| ``remarks`` | sentences about what an export may lack |
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.nn import Module
+
+from lmres.adapters.capture.program import class_name, walk
+from lmres.adapters.spi.registry import framework_of, model_files
+
+WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
+"""What ``torch.compile``, activation checkpointing and Lightning Fabric call the module that they wrap."""
+_OWN_STATE = ("state_dict", "_save_to_state_dict", "get_extra_state")
+
+
+def describe(root: Module) -> dict[str, Any]:
+    """Return the description of a model, as JSON."""
+    prefixes = {id(module): (prefix, module) for prefix, module in walk(root)}
+    found: dict[str, Any] = {"wrapped": [], "aliases": [], "transient": [], "shapes": {}, "files": {}, "remarks": []}
+    custom: dict[str, None] = {}
+    for prefix, module in prefixes.values():
+        if _wraps(module):
+            found["wrapped"].append(f"{prefix}module.")
+        elif _has_own_state(module) and not any(name in module._modules for name in WRAPPED):
+            custom[class_name(module)] = None
+        for name, child in module._modules.items():
+            if child is not None and (first := prefixes.get(id(child), ("",))[0]) not in ("", f"{prefix}{name}."):
+                found["aliases"].append([f"{prefix}{name}.", first])
+        found["transient"] += sorted(prefix + name for name in module._non_persistent_buffers_set)
+        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+            if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
+                found["shapes"][prefix + name] = list(tensor.shape)
+    if custom:
+        found["remarks"].append(f"code of {', '.join(custom)} changes the state_dict, and the export does not run it")
+    try:
+        found["files"] = {prefixes[id(module)][0]: files for module, files in model_files(root)}
+    except Exception as error:  # only an export needs them, so the capture goes on
+        found["remarks"].append(f"the configuration of the model could not be stored: {error!r:.200}")
+    return found
+
+
+def _wraps(module: Module) -> bool:
+    """Return whether the child ``module`` is the program's model, or another wrapper of it."""
+    if "module" not in module._modules:
+        return False
+    if isinstance(module, (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)):
+        return True
+    forwards = len(module._modules) == 1 and type(module).state_dict is not Module.state_dict
+    return forwards or framework_of(module).inner(module) is not module
+
+
+def _has_own_state(module: Module) -> bool:
+    if isinstance(module, torch.jit.ScriptModule):
+        return False
+    kind = type(module)
+    return bool(module._state_dict_hooks) or any(getattr(kind, n) is not getattr(Module, n) for n in _OWN_STATE)
