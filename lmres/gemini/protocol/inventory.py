@@ -36,6 +36,7 @@ _MAX_OWN = 4
 """The most steps in files that a vault reports which has looked only at its own ranks."""
 
 _DIGEST = re.compile(r"[0-9a-f]{32}")
+_TOPOLOGY = re.compile(r"[0-9]+ ranks as ([1-9][0-9]*) nodes of ([1-9][0-9]*)")
 
 
 class Key(NamedTuple):
@@ -197,8 +198,28 @@ class Holdings:
 
 
 def topology_text(*, nodes: int, local_world_size: int) -> str:
-    """Return the shape of the group as text. Snapshots fit only into a group of the same shape."""
+    """Return the shape of the group as text."""
     return f"{nodes * local_world_size} ranks as {nodes} nodes of {local_world_size}"
+
+
+class GroupShape(NamedTuple):
+    nodes: int
+    local_world_size: int
+
+    @property
+    def world_size(self) -> int:
+        return self.nodes * self.local_world_size
+
+
+def group_shape(topology: str) -> GroupShape | None:
+    """Return the numbers of a ``topology_text``, None for any other text."""
+    found = _TOPOLOGY.fullmatch(topology)
+    return None if found is None else GroupShape(int(found[1]), int(found[2]))
+
+
+def donor_of(rank: int, old_world_size: int) -> int:
+    """Return the rank of a group of another size whose snapshot and log this rank continues from."""
+    return rank % old_world_size
 
 
 def newest_first(copies: Iterable[Copy]) -> list[Key]:

@@ -7,7 +7,10 @@ the same key, so states of different steps or generations never mix. A key is sk
 - it holds values that are not finite;
 - it is doubted, because silent corruption may have reached it, unless nothing else is left (``choose_despite``);
 - its replicas differ, and the group had no time to compare them;
-- it belongs to a group of another shape. If such a key is complete in files, no older one is chosen either.
+- it belongs to a group of another shape, and the new group can not reshard it. If such a key is complete in files, no
+  older one is chosen either.
+
+A key of another number of ranks is complete if all its old ranks are, since each new rank may need any of them.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ from lmres.gemini.protocol.inventory import (
     Key,
     StatePart,
     Trust,
+    donor_of,
+    group_shape,
     newest_first,
     whole_in_files,
 )
@@ -51,6 +56,9 @@ class RestoreChoice:
     memory; ``replica``: the shared part of another live rank; ``peer``: a copy in another vault; ``durable``: files.
     ``holders``: for each slot, the few other nodes whose reports describe its snapshots, or that have parts it lacks.
     ``incomplete``: the newer keys that are skipped only because parts of them are in no report.
+
+    ``topology``: that of the key, if it is not the new group's. If its number of ranks differs too, ``source`` is that
+    of the slot's donors (``durable`` if any old rank needs files), and ``holders`` is by slot of the *old* group.
     """
 
     step: int
@@ -58,6 +66,7 @@ class RestoreChoice:
     source: dict[int, Source]
     trust: Trust
     reason: str
+    topology: str = ""
     holders: dict[int, tuple[str, ...]] = field(default_factory=dict, compare=False)
     incomplete: tuple[Key, ...] = field(default=(), compare=False)
 
@@ -84,36 +93,47 @@ def choose(
     banned: frozenset[tuple[int, int]] = frozenset(),
     trusted: tuple[int, int] | None = None,
     doubts: tuple[Doubt, ...] = (),
+    reshards: bool = False,
 ) -> RestoreChoice | NothingToRestore:
     """Return the newest key that all ranks can restore, or why there is none.
 
     ``holdings``: one fresh record for each live vault. ``slots``: the node of each slot in the new group. ``trusted``:
     the newest key that may be restored, None for no limit. ``doubts``: those of earlier generations.
+    ``reshards``: a key of another topology may be chosen.
     """
     stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
     refused: list[str] = []
     incomplete: list[Key] = []
     other: Copy | None = None
     for key in newest_first(stock.samples):
-        step = stock.step(key, topology, local_world_size)
+        own, homes, size = topology, slots, local_world_size  # the group that has captured the key
+        old = group_shape(stock.copies[key][0].topology) if reshards else None
+        if old is not None:
+            own = stock.copies[key][0].topology
+            if old.world_size != len(slots) * local_world_size:
+                homes, size = dict.fromkeys(range(old.nodes), ""), old.local_world_size
+        step = stock.step(key, own, size)
         if not step.by_rank:
             if other is None and _is_in_files(stock.copies[key]):
                 other = None if _excluded(key, step, banned, trusted, doubts) else stock.copies[key][0]
             continue
         why = _excluded(key, step, banned, trusted, doubts)
-        if len(refused) >= _MAX_SHOWN and step.for_all is None and len(step.by_rank) < len(slots) * local_world_size:
+        if len(refused) >= _MAX_SHOWN and step.for_all is None and len(step.by_rank) < len(homes) * size:
             refused.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
             incomplete += [] if why else [key]
             continue
-        why = why or _differing(stock, key, topology)
-        found = {} if why else _find(stock, step, slots)
+        why = why or _differing(stock, key, own)
+        found = {} if why else _find(stock, step, homes)
         missing = {rank: f.missing for rank, f in found.items() if f.missing}
         if not why and not missing and other is not None:
             held = f"the newest state that is held, {_key_text(other.key)}, is of {other.topology}"
             reason = f"{held}; this group is of {topology}, which only the earlier {_key_text(key)} fits"
             return NothingToRestore(reason=reason, lost=True, refused=True)
         if not why and not missing:
-            return replace(_choice(step, found, slots, refused), incomplete=tuple(incomplete))
+            is_resized = homes is not slots
+            source = _of_donors(step, found, slots, local_world_size) if is_resized else _of_slots(step, found, slots)
+            choice = _choice(step, found, homes, source, refused, "" if own == topology else own)
+            return replace(choice, incomplete=tuple(incomplete))
         refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
         incomplete += [] if why else [key]
     return replace(_nothing(stock, topology, refused), incomplete=tuple(incomplete))
@@ -353,6 +373,30 @@ def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
     return _Availability(source=source, missing=tuple(missing), trust=copy.trust, holders=tuple(others))
 
 
+def _of_slots(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, Source]:
+    """Return ``RestoreChoice.source``."""
+    source: dict[int, Source] = dict.fromkeys(sorted(slots), "local")
+    for rank, availability in found.items():
+        slot = rank // step.local_world_size
+        source[slot] = max(source[slot], availability.source, key=_FARTHEST.__getitem__)
+    return source
+
+
+def _of_donors(
+    step: _Step, found: dict[int, _Availability], slots: Mapping[int, str], local_world_size: int
+) -> dict[int, Source]:
+    """Return ``RestoreChoice.source`` for a key of another number of ranks. ``found``: all of these."""
+    if any(availability.source == "durable" for availability in found.values()):
+        return dict.fromkeys(sorted(slots), "durable")
+
+    def is_local(slot: int) -> bool:
+        parts, first = step.in_memory.get(slots[slot], {}), slot * local_world_size
+        donors = (donor_of(rank, len(found)) for rank in range(first, first + local_world_size))
+        return all(_trust_at_home(step.by_rank[donor], parts) for donor in donors)
+
+    return {slot: "local" if is_local(slot) else "peer" for slot in sorted(slots)}
+
+
 def _holders(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, tuple[str, ...]]:
     """Return ``RestoreChoice.holders``."""
     more: defaultdict[int, set[str]] = defaultdict(set)
@@ -414,13 +458,14 @@ def _differing(stock: Stock, key: Key, topology: str) -> str:
 
 
 def _choice(
-    step: _Step, found: dict[int, _Availability], slots: Mapping[int, str], refused: list[str]
+    step: _Step,
+    found: dict[int, _Availability],
+    slots: Mapping[int, str],
+    source: dict[int, Source],
+    refused: list[str],
+    other_topology: str,
 ) -> RestoreChoice:
-    key = step.key
-    source: dict[int, Source] = dict.fromkeys(sorted(slots), "local")
-    for rank, availability in found.items():
-        slot = rank // step.local_world_size
-        source[slot] = max(source[slot], availability.source, key=_FARTHEST.__getitem__)
+    key, saved_by = step.key, f"saved by {other_topology}; " if other_topology else ""
     by_source = {name: [s for s in source if source[s] == name] for name in _FARTHEST}
     origins = ", ".join(f"{_WORDS[n]}: slot{'s' * (len(s) > 1)} {_spans(s)}" for n, s in by_source.items() if s)
     newer = f"; {_first_few(refused)}" if refused else ""
@@ -431,7 +476,8 @@ def _choice(
         origin=key.origin,
         source=source,
         trust="verified" if verified else "unverified",
-        reason=f"step {key.step} (from {origins}){newer}",
+        reason=f"step {key.step} ({saved_by}from {origins}){newer}",
+        topology=other_topology,
         holders=_holders(step, found, slots),
     )
 

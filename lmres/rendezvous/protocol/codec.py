@@ -75,12 +75,21 @@ def decode(cls: type[T], text: str) -> T:
 
 
 def to_plain(record: object) -> dict[str, Any]:
-    """Return the record as plain JSON values. Fields that its class calls ``OPTIONAL`` are left out unless set."""
+    """Return the record as plain JSON values. Fields that its class calls ``OPTIONAL`` are left out unless set.
+
+    So are those of ``OPTIONAL_IN_PARTS`` in its ``parts``.
+    """
     plain: dict[str, Any] = msgspec.to_builtins(record)
-    for name in getattr(record, "OPTIONAL", ()):
+    for part in plain["parts"] if hasattr(record, "OPTIONAL_IN_PARTS") else ():
+        _drop_unset(part, getattr(record, "OPTIONAL_IN_PARTS", ()))
+    _drop_unset(plain, getattr(record, "OPTIONAL", ()))
+    return plain
+
+
+def _drop_unset(plain: dict[str, Any], names: tuple[str, ...]) -> None:
+    for name in names:
         if plain[name] is None or plain[name] == ():
             del plain[name]
-    return plain
 
 
 def _finite(text: str) -> float:

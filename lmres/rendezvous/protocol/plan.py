@@ -156,6 +156,7 @@ class Plan:
     - ``exit_code``: set for ``stop``. ``cause``: set for ``stop`` after a failure, and for recoveries.
     - ``recovery_step``, ``recovery_origin``: the state that all ranks restore (0, 0: none), each slot from its
       ``recovery_source``.
+    - ``recovery_topology``: the shape of the group that has captured this state, if this plan's is another.
     - ``origin``: marks the states that are captured from now on. It rises with each generation. It is higher if states
       of an earlier run with this id were found, so that the two can never be confused.
     - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
@@ -165,7 +166,8 @@ class Plan:
     - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank.
-    - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore.
+    - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore. If
+      the state is of another number of ranks: slot of the old group to the nodes that have its snapshots.
 
     In ``mode: quorum`` a plan concerns only some groups (``groups.py``):
 
@@ -174,7 +176,8 @@ class Plan:
     - ``generations``: for each group of the run, the newest plan that concerns it.
     """
 
-    OPTIONAL = ("parts", "generations", "group", "starts")
+    OPTIONAL_IN_PARTS = ("recovery_topology",)
+    OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
     plan_id: str
     generation: int
@@ -211,6 +214,7 @@ class Plan:
     generations: tuple[int, ...] = ()
     group: int | None = None
     starts: int | None = None
+    recovery_topology: str | None = None
 
     def __post_init__(self) -> None:
         slots = [s.slot for s in self.active]

@@ -289,3 +289,76 @@ def test_ranks_with_different_shards_are_not_compared():
 def test_one_vault_that_knows_the_key_as_verified_is_enough():
     found = pick(holds("a", copy(0, 5, trust="verified"), copy(1, 5)), holds("b", copy(1, 5, trust="verified")))
     assert found.trust == "verified"
+
+
+# -- a state of another topology
+
+
+def shape(nodes: int, local: int = 1) -> str:
+    return topology_text(nodes=nodes, local_world_size=local)
+
+
+def reshard(*holdings: Holdings, slots: str, local: int = 1, **more: Any):
+    group = {"slots": dict(enumerate(slots)), "local_world_size": local, "topology": shape(len(slots), local)}
+    return choose(holdings, **group, reshards=True, **more)
+
+
+def pairs(*steps: int) -> list[Holdings]:
+    """Four hosts; a and b hold each other's snapshots, and so do c and d."""
+    return [
+        holds(node, *(copy(rank, step, topology=shape(4)) for step in steps for rank in (n, n ^ 1)))
+        for n, node in enumerate("abcd")
+    ]
+
+
+def test_fewer_ranks_take_a_key_of_which_all_old_ranks_are_held():
+    a, _, c, d = pairs(4, 5)
+    found = reshard(a, c, d, slots="acd")
+    assert isinstance(found, RestoreChoice) and (found.step, found.topology) == (5, shape(4))
+    assert found.source == {0: "local", 1: "peer", 2: "local"}
+    assert found.holders == {0: ("a",), 1: ("a",), 2: ("c", "d"), 3: ("c", "d")}
+    assert mentions(found.reason, "step 5", shape(4))
+    refused = pick(a, c, d, slots="acd", topology=shape(3))
+    assert isinstance(refused, NothingToRestore) and refused.refused
+
+
+def test_more_ranks_take_their_donors_from_the_first_on():
+    found = reshard(*pairs(5), holds("e", ever=False), slots="abcde")
+    assert isinstance(found, RestoreChoice) and found.source == {**dict.fromkeys(range(4), "local"), 4: "peer"}
+
+
+def test_an_old_rank_that_is_no_donor_must_be_complete_too():
+    a, b, _, _ = pairs(5)
+    found = reshard(a, b, slots="ab")
+    assert isinstance(found, NothingToRestore) and found.lost and not found.refused
+    assert found.incomplete == (Key(5, 1),) and mentions(found.reason, "ranks 2-3")
+
+
+@pytest.mark.parametrize("more", [{"banned": frozenset({(5, 1)})}, {"trusted": (4, 1)}])
+def test_a_key_of_another_topology_is_skipped_like_any_other(more):
+    found = reshard(*pairs(4, 5), slots="abc", **more)
+    assert isinstance(found, RestoreChoice) and found.step == 4
+
+
+def test_files_complete_a_key_of_another_topology():
+    a, b, _, _ = pairs(3, 5)
+    files = holds("f", copy(0, 3, topology=shape(4), place="durable", for_all=True))
+    found = reshard(a, b, files, slots="ab")
+    assert isinstance(found, RestoreChoice)
+    assert (found.step, found.source) == (3, {0: "durable", 1: "durable"})
+
+
+def test_a_newer_key_of_this_topology_comes_before_the_one_that_it_continues():
+    new = [holds(node, copy(rank, 6, 2), copy(rank, 5, topology=shape(4))) for rank, node in enumerate("ab")]
+    found = reshard(*new, *pairs(5)[2:], slots="ab")
+    assert isinstance(found, RestoreChoice) and (found.step, found.topology) == (6, "")
+    found = reshard(new[0], holds("b", copy(1, 5, topology=shape(4))), *pairs(5)[2:], slots="ab")
+    assert isinstance(found, RestoreChoice) and (found.step, found.topology) == (5, shape(4))
+
+
+def test_the_same_ranks_on_other_hosts_are_found_by_the_new_slots():
+    held = [holds(node, *(copy(2 * n + i, 5, topology=shape(2, 2)) for i in (0, 1))) for n, node in enumerate("ab")]
+    found = reshard(*held, slots="acbd")
+    assert isinstance(found, RestoreChoice) and found.topology == shape(2, 2)
+    assert found.source == {0: "local", 1: "peer", 2: "local", 3: "peer"}
+    assert found.holders == {0: (), 1: ("a",), 2: (), 3: ("b",)}
