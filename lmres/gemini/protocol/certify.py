@@ -113,7 +113,7 @@ class Covered:
 class Certifier:
     """The checks of one generation.
 
-    - ``base``: the restored key. ``certified``: whether it was an anchor.
+    - ``base``: the restored key, unless it is of another number of ranks. ``certified``: whether it was an anchor.
     - ``late``: an earlier hub of this generation died with what it knew, so there is no base.
     - ``holds_back``: a key whose replicas differ does not become safe.
     - ``before``: the certifier of an earlier generation. The following is learned from it.
@@ -470,7 +470,8 @@ class Certifier:
             if self.anchor != safe:
                 self.anchor = None
         elif self.candidate is None and safe is not None and self._parts and safe not in self.differing:
-            self.candidate = safe if self.anchor is None or safe > self.anchor else None
+            is_kept = self.late or safe == self.base or safe.origin == self.origin  # else it is in no rank's buffers
+            self.candidate = safe if is_kept and (self.anchor is None or safe > self.anchor) else None
         knows_replicas = self._replica_sets is not None or not self.late  # a late hub learns them from the next key
         if safe is not None and not self._state_found and knows_replicas:
             self._compare_replays(safe)

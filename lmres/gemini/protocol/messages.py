@@ -65,6 +65,7 @@ class Assignment:
     - ``hub``: the vault that decides which key is safe, None if it is this vault. Then ``members`` are all nodes.
     - ``safe``: the key that the generation begins from, None for step 0.
     - ``late``: this vault replaces one that died in this generation.
+    - ``is_resized``: ``safe`` was captured by another number of ranks.
     """
 
     generation: Count
@@ -76,6 +77,20 @@ class Assignment:
     hub: VaultPeer | None = None
     members: tuple[str, ...] = ()
     late: bool = False
+    is_resized: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OldGroup:
+    """The group that has captured a key, if it had another number of ranks.
+
+    ``holders``: for each of its slots, the nodes that have its snapshots. ``vaults``: where these nodes are.
+    """
+
+    world_size: Annotated[int, msgspec.Meta(ge=1)]
+    local_world_size: Annotated[int, msgspec.Meta(ge=1)]
+    holders: dict[int, tuple[str, ...]]
+    vaults: tuple[VaultPeer, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +100,8 @@ class Prepare:
     - ``sources``: vaults that may have parts of them.
     - ``manifests``: copies of these ranks on any vault, from which the digests are known.
     - ``on_demand``: fetch a rank's snapshot only when its worker asks for it, since the worker may have it already.
+    - ``world_size``: of the new group, 0 if it stays.
+    - ``old``: if set, each rank gets the snapshot of its donor, and ``manifests`` are those of the donors.
     """
 
     generation: Count
@@ -94,6 +111,8 @@ class Prepare:
     sources: tuple[VaultPeer, ...] = ()
     manifests: tuple[Copy, ...] = ()
     on_demand: bool = False
+    world_size: Count = 0
+    old: OldGroup | None = None
 
     @property
     def key(self) -> Key:
@@ -248,7 +267,10 @@ class Gate(_Message):
 
 
 class Found(_Message):
-    """The snapshot to continue from, sent with the descriptors of the shared and the own part."""
+    """The snapshot to continue from, sent with the descriptors of the shared and the own part.
+
+    ``old``: it is the donor's. The worker reads the other old ranks itself, with the vault's ``options``.
+    """
 
     step: Count
     origin: Count
@@ -258,6 +280,8 @@ class Found(_Message):
     log_length: Count
     bytes: Count
     fetch_ms: Number
+    old: OldGroup | None = None
+    options: VaultOptions | None = None
 
 
 class NotFound(_Message):

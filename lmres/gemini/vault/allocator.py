@@ -7,6 +7,8 @@ Rules:
 3. Buffers are allocated in pieces, by several threads.
 4. A buffer that the budget takes back is freed when its snapshot is no longer needed. What has to replace it waits.
 5. If the system gives less than the limit promises, the budget drops its last item for a while.
+6. A restored key of another number of ranks takes the place of one buffer, as any restored key does. It is not in the
+   buffers, so each rank and each copy gets only one until a newer key is safe.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ class Allocator:
         self._peers = 0
         self._last_copies: int | None = None  # their size when a key was last safe
         self._knows_copies = False
+        self._is_resized = False
         self._is_settled = False
         self._running = 0
         self._is_looking = False
@@ -64,8 +67,9 @@ class Allocator:
         self._reported: Lack = ""
 
     def assign(self, assignment: Assignment, *, new: bool) -> None:
-        self._peers = len(assignment.peers)
+        self._peers, self._is_resized = len(assignment.peers), assignment.is_resized
         if new:
+            self._last_copies = None if assignment.is_resized else self._last_copies
             self._knows_copies, self._budget, self._starved_since_s = False, None, None
             self._reported = "" if self._reported == "state" else self._reported
         self.needs_changed(measure=new)
@@ -89,6 +93,8 @@ class Allocator:
         if found is None:
             return
         self._budget = found
+        if self._is_resized and not self._knows_copies:
+            found = replace(found, buffers=min(found.buffers, 1))
         wishes = []
         if not frozen and (self.is_plentiful or all(rank.need is not None for rank in self._ranks.values())):
             self._report(found)

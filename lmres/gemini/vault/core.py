@@ -6,6 +6,7 @@ Everything here runs in the event loop. Rules:
 2. A frozen vault grants no slots. It reports what is sealed, including captures that were still being sealed.
 3. A restored snapshot is sealed in a slot and safe from the start. Snapshots that are not in its history are dropped.
 4. A worker gets its answer when both the restored snapshot and the assignment are known. Either may come first.
+5. A key of another number of ranks stays with its old ranks (``retired``). The local ranks then begin empty.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.memory import Segment
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import StateDigest
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, newest_steps, to_report
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart, donor_of, in_past, newest_steps, to_report
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare
@@ -33,6 +34,7 @@ from lmres.gemini.vault.replication.announcer import CopyAnnouncer
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, whole_keys
 from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.restoring import Restoration
+from lmres.gemini.vault.retired import RetiredRanks
 from lmres.gemini.vault.saving import Saver
 from lmres.gemini.vault.services import Services
 from lmres.gemini.vault.set_aside import SetAsideJob
@@ -59,7 +61,9 @@ class VaultCore:
         self._set_aside_jobs: list[SetAsideJob] = []
         self._listing = Listing(services, on_begin=self._listing_begins, on_found=self._know_files)
         self.ranks: dict[int, LocalRank] = {}
-        self._retired: dict[int, LocalRank] = {}  # ranks that moved away; other vaults may have to restore from them
+        self._retired = RetiredRanks()
+        self._world_size = 0  # of the group to which ``ranks`` belong
+        self._is_resized = False
         self._conditions = Conditions(services.loop)
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
@@ -180,8 +184,7 @@ class VaultCore:
         return 0 if need is None else need.own
 
     def _copies(self) -> list[Copy]:
-        retired = [copy for rank in self._retired.values() for copy in rank.copies()]
-        return [*self._own_copies(), *retired, *self.receiver.copies()]
+        return [*self._own_copies(), *self._retired.copies(), *self.receiver.copies()]
 
     def _local_parts(self, key: Key) -> set[StatePart] | None:
         """Return the shared parts of the local ranks at this key, None if one of them has not sealed it.
@@ -189,7 +192,7 @@ class VaultCore:
         A vault that was started late lacks the safe key. It takes copies of that key only if memory is plentiful.
         """
         found = [copy.shared for copy in self._own_copies() if copy.key == key]
-        is_missed = key == self.coordinator.safe and not any(map(self._is_restoring, self.ranks))
+        is_missed = key == self.coordinator.safe and not any(map(self._is_restoring, self.ranks.values()))
         return set(found) if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful) else None
 
     def prepare(self, prepare: Prepare) -> None:
@@ -198,7 +201,7 @@ class VaultCore:
         Raises ValueError if a later generation has begun, as does ``assign``.
         """
         self.frozen = True
-        self._begin(prepare.generation)
+        self._begin(prepare.generation, prepare.world_size or self._world_size, is_resized=prepare.old is not None)
         self._bases[prepare.generation] = prepare.key
         known = (copy.root for copy in (*prepare.manifests, *self._copies()) if copy.key == prepare.key)
         self._histories[prepare.generation] = next(known, prepare.origin)
@@ -206,16 +209,24 @@ class VaultCore:
             self._restoration.cancel()
         if not self.ranks.keys() >= set(prepare.ranks):
             self._make_room(prepare)
-        ranks = [self._rank(rank) for rank in prepare.ranks]
         self._restoration = Restoration(
             self._services,
             prepare,
-            ranks,
+            {self._rank(number): self._donor(number, prepare) for number in prepare.ranks},
             listed=self._listing.found.images,
             is_held=lambda: bool(self._set_aside_jobs),
             make_room=lambda: self._keep_only(prepare.key),
             done=self._restored,
         )
+
+    def _donor(self, number: int, prepare: Prepare) -> LocalRank:
+        """Return the rank into which the snapshot for this local rank is loaded."""
+        if prepare.old is None:
+            return self._rank(number)
+        size = prepare.old.world_size
+        donor = self._retired.take(donor_of(number, size), size, prepare.key) or self._new_rank(donor_of(number, size))
+        self._retired.add(donor, size)
+        return donor
 
     def _make_room(self, prepare: Prepare) -> None:
         """Free the buffers that the restore does not need, since ranks come that have no memory here."""
@@ -228,11 +239,12 @@ class VaultCore:
     def _keep_only(self, key: Key) -> None:
         """Drop all snapshots that are not being restored, and free their memory, since the restore lacks some."""
         assert self._restoration is not None
-        for number, rank in (*self.ranks.items(), *self._retired.items()):
+        for rank in self.ranks.values():
             if not rank.restoring:
                 rank.drop_except(lambda other: other == key)
-                if number not in self._restoration.prepare.ranks:
+                if rank not in self._restoration.ranks:
                     rank.free_empty()
+        self._retired.trim(lambda other: other == key, with_memory=self._restoration.ranks)
         self.receiver.drop_except(lambda other: other == key)
         self._lend_buffers()
 
@@ -244,16 +256,19 @@ class VaultCore:
         self.allocator.needs_changed()
 
     def _reclaim(self, is_overdue: bool) -> None:
-        """Free what other ranks have left here in earlier generations, as far as no vault still restores from it."""
-        self.receiver.drop_former(self.ranks.keys())
-        if is_overdue or self.receiver.has_new_key or any(rank.has_new_key for rank in self.ranks.values()):
-            self.receiver.drop_former(None)
-            self._close_retired()
-        self.receiver.free_spare()
+        """Free what other ranks have left here in earlier generations, as far as no vault still restores from it.
 
-    def _close_retired(self) -> None:
-        for number in list(self._retired):
-            self._retired.pop(number).close()
+        The safe key goes only if nothing else is left to free.
+        """
+        held, safe = self._services.memory.held, self.coordinator.safe
+        self.receiver.drop_former(() if self._is_resized else self.ranks.keys())
+        self._retired.trim(lambda key: key == safe)
+        self.receiver.free_spare()
+        is_restored = self.receiver.has_new_key or any(rank.has_new_key for rank in self.ranks.values())
+        if self._services.memory.held >= held and (is_overdue or is_restored):
+            self.receiver.drop_former(None)
+            self._retired.close()
+            self.receiver.free_spare()
 
     def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
         if fetched is None:
@@ -274,7 +289,10 @@ class VaultCore:
                 },
             )
             rank.drop_except(self._is_past_of(copy.key))
-            self.announcer.announce(copy)
+            if self._is_resized:
+                rank.free_empty()
+            else:
+                self.announcer.announce(copy)
             self.receiver.on_new_part()
         self._answer_workers()
         self._conditions.check()
@@ -286,7 +304,7 @@ class VaultCore:
     def assign(self, assignment: Assignment) -> None:
         """Begin or update the vault's task in a generation."""
         new = self.assignment is None or self.assignment.generation != assignment.generation
-        self._begin(assignment.generation)
+        self._begin(assignment.generation, assignment.world_size, is_resized=assignment.is_resized)
         self.assignment = assignment
         safe = None if assignment.safe is None else Key(*assignment.safe)
         history = self._histories.get(assignment.generation, assignment.generation if safe is None else safe.origin)
@@ -309,18 +327,16 @@ class VaultCore:
         if safe is not None:
             self._bases.setdefault(assignment.generation, safe)
         for number in [number for number in self.ranks if number not in assignment.ranks]:
-            self._retired[number] = self.ranks.pop(number)
-        for retired in self._retired.values():
-            retired.drop_except(keep)
-            retired.free_empty()
+            self._retired.add(self.ranks.pop(number), self._world_size)
+        self._retired.trim(keep)
         for number in assignment.ranks:
             rank = self._rank(number)
             rank.begin(assignment.generation, safe, assignment.topology, history)
             rank.drop_except(keep)
         self.receiver.drop_except(keep)
 
-    def _begin(self, generation: int) -> None:
-        """Enter a generation and disconnect the workers of older ones."""
+    def _begin(self, generation: int, world_size: int, *, is_resized: bool) -> None:
+        """Enter a generation and disconnect the workers of older ones. Ranks of another group's size are retired."""
         if generation < self.generation:
             raise ValueError(f"generation {generation} is over, generation {self.generation} has begun")
         if generation != self.generation:
@@ -328,6 +344,9 @@ class VaultCore:
             for rank in self.ranks.values():
                 if rank.worker is not None:
                     rank.worker.close(f"generation {generation} begins")
+            for number in list(self.ranks) if is_resized or world_size != self._world_size else ():
+                self._retired.add(self.ranks.pop(number), self._world_size)
+        self._world_size, self._is_resized = world_size, is_resized
 
     # -- requests of workers
 
@@ -335,7 +354,7 @@ class VaultCore:
         """Call ``act`` now, or as soon as no snapshot is being restored into the rank's memory."""
 
         def ready() -> bool:
-            if self._is_restoring(rank.rank):
+            if self._is_restoring(rank):
                 return False
             act()
             return True
@@ -417,18 +436,18 @@ class VaultCore:
         self.receiver.advance(verdict)
         self._balance()
         for rank in self.ranks.values() if not self._set_aside_jobs else ():
-            if not self._is_restoring(rank.rank):
+            if not self._is_restoring(rank):
                 rank.offer(verdict.reusable, self._round_s())
 
     def _balance(self) -> None:
         is_assigned = self.assignment is not None and self.assignment.generation == self.generation
-        if is_assigned and not self._set_aside_jobs and not any(map(self._is_restoring, self.ranks)):
+        if is_assigned and not self._set_aside_jobs and not any(map(self._is_restoring, self.ranks.values())):
             if self._lent:
                 self._services.memory.unspare(self._lent)
                 self._lent = []
             self.allocator.balance(self.coordinator.verdict, self.generation, frozen=self.frozen)
 
-    def _is_restoring(self, rank: int) -> bool:
+    def _is_restoring(self, rank: LocalRank) -> bool:
         return self._restoration is not None and self._restoration.running(rank)
 
     def _copies_need_memory(self) -> None:
@@ -484,7 +503,7 @@ class VaultCore:
             self._services.emit("safe", {"step": verdict.safe.step})
         if verdict.safe is not None and verdict.safe.origin == self.generation:
             self.lag.became_safe(verdict.safe.step, time.monotonic())
-            self._close_retired()
+            self._retired.close()
         if gate_moved:
             for rank in self.ranks.values():
                 rank.skip_before(verdict.gate)
@@ -520,16 +539,20 @@ class VaultCore:
                 rank.worker.send(gate)
 
     def _rank(self, number: int) -> LocalRank:
-        found = self.ranks.get(number) or self._retired.pop(number, None)
-        if found is None:
-            found = LocalRank(number, self._services, on_sealed=self._on_sealed, on_change=self.changed)
-        self.ranks[number] = found
+        """Return this local rank. One that was here before gets its memory back, unless its log is a donor's now."""
+        found = self.ranks.get(number)
+        if found is None and not self._is_resized:
+            found = self._retired.take(number, self._world_size, self._bases.get(self.generation))
+        self.ranks[number] = found = found or self._new_rank(number)
         return found
+
+    def _new_rank(self, number: int) -> LocalRank:
+        return LocalRank(number, self._services, on_sealed=self._on_sealed, on_change=self.changed)
 
     def _on_sealed(self, copy: Copy, blocking_ms: float) -> None:
         rank = self.ranks.get(copy.rank)
-        if rank is None:
-            return
+        if rank is None or rank.table.find(copy.key) is None:
+            return  # its rank has been retired meanwhile
         self._services.emit(
             "captured",
             {

@@ -13,7 +13,7 @@ from collections import OrderedDict
 import xxhash
 
 from lmres.errors import VaultError
-from lmres.gemini.memory import PAGE_BYTES, Segment, SegmentPool, add_to
+from lmres.gemini.memory import PAGE_BYTES, Segment, SegmentPool, add_to, copy_bytes
 from lmres.gemini.protocol.inventory import StatePart
 
 CAPACITY_BYTES = 1 << 30
@@ -75,6 +75,12 @@ class VaultJournal:
         """Store the hash state of the first ``length`` bytes, which this vault has written."""
         self._hasher, self._hashed = state.copy(), length
         self._mark(length, state.copy())
+
+    def copy_from(self, other: VaultJournal, length: int) -> None:
+        """Begin with the first ``length`` bytes of another log."""
+        self.forget()
+        with other.segment.view(0, length) as there, self.segment.view(0, length) as here:
+            copy_bytes(there, here)
 
     def forget(self) -> None:
         """Forget all hashes, because the bytes may have changed."""

@@ -47,6 +47,7 @@ class Persister:
         self._has_failed = False
         self._deleted: set[Key] = set()
         self._on_disk: dict[Key, dict[int, int]] = {}  # for each rank, its history
+        self._world_sizes: dict[Key, int] = {}  # of the keys that were listed
         self._changed: set[Key] = set()  # written or removed since the last listing began
         self._assignment: Assignment | None = None
         self._history = 0
@@ -79,6 +80,7 @@ class Persister:
         """Store which files exist, after the directory was read. What this vault has changed meanwhile is newer."""
         self._on_disk = {key: ranks for key, ranks in self._on_disk.items() if key in self._changed}
         self.aside = {image.key for image in files if image.is_aside}
+        self._world_sizes = {image.key: image.world_size for image in files}
         for image in files:
             if image.key in self._on_disk or image.key not in self._changed:
                 self._on_disk.setdefault(image.key, {})[image.rank] = image.root
@@ -95,14 +97,20 @@ class Persister:
     def _find_durable(self) -> None:
         """Find the keys that all ranks of this vault have in files.
 
-        Those of another history and those that were rolled back do not count, or they would displace this run's.
+        Those of another history and those that were rolled back do not count, or they would displace this run's. A key
+        of another number of ranks needs the files of all of these, since no vault speaks for some.
         """
         task = self._assignment
+
+        def ranks(key: Key, task: Assignment) -> Sequence[int]:
+            size = self._world_sizes.get(key, 0)
+            return task.ranks if size in (0, task.world_size) else range(size)
+
         if task is not None:
             self.durable = {
                 key
                 for key, histories in self._on_disk.items()
-                if task.ranks and all(histories.get(rank) == self._history for rank in task.ranks)
+                if task.ranks and all(histories.get(rank) == self._history for rank in ranks(key, task))
                 if key.origin == task.generation or (task.safe is not None and key <= task.safe)
             }
 

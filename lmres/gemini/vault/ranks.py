@@ -498,6 +498,10 @@ class LocalRank:
         """Keep no snapshot before this step, not even one that is being captured: the other vaults rely on that."""
         self.last_step = max(self.last_step, step - 1)
 
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
+
     def close(self) -> None:
         self._closed = True
         for index, slot in enumerate(self.slots):

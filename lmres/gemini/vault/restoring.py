@@ -6,6 +6,9 @@ complete copy left, only this rank fails. The snapshots that were loaded stay se
 A restore that lacks memory drops the snapshots of all other keys, and waits for the old workers to return theirs. If
 that does not help, it fails without blaming the snapshot. Waiting workers are told whenever there was progress, so a
 large state may take as long as it needs.
+
+If the key is of another number of ranks, the snapshots of the donors are loaded instead, each into a retired rank. A
+local rank then gets its donor's snapshot and a copy of its log.
 """
 
 from __future__ import annotations
@@ -13,8 +16,8 @@ from __future__ import annotations
 import _thread
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 from lmres.errors import DurableError, StateError, VaultError
@@ -82,15 +85,16 @@ class _ImageFailure:
 class Restoration:
     """The work for one request. ``done`` gets each rank with the loaded snapshot, or with the reason it failed.
 
-    ``listed``: the snapshots in files, as they were last listed. ``is_held``: returns whether the slots must not be
-    written to yet. ``make_room``: frees what the restore can do without.
+    ``donors``: for each local rank, the rank into which its snapshot is loaded; as a rule itself. ``listed``: the
+    snapshots in files, as they were last listed. ``is_held``: returns whether the slots must not be written to yet.
+    ``make_room``: frees what the restore can do without.
     """
 
     def __init__(
         self,
         services: Services,
         prepare: Prepare,
-        ranks: Sequence[LocalRank],
+        donors: Mapping[LocalRank, LocalRank],
         *,
         listed: Sequence[Copy],
         is_held: Callable[[], bool],
@@ -98,11 +102,14 @@ class Restoration:
         done: Callable[[LocalRank, Fetched | None, str], None],
     ) -> None:
         self._services = services
-        self.prepare = prepare
+        self._donors = donors
+        self.ranks = ranks = list(dict.fromkeys(donors.values()))
+        """The ranks into which snapshots are loaded."""
+        self.prepare = prepare = replace(prepare, ranks=tuple(rank.rank for rank in ranks))
+        self._with_log: set[LocalRank] = set()
         self._is_held = is_held
         self._make_room = make_room
         self._done = done
-        self._ranks = ranks
         self._starved_s: dict[int, float] = {}  # by rank, since when it lacks memory
         self._has_progressed = self._is_telling = False
         self._left: set[int] = set()
@@ -128,7 +135,7 @@ class Restoration:
         )
         if not prepare.on_demand:
             for rank in sorted(ranks, key=lambda rank: rank.rank not in self._with_memory):
-                self.begin(rank)
+                self._load(rank)
 
     @property
     def generation(self) -> int:
@@ -141,7 +148,12 @@ class Restoration:
             fetch.cancel()
 
     def begin(self, rank: LocalRank) -> None:
-        """Start to load the snapshot of this rank, unless that has already started."""
+        """Start to load the snapshot for this local rank, unless that has already started."""
+        self._load(self._donors.get(rank, rank))
+
+    def _load(self, rank: LocalRank) -> None:
+        if rank.is_closed:
+            self._results[rank.rank] = _ImageFailure(f"{self.prepare.key} is no longer in this vault", final=False)
         if rank.rank not in self._left and rank.rank not in self._results:
             self._left.add(rank.rank)
             self._when_idle(rank)
@@ -159,25 +171,29 @@ class Restoration:
     def _tell(self) -> None:
         """Tell the waiting workers of any progress. Digests and files that hold up the restore end by themselves."""
         has_progressed, self._has_progressed, self._is_telling = self._has_progressed, False, False
-        if not self._cancelled and (has_progressed or self._is_held() or any(rank.busy for rank in self._ranks)):
-            for rank in self._ranks:
+        if not self._cancelled and (has_progressed or self._is_held() or any(rank.busy for rank in self.ranks)):
+            for rank in self._donors:
                 if rank.worker is not None and rank.worker.awaits:
                     rank.worker.send(messages.Loading())
         self._tell_later()
 
-    def running(self, rank: int) -> bool:
-        return rank in self._left
+    def running(self, rank: LocalRank) -> bool:
+        return self._donors.get(rank, rank).rank in self._left
 
     def answer(self, rank: LocalRank) -> tuple[messages.Message, tuple[int, ...]] | None:
         """Return the answer for a worker of this rank, or None while it is not known."""
-        result = self._results.get(rank.rank)
+        donor, old = self._donors.get(rank, rank), self.prepare.old
+        result = self._results.get(donor.rank)
         if result is None:
             return None
         if isinstance(result, _ImageFailure):
             return (messages.NotFound if result.final else messages.ClientRefused)(result.why), ()
         if result.shared.is_closed:
             return messages.ClientRefused(f"the shared part of {self.prepare.key} is no longer in this vault"), ()
-        copy, slot = result.copy, rank.slots[result.index]
+        copy, slot = result.copy, donor.slots[result.index]
+        if donor is not rank and rank not in self._with_log:  # only now: a late vault's other workers are training
+            self._with_log.add(rank)
+            rank.journal.copy_from(donor.journal, copy.log.length)
         message = messages.Found(
             step=copy.step,
             origin=copy.origin,
@@ -187,6 +203,8 @@ class Restoration:
             log_length=copy.log.length,
             bytes=result.bytes,
             fetch_ms=result.fetch_ms,
+            old=old,
+            options=None if old is None else self._services.options,
         )
         return message, (result.shared.fd, slot.segments["own"].fd)
 

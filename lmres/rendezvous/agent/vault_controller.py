@@ -417,8 +417,8 @@ class VaultController:
         if order is None:
             return
         if self._order is not None and self._order.generation == order.generation:
-            # Use the manifests of the first order: agents withdraw theirs when workers start.
-            order = replace(order, manifests=self._order.manifests)
+            # Use what the first order knew of the snapshots: agents withdraw their reports when workers start.
+            order = replace(order, manifests=self._order.manifests, old=self._order.old)
         self._order = order
         vault = self._supervisor.living()
         vault.prepare(replace(order, on_demand=on_demand))

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from lmres.gemini.protocol.inventory import Holdings, Key, topology_text
+from lmres.gemini.protocol.inventory import GroupShape, Holdings, Key, donor_of, group_shape, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
-from lmres.gemini.protocol.messages import Assignment, Prepare, SetAside, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, OldGroup, Prepare, SetAside, VaultPeer
 from lmres.gemini.protocol.placement import PlacedHost, placement
 from lmres.gemini.protocol.restore import copies_of
 from lmres.rendezvous.protocol.groups import group_of, group_view
@@ -39,8 +39,7 @@ class VaultPlan:
     def places(self) -> tuple[VaultPeer, ...]:
         """Return the addresses of the vaults that this node's vault may need. An address changes when a vault is
         restarted."""
-        nodes = {*self.standbys, *(n.node_id for n in self.plan.active)}
-        return tuple(p for n in sorted(nodes) if (p := _peer(self.holdings.get(n))) is not None)
+        return _peers(self, sorted({*self.standbys, *(n.node_id for n in self.plan.active)}))
 
 
 def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
@@ -61,9 +60,10 @@ def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, re
         world_size=size * local_world_size,
         topology=topology_text(nodes=size, local_world_size=local_world_size),
         safe=(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None,
-        peers=tuple(p for n in partners if (p := _peer(vault_plan.holdings.get(n))) is not None),
+        peers=_peers(vault_plan, partners),
         hub=None if hub == node_id else _peer(vault_plan.holdings.get(hub)),
         members=tuple(n.node_id for n in plan.active),
+        is_resized=_old_shape(plan, local_world_size) is not None,
     )
 
 
@@ -75,14 +75,53 @@ def preparation(vault_plan: VaultPlan, *, local_world_size: int) -> Prepare | No
         return None
     ranks = _ranks(vault_plan.slot, local_world_size)
     key = (plan.recovery_step, plan.recovery_origin)
-    nodes = plan.holders.get(str(vault_plan.slot), ()) if vault_plan.is_large else sorted(vault_plan.holdings)
+    old = _old_shape(plan, local_world_size)
+    nodes = (
+        _holders_for(plan, vault_plan.slot, local_world_size) if vault_plan.is_large else sorted(vault_plan.holdings)
+    )
     return Prepare(
         generation=plan.origin,
         step=plan.recovery_step,
         origin=plan.recovery_origin,
         ranks=ranks,
-        sources=tuple(p for n in nodes if (p := _peer(vault_plan.holdings.get(n))) is not None),
-        manifests=copies_of(vault_plan.holdings.values(), key, ranks),
+        sources=_peers(vault_plan, nodes),
+        manifests=copies_of(vault_plan.holdings.values(), key, ranks if old is None else _donors(ranks, old)),
+        world_size=len(plan.active) * local_world_size,
+        old=None if old is None else _old_group(vault_plan, old),
+    )
+
+
+def _old_shape(plan: Plan, local_world_size: int) -> GroupShape | None:
+    """Return the shape of the group whose state the plan restores, if that had another number of ranks."""
+    old = group_shape(plan.recovery_topology or "") if plan.recovery_step else None
+    return None if old is None or old.world_size == len(plan.active) * local_world_size else old
+
+
+def _donors(ranks: Iterable[int], old: GroupShape) -> list[int]:
+    return [donor_of(rank, old.world_size) for rank in ranks]
+
+
+def _holders_for(plan: Plan, slot: int | None, local_world_size: int) -> list[str]:
+    """Return the nodes of a large run that have the snapshots which this slot's vault loads."""
+    old = _old_shape(plan, local_world_size)
+    if old is None:
+        return list(plan.holders.get(str(slot), ()))
+    slots = sorted({donor // old.local_world_size for donor in _donors(_ranks(slot, local_world_size), old)})
+    return list(dict.fromkeys(node for slot in slots for node in plan.holders.get(str(slot), ())))
+
+
+def _old_group(vault_plan: VaultPlan, old: GroupShape) -> OldGroup:
+    plan = vault_plan.plan
+    holders = {int(slot): set(nodes) for slot, nodes in plan.holders.items()}
+    for held in vault_plan.holdings.values():
+        for copy in held.copies:
+            if copy.key == (plan.recovery_step, plan.recovery_origin) and copy.place == "memory":
+                holders.setdefault(copy.rank // old.local_world_size, set()).add(held.node_id)
+    return OldGroup(
+        world_size=old.world_size,
+        local_world_size=old.local_world_size,
+        holders={slot: tuple(sorted(nodes)) for slot, nodes in holders.items()},
+        vaults=_peers(vault_plan, sorted({node for nodes in holders.values() for node in nodes})),
     )
 
 
@@ -125,6 +164,10 @@ def _ranks(slot: int | None, local_world_size: int) -> tuple[int, ...]:
     return () if slot is None else tuple(range(slot * local_world_size, (slot + 1) * local_world_size))
 
 
+def _peers(vault_plan: VaultPlan, nodes: Iterable[str]) -> tuple[VaultPeer, ...]:
+    return tuple(p for n in nodes if (p := _peer(vault_plan.holdings.get(n))) is not None)
+
+
 def _peer(holdings: Holdings | None) -> VaultPeer | None:
     if holdings is None or not holdings.port:
         return None
@@ -159,7 +202,7 @@ def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
     plan, config, own = view.head(), view.config, view.get(Holdings, me.node_id)
     if plan is None or config is None:
         return ()
-    nodes = list(plan.holders.get(str(plan.slot_of(me.node_id, me.incarnation)), ()))
+    nodes = _holders_for(plan, plan.slot_of(me.node_id, me.incarnation), config.local_world_size)
     if plan.set_aside is not None:
         slots = {0} | {copy.rank // config.local_world_size for copy in (own.copies if own is not None else ())}
         nodes += [plan.active[slot].node_id for slot in sorted(slots) if slot < len(plan.active)]

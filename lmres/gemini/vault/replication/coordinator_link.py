@@ -47,6 +47,7 @@ class CoordinatorLink:
         self._sent_number = -1
         self._anchors: set[Key] = set()
         self._certifier: Certifier | None = None  # also kept while another vault is the hub
+        self._world_size = 0
 
     @property
     def safe(self) -> Key | None:
@@ -65,17 +66,20 @@ class CoordinatorLink:
             self._reported, self._sent_number = None, -1
             self._hub = None
             self._listeners.clear()
+            if assignment.world_size != self._world_size:
+                self._world_size, self._certifier = assignment.world_size, None  # it knows ranks by their numbers
         if is_hub:
             self._disconnect()
             members = frozenset(assignment.members) or frozenset({options.node_id})
             if self._hub is None:
                 certifier = None
                 if options.compare != "off":
+                    base = None if assignment.late or assignment.is_resized else safe  # no vault has digests of it
                     certifier = self._certifier = Certifier(
                         members=members,
                         origin=self._generation,
-                        base=None if assignment.late else safe,
-                        certified=safe in self._anchors and not assignment.late,
+                        base=base,
+                        certified=base in self._anchors,
                         late=assignment.late,
                         holds_back=options.compare == "hold",
                         before=self._certifier,

@@ -10,6 +10,7 @@ Rules:
    verdict frees a buffer. The oldest is fetched first, so that all ranks use their last buffer for the same key.
 4. If the budget has no memory for an owner, the owner is told the numbers and no longer waits for this vault. Copies
    that it has here already stay until their buffers are needed.
+5. Copies of a group of another size are kept apart from those of the same rank number, each with its own log.
 """
 
 from __future__ import annotations
@@ -65,7 +66,8 @@ class _Offer:
 class _HeldRank:
     """The copies of one rank of another vault."""
 
-    def __init__(self, journal: VaultJournal) -> None:
+    def __init__(self, rank: int, journal: VaultJournal) -> None:
+        self.rank = rank
         self.journal = journal
         self.records: list[_Record] = []
         self.offers: dict[Key, _Offer] = {}  # the oldest first
@@ -94,7 +96,7 @@ class CopyReceiver:
         self._buffers = CopyBuffers(services.memory)
         self._is_budgeted = False
         self._on_change = on_change
-        self._held: dict[int, _HeldRank] = {}
+        self._held: dict[tuple[int, int], _HeldRank] = {}  # by the size of its group, and its number
         self._pullers: dict[tuple[str, int], Puller] = {}
         self._in_flight: set[str] = set()
         self._generation = 0
@@ -114,9 +116,10 @@ class CopyReceiver:
             self._answer_not_held(offer, f"generation {message.generation} is over", final=True)
             return
         try:
-            held = self._held.get(copy.rank)
+            held = self._held.get((copy.world_size, copy.rank))
             if held is None:
-                held = self._held[copy.rank] = _HeldRank(VaultJournal(self._services.memory))
+                held = _HeldRank(copy.rank, VaultJournal(self._services.memory))
+                self._held[copy.world_size, copy.rank] = held
         except MemoryRefused as error:
             self._answer_not_held(offer, str(error), full=True)
             return
@@ -125,7 +128,7 @@ class CopyReceiver:
         held.generation = message.generation
         self.has_new_key = self.has_new_key or copy.origin == self._generation
         held.offers = dict(sorted({**held.offers, copy.key: offer}.items())[-_MAX_OFFERS:])
-        self._advance_rank(copy.rank)
+        self._advance_rank(held)
 
     def _is_past(self, key: Key) -> bool:
         """Return whether a copy is not needed any more. With two buffers, older keys are not kept for replay."""
@@ -158,8 +161,10 @@ class CopyReceiver:
         """Apply a verdict of the hub: drop old copies, and fetch those that were waiting for a buffer."""
         if verdict is not self._verdict:
             self._verdict = verdict
-            for held in self._held.values():
+            for name, held in list(self._held.items()):
                 self._drop_reusable(held)
+                if held.generation < self._generation and not (held.records or held.offers or held.pulling):
+                    self._held.pop(name).journal.close()
         self._advance_all()
 
     def on_new_part(self) -> None:
@@ -167,8 +172,7 @@ class CopyReceiver:
         self._advance_all()
 
     def drop_except(self, keep: Callable[[Key], bool]) -> None:
-        for rank in list(self._held):
-            held = self._held[rank]
+        for name, held in list(self._held.items()):
             for record in [record for record in held.records if not keep(record.copy.key)]:
                 self._drop(held, record)
             if held.pulling:
@@ -178,7 +182,7 @@ class CopyReceiver:
             elif held.offers:
                 held.journal.forget()
             else:
-                self._held.pop(rank)
+                self._held.pop(name)
                 held.journal.close()
 
     # -- memory
@@ -213,8 +217,8 @@ class CopyReceiver:
 
     def drop_former(self, ranks: Collection[int] | None) -> None:
         """Drop the copies of these ranks (None: of any), if they are left over from an earlier generation."""
-        for rank, held in self._held.items():
-            if held.generation < self._generation and (ranks is None or rank in ranks):
+        for held in self._held.values():
+            if held.generation < self._generation and (ranks is None or held.rank in ranks):
                 for record in list(held.records):
                     self._drop(held, record)
 
@@ -247,13 +251,12 @@ class CopyReceiver:
 
     def _advance_all(self) -> None:
         was_starved, self._buffers.is_starved = self._buffers.is_starved, False
-        for rank in list(self._held):
-            self._advance_rank(rank, was_starved=was_starved)
+        for held in list(self._held.values()):
+            self._advance_rank(held, was_starved=was_starved)
 
-    def _advance_rank(self, rank: int, *, was_starved: bool = False) -> None:
+    def _advance_rank(self, held: _HeldRank, *, was_starved: bool = False) -> None:
         """Fetch an announced snapshot of this rank, unless it has to wait for something."""
-        held = self._held.get(rank)
-        if held is None or held.pulling or not held.offers:
+        if held.pulling or not held.offers:
             return
         self._drop_reusable(held)
         ready = [offer for offer in list(held.offers.values()) if self._is_ready(held, offer)]
@@ -264,9 +267,9 @@ class CopyReceiver:
         digests = {copy.part(name).digest for name in lacking}
         if digests & self._in_flight:
             return
-        segments = self._buffers.take(rank, lacking)
+        segments = self._buffers.take(held.rank, lacking)
         if segments is None and self._drop_refused():
-            self._advance_rank(rank, was_starved=was_starved)
+            self._advance_rank(held, was_starved=was_starved)
             return
         if segments is None:
             if not was_starved and not self._buffers.is_starved:
@@ -399,7 +402,8 @@ class CopyReceiver:
 
         Their buffers belong to other owners now, and without these no newer key could become safe.
         """
-        refused = [held for rank, held in self._held.items() if held.records and self._buffers.is_refused(rank)]
+        current = (held for held in self._held.values() if held.generation >= self._generation)
+        refused = [held for held in current if held.records and self._buffers.is_refused(held.rank)]
         for held in refused:
             for record in list(held.records):
                 self._drop(held, record)
