@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.policy import webhook_url
-from lmres.policy.paths import escaped, local_path
+from lmres.policy import storage_url, webhook_url
+from lmres.policy.paths import escaped, local_path, path_or_url
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
 
@@ -38,7 +38,7 @@ def on_this_host(policy: Policy, *, source: str) -> Policy:
     durable = policy.checkpoint.durable
     if durable.directory is None:
         return policy
-    path = local_path(durable.directory, what=f"{source}: {DIRECTORY}")
+    path = path_or_url(durable.directory, what=f"{source}: {DIRECTORY}")
     if durable.directory.startswith("~") and "$" not in durable.directory:
         return policy
     return replace(policy, checkpoint=replace(policy.checkpoint, durable=replace(durable, directory=escaped(path))))
@@ -89,6 +89,9 @@ def unavailable(policy: Policy) -> str | None:
             "recovery.on_no_standby: 'shrink' does not go with workers.resume: exact, because fewer nodes can not"
             " continue from the captured state; allowed: wait, fail"
         )
+    directory = policy.checkpoint.durable.directory or ""
+    if storage_url.is_url(directory) and (missing := storage_url.missing_back_end(directory)):
+        return f"{DIRECTORY}: {missing}"
     return None
 
 

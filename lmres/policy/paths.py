@@ -2,7 +2,8 @@
 
 * ``$NAME``, ``${NAME}`` and a leading ``~`` are expanded. A variable that is unset or empty is an error: without it,
   ``$SCRATCH/ck`` would be another folder. ``$$`` is one ``$``.
-* A URL is no path, also after pathlib has made ``s3:/bucket`` of it. Only ``file://`` names a local one.
+* A URL is no path, also after pathlib has made ``s3:/bucket`` of it. Only ``file://`` names a local one. A directory
+  for snapshots may be a URL (``storage_url``).
 * Files under the unexpanded name are never passed over. Version 0.1 wrote to folders named ``$SCRATCH`` and ``s3:``.
 """
 
@@ -11,10 +12,12 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import unquote
 
 from lmres.errors import ConfigError
+from lmres.policy import storage_url
 from lmres.policy.messages import shown
 
 _DOLLAR = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\}|[{(])", re.ASCII)
@@ -31,12 +34,34 @@ def local_path(given: str | os.PathLike[str], *, what: str, to_read: bool = Fals
     text = os.fspath(given)
     if to_read and os.path.lexists(text):
         return text
+    return _read(text, what, _local)
+
+
+def path_or_url(given: str | os.PathLike[str], *, what: str) -> str:
+    """Like ``local_path``, but a URL is returned in its one spelling."""
+    return _read(os.fspath(given), what, _anywhere)
+
+
+def directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
+    """Return a directory for snapshots as any process of this host can use it: an absolute path, or a URL whose back
+    end is installed. Raises ConfigError."""
+    is_there = to_read and "://" not in os.fspath(given) and os.path.lexists(given)
+    place = os.fspath(given) if is_there else path_or_url(given, what=what)
+    if not storage_url.is_url(place):
+        return str(Path(place).absolute())
+    if missing := storage_url.missing_back_end(place):
+        raise ConfigError(f"{what}: found {place}; {missing}")
+    return place
+
+
+def _read(text: str, what: str, meaning: Callable[[str], str]) -> str:
+    found = "a URL that is not shown, since it may hold a secret" if storage_url.may_be_secret(text) else shown(text)
     try:
-        path = _local(_home(_DOLLAR.sub(_variable, text)))
+        path = meaning(_home(_DOLLAR.sub(_variable, text)))
     except ValueError as error:
-        raise ConfigError(f"{what}: found {shown(text)}; {error}{_left_behind(text)}") from None
-    if path != text and (left := _left_behind(text)):
-        raise ConfigError(f"{what}: found {shown(text)}, which means {path}{left}")
+        raise ConfigError(f"{what}: found {found}; {error}{_left_behind(text)}") from None
+    if (path != text or storage_url.is_url(path)) and (left := _left_behind(text)):
+        raise ConfigError(f"{what}: found {found}, which means {path}{left}")
     return path
 
 
@@ -75,6 +100,10 @@ def _local(text: str) -> str:
             "storage is mounted"
         )
     return text
+
+
+def _anywhere(text: str) -> str:
+    return _local(text) if _FILE_URL.fullmatch(text) else storage_url.cleaned(text) or text
 
 
 def _left_behind(text: str) -> str:

@@ -104,7 +104,7 @@ class Durable(Section):
     """Checkpoints in files."""
 
     directory: Line | None = setting(
-        None, "Folder for durable checkpoints, on a file system that all hosts share; null: none."
+        None, "Folder for durable checkpoints that all hosts share, or a URL such as s3://bucket/folder; null: none."
     )
     interval_steps: Count = setting(100, "Optimizer steps between two durable checkpoints.")
     keep: Count = setting(2, "Number of durable checkpoints to keep.")

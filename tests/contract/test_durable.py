@@ -510,7 +510,7 @@ def test_a_step_is_hidden_before_it_is_removed(tmp_path: Path, monkeypatch: pyte
         raise OSError(errno.EIO, "broken", str(path))
 
     with monkeypatch.context() as patch:
-        patch.setattr(layout.shutil, "rmtree", fail)
+        patch.setattr(shutil, "rmtree", fail)
         assert "broken" in prune(tmp_path, RUN, {(20, 1)}).problems[0]
     assert keys(tmp_path) == [(20, 1, 0)] and len(left(tmp_path)) == 1
     assert prune(tmp_path, RUN, {(20, 1)}).problems == ()

@@ -10,19 +10,21 @@ import msgspec
 from lmres.cli.doctor.finding import CheckResult
 from lmres.errors import VaultError
 from lmres.gemini.client.agent import Vault
-from lmres.gemini.files.mount import probe
+from lmres.gemini.files.storage import probe
 from lmres.gemini.protocol.messages import Assignment, VaultOptions
+from lmres.policy.storage_url import is_url
 
 RESULT = "result: "
 VAULT_ADVICE = "no state would be kept: allow what the message names (limits, seccomp profile), or use another Python"
 DIRECTORY_ADVICE = "no file would be written: check the mount and its rights, or change checkpoint.durable.directory"
+BUCKET_ADVICE = "no file would be written: do as the message says, or change checkpoint.durable.directory"
 
 
-def try_vault(folder: Path) -> CheckResult:
+def try_vault(folder: str | Path) -> CheckResult:
     """Start a vault in this folder, let it set up the shared memory of a rank, and end it."""
     options = VaultOptions(run_id="doctor", node_id="doctor", address="127.0.0.1")
     try:
-        vault = Vault.start(options, state_dir=folder, on_event=lambda kind, fields: None)
+        vault = Vault.start(options, state_dir=Path(folder), on_event=lambda kind, fields: None)
         try:
             vault.assign(Assignment(generation=1, ranks=(0,), world_size=1, topology="1x1", members=("doctor",)))
             limit = vault.status()["memory_limit_bytes"]
@@ -33,16 +35,18 @@ def try_vault(folder: Path) -> CheckResult:
     return CheckResult("ok", f"a vault started and got shared memory; by default it may use {limit / 2**30:.1f} GiB")
 
 
-def try_directory(directory: Path) -> CheckResult:
+def try_directory(directory: str | Path) -> CheckResult:
     """Write, rename and remove a file, as the writer of snapshots does."""
     found = probe(directory)
     if found.problem:
-        return CheckResult("fail", found.problem, DIRECTORY_ADVICE)
+        return CheckResult("fail", found.problem, BUCKET_ADVICE if is_url(directory) else DIRECTORY_ADVICE)
+    if is_url(directory):
+        return CheckResult("ok", f"a file was written, read and removed in {directory}")
     if not found.renames:
         return CheckResult("ok", f"{directory} has no rename, so files are written under their final names; that works")
     return CheckResult("ok", f"a file was written, renamed and removed in {directory}")
 
 
 if __name__ == "__main__":
-    found = {"vault": try_vault, "directory": try_directory}[sys.argv[1]](Path(sys.argv[2]))
+    found = {"vault": try_vault, "directory": try_directory}[sys.argv[1]](sys.argv[2])
     print(RESULT + msgspec.json.encode(found).decode())

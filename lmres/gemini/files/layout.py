@@ -6,6 +6,8 @@
                                             rank-000001.log            the log
                                             rank-000001.json           the manifest: what they contain
 
+DIRECTORY is a folder or a URL (``storage``). The files are the same in both.
+
 Rules:
 
 1. RUN is made from the run id: a readable beginning, and a hash that distinguishes runs.
@@ -33,24 +35,22 @@ Versions of the manifest:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import hashlib
 import json
-import os
 import re
-import secrets
-import shutil
-import stat
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 import xxhash
 
 from lmres.errors import DurableError, RecordError
-from lmres.gemini.files.mount import try_rename
+from lmres.gemini.files.place import Place as Place  # noqa: PLC0414
+from lmres.gemini.files.place import place_of
+from lmres.gemini.files.storage import Storage, storage_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, Trust
 
 MAX_PROBLEMS = 50
@@ -61,8 +61,6 @@ _VERSIONS = (1, 2, 3)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
 _MAX_MANIFEST_BYTES = 64 << 10
-_READ_BYTES = 4 << 20
-_REMOVED = ".gone-"
 _STEP = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
 _RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
 
@@ -90,14 +88,14 @@ class Pruned:
 # -- names
 
 
-def run_folder(directory: str | Path, run_id: str) -> Path:
+def run_folder(directory: str | Place, run_id: str) -> Place:
     """Return the folder of a run. It is always directly inside ``directory``, and different for each run id."""
     readable = re.sub(r"[^A-Za-z0-9_-]+", "-", run_id)[:32].strip("-") or "run"
     digest = hashlib.sha256(run_id.encode("utf-8", "surrogatepass")).hexdigest()[:24]
-    return Path(directory) / f"{readable}-{digest}"
+    return place_of(directory) / f"{readable}-{digest}"
 
 
-def step_folder(run: Path, key: Key) -> Path:
+def step_folder(run: Place, key: Key) -> Place:
     return run / f"step-{key.step:012d}-g{key.origin:06d}"
 
 
@@ -112,7 +110,7 @@ def data_files(image: Copy) -> dict[str, tuple[str, ...]]:
     return {**data, f"{rank}.log": ("log",)}
 
 
-def _key_of(folder: Path) -> Key | None:
+def _key_of(folder: Place) -> Key | None:
     """Return the key whose folder has exactly this name, or None."""
     found = _STEP.fullmatch(folder.name)
     key = Key(int(found[1]), int(found[2])) if found else None
@@ -223,14 +221,15 @@ def _check(fields: dict[str, object]) -> str:
 class _Reader:
     """Reads folders, and notes what it has to skip. The fields are those of ``Scanned``."""
 
+    storage: Storage[Any]
     run_id: str
     problems: list[str] = field(default_factory=list)
     unlisted: str = ""
     unreadable: str = ""
     damaged: str = ""
-    _unfinished: set[Path] = field(default_factory=set)
+    _unfinished: set[Place] = field(default_factory=set)
 
-    def steps(self, run: Path) -> dict[Key, Path]:
+    def steps(self, run: Place) -> dict[Key, Place]:
         found = {}
         for folder in self.entries(run):
             key = _key_of(folder)
@@ -240,11 +239,11 @@ class _Reader:
                 found[key] = folder
         return found
 
-    def entries(self, folder: Path) -> list[Path]:
+    def entries(self, folder: Place) -> list[Place]:
         """Return what is in a folder, without hidden names and unfinished manifests."""
         try:
-            paths = sorted(folder.iterdir())
-            drafted = {path.stem.removeprefix(DRAFT) for path in paths if path.name.startswith(DRAFT)}
+            paths = self.storage.list(folder)
+            drafted = {path.name.rpartition(".")[0].removeprefix(DRAFT) for path in paths if path.name.startswith(DRAFT)}
             self._unfinished |= {path for path in paths if path.name in drafted and self._is_torn(path)}
             return [path for path in paths if not path.name.startswith(".") and path not in self._unfinished]
         except FileNotFoundError:
@@ -253,28 +252,38 @@ class _Reader:
             self._note(str(folder), error)
         return []
 
-    def entries_of(self, folder: Path, ranks: Collection[int]) -> list[Path]:
+    def entries_of(self, folder: Place, ranks: Collection[int]) -> list[Place]:
         """Return the marks of a step and the manifests of these ranks, without listing the files of all others."""
         found = []
-        for path in (folder / name for name in (SET_ASIDE, BANNED, *map(manifest_name, ranks))):
+        for path in _names_in(folder, ranks):
             try:
-                path.lstat()
+                self.storage.look(path)
                 found.append(path)
             except OSError as error:
                 if error.errno not in _ABSENT:
                     self._note(str(path), error)
         return found
 
-    def _is_torn(self, manifest: Path) -> bool:
+    def read_ahead(self, entries: Iterable[Place]) -> None:
+        """Announce that the manifests among these entries of steps will be read."""
+
+        def read(path: Place) -> None:
+            key, name = _key_of(path.parent), _RANK.fullmatch(path.name)
+            if key is not None and name is not None:
+                _read_manifest(self.storage, path.parent, self.run_id, key, int(name[1]))
+
+        self.storage.ahead(read, (path for path in entries if _is_manifest(path.name)))
+
+    def _is_torn(self, manifest: Place) -> bool:
         key, name = _key_of(manifest.parent), _RANK.fullmatch(manifest.name)
         try:
             if key is not None and name is not None:
-                _read_manifest(manifest.parent, self.run_id, key, int(name[1]))
+                _read_manifest(self.storage, manifest.parent, self.run_id, key, int(name[1]))
         except (OSError, RecordError) as error:  # ``image`` reports what says nothing about the file's content
             return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, _UnknownFormat)
         return False
 
-    def ranks(self, entries: list[Path]) -> dict[int, bool]:
+    def ranks(self, entries: list[Place]) -> dict[int, bool]:
         """Return the ranks that have files among these entries of a step, and whether each has a manifest."""
         found: dict[int, bool] = {}
         for path in entries:
@@ -285,12 +294,12 @@ class _Reader:
                 self.problems.append(f"{path} was not written by lmres: skipped")
         return found
 
-    def image(self, folder: Path, key: Key, rank: int) -> Copy | None:
+    def image(self, folder: Place, key: Key, rank: int) -> Copy | None:
         if folder / manifest_name(rank) in self._unfinished:
             self.problems.append(f"rank {rank} in {folder} is not completely written: skipped")
             return None
         try:
-            return _read_manifest(folder, self.run_id, key, rank)
+            return _read_manifest(self.storage, folder, self.run_id, key, rank)
         except (OSError, RecordError) as error:
             self._note(f"rank {rank} in {folder}", error)
             return None
@@ -306,17 +315,39 @@ class _Reader:
             self.unlisted = text
 
 
-def scan(directory: str | Path, run_id: str, ranks: Collection[int] | None = None, only: Key | None = None) -> Scanned:
+def _reader(directory: str | Place, run_id: str) -> tuple[_Reader, Place]:
+    run = run_folder(directory, run_id)
+    return _Reader(storage_of(run), run_id), run
+
+
+def _names_in(folder: Place, ranks: Collection[int]) -> list[Place]:
+    return [folder / name for name in (SET_ASIDE, BANNED, *map(manifest_name, ranks))]
+
+
+def _is_manifest(name: str) -> bool:
+    return name.startswith("rank-") and name.endswith(".json")
+
+
+def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = None, only: Key | None = None) -> Scanned:
     """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does.
 
     With ``ranks``, it returns only theirs, and its work does not depend on the number of other ranks. With ``only``, it
     returns only those of this key.
     """
-    reader, run = _Reader(run_id), run_folder(directory, run_id)
+    reader, run = _reader(directory, run_id)
     images: list[Copy] = []
     steps = reader.steps(run) if only is None else {only: step_folder(run, only)}
-    for key, folder in steps.items() if ranks is None or ranks else ():
-        entries = reader.entries(folder) if ranks is None else reader.entries_of(folder, ranks)
+    if ranks is None:
+        reader.storage.ahead(reader.storage.list, steps.values())
+        listed = {key: reader.entries(folder) for key, folder in steps.items()}
+    elif ranks:
+        reader.storage.ahead(reader.storage.look, (path for each in steps.values() for path in _names_in(each, ranks)))
+        listed = {key: reader.entries_of(folder, ranks) for key, folder in steps.items()}
+    else:
+        listed = {}
+    reader.read_ahead(path for entries in listed.values() for path in entries)
+    for key, entries in listed.items():
+        folder = steps[key]
         is_aside, is_banned = folder / SET_ASIDE in entries, folder / BANNED in entries
         found = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
         images += [replace(image, is_aside=is_aside, is_banned=is_banned) for image in found if image is not None]
@@ -329,10 +360,10 @@ def scan(directory: str | Path, run_id: str, ranks: Collection[int] | None = Non
     )
 
 
-def set_aside_after(directory: str | Path, run_id: str, image: Copy) -> list[Path]:
+def set_aside_after(directory: str | Place, run_id: str, image: Copy) -> list[Place]:
     """Return the folders of the newer steps of this snapshot's history that are set aside."""
-    reader, found = _Reader(run_id), []
-    for key, folder in reader.steps(run_folder(directory, run_id)).items():
+    (reader, run), found = _reader(directory, run_id), []
+    for key, folder in reader.steps(run).items():
         if key > image.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
             images = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
             if next((other.root for other in images if other is not None), None) == image.root:
@@ -341,7 +372,7 @@ def set_aside_after(directory: str | Path, run_id: str, image: Copy) -> list[Pat
 
 
 def read_part(
-    directory: str | Path,
+    directory: str | Place,
     run_id: str,
     image: Copy,
     part: str,
@@ -352,20 +383,18 @@ def read_part(
     wanted = image.part(part)
     if len(into) < wanted.length:
         raise DurableError(f"{wanted.length} bytes do not fit into memory of {len(into)}")
-    (name,) = [name for name, parts in data_files(image).items() if part in parts]
-    path = step_folder(run_folder(directory, run_id), image.key) / name
-    state = xxhash.xxh3_128()
-    try:
-        _check_size(path, image)
-        with path.open("rb") as file:
-            file.seek(image.own.length if part == "shared" else 0)
-            for start in range(0, wanted.length, _READ_BYTES):
-                with into[start : min(start + _READ_BYTES, wanted.length)] as view:
-                    file.readinto(view)
-                    state.update(view)
-                moved()
-    except (OSError, RecordError) as error:
-        raise DurableError(f"{path} cannot be read: {error}") from error
+    state, hashed = xxhash.xxh3_128(), 0
+
+    def reached(end: int) -> None:
+        nonlocal hashed
+        with into[hashed:end] as view:
+            state.update(view)
+        hashed = end
+        moved()
+
+    with _opened(directory, run_id, image, part) as (storage, path, start), into[: wanted.length] as view:
+        _check_size(storage, path, image)
+        storage.read(path, start, view, reached)
     if state.hexdigest() != wanted.digest:
         raise DurableError(
             f"the {part} part in {path} has the digest {state.hexdigest()} but should have {wanted.digest}: "
@@ -373,38 +402,48 @@ def read_part(
         )
 
 
-def _read_manifest(folder: Path, run_id: str, key: Key, rank: int) -> Copy:
+def read_range(directory: str | Place, run_id: str, image: Copy, part: str, offset: int, into: memoryview) -> None:
+    """Fill ``into`` with the bytes of the part from this offset on. No digest is checked. Raises ``DurableError``."""
+    if not 0 <= offset <= image.part(part).length - len(into):
+        raise DurableError(f"the {part} part has {image.part(part).length} bytes, not {len(into)} from {offset} on")
+    with _opened(directory, run_id, image, part) as (storage, path, start):
+        storage.read(path, start + offset, into)
+
+
+@contextlib.contextmanager
+def _opened(directory: str | Place, run_id: str, image: Copy, part: str) -> Iterator[tuple[Storage[Any], Place, int]]:
+    """Yield the file of a part, and where the part begins in it. Errors of reading become ``DurableError``."""
+    (name,) = [name for name, parts in data_files(image).items() if part in parts]
+    path = step_folder(run_folder(directory, run_id), image.key) / name
+    try:
+        yield storage_of(path), path, image.own.length if part == "shared" else 0
+    except (OSError, RecordError) as error:
+        raise DurableError(f"{path} cannot be read: {error}") from error
+
+
+def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, rank: int) -> Copy:
     """Return the snapshot of a rank. Raises OSError or RecordError if it is not complete."""
     path = folder / manifest_name(rank)
-    if _size(path) > _MAX_MANIFEST_BYTES:
+    if storage.size(path) > _MAX_MANIFEST_BYTES:
         raise RecordError(f"its manifest has more than {_MAX_MANIFEST_BYTES} bytes")
-    image = _decode_manifest(path.read_bytes(), run_id=run_id, key=key, rank=rank)
+    image = _decode_manifest(storage.read_small(path), run_id=run_id, key=key, rank=rank)
     for name in data_files(image):
-        _check_size(folder / name, image)
-        if not os.access(folder / name, os.R_OK):
-            (folder / name).open("rb").close()  # raises the reason
+        _check_size(storage, folder / name, image)
+        storage.check_readable(folder / name)
     return image
 
 
-def _check_size(path: Path, image: Copy) -> None:
+def _check_size(storage: Storage[Any], path: Place, image: Copy) -> None:
     wanted = sum(image.part(part).length for part in data_files(image)[path.name])
-    if _size(path) != wanted:
-        raise RecordError(f"{path.name} has {_size(path)} bytes but should have {wanted}")
-
-
-def _size(path: Path) -> int:
-    """Return the size of a plain file. A pipe must not be opened, since that may wait forever."""
-    found = path.lstat()
-    if not stat.S_ISREG(found.st_mode):
-        raise RecordError(f"{path.name} is not a plain file")
-    return found.st_size
+    if (size := storage.size(path)) != wanted:
+        raise RecordError(f"{path.name} has {size} bytes but should have {wanted}")
 
 
 # -- removing
 
 
 def prune(
-    directory: str | Path,
+    directory: str | Place,
     run_id: str,
     keep: Collection[tuple[int, int]],
     *,
@@ -421,16 +460,17 @@ def prune(
     return _remove_steps(directory, run_id, history or newest[1], lambda key: key < newest and key not in keep, ranks)
 
 
-def discard_after(directory: str | Path, run_id: str, image: Copy) -> Pruned:
+def discard_after(directory: str | Place, run_id: str, image: Copy) -> Pruned:
     """Remove the newer steps of this snapshot's history, complete or not, since the run continues from it."""
     return _remove_steps(directory, run_id, image.root, lambda key: key > image.key)
 
 
-def _may_remove(folder: Path, run_id: str, key: Key, history: int, ranks: Collection[int] | None) -> bool:
+def _may_remove(reader: _Reader, folder: Place, key: Key, history: int, ranks: Collection[int] | None) -> bool:
     """Return whether the step is not set aside, all its files are understood, and they belong to this history."""
-    if ranks is not None and 0 not in ranks and os.path.lexists(folder / manifest_name(0)):
-        return False  # without listing the files of all ranks, which every host would do
-    reader = _Reader(run_id)
+    if ranks is not None and 0 not in ranks:
+        with contextlib.suppress(OSError):  # without listing the files of all ranks, which every host would do
+            reader.storage.look(folder / manifest_name(0))
+            return False
     entries = reader.entries(folder)
     complete = [rank for rank, has_manifest in reader.ranks(entries).items() if has_manifest]
     if reader.problems or folder / SET_ASIDE in entries:
@@ -439,43 +479,32 @@ def _may_remove(folder: Path, run_id: str, key: Key, history: int, ranks: Collec
         return key.origin >= history  # what a dead writer has left
     if ranks is not None and min(complete) not in ranks:
         return False
+    reader.read_ahead(entries)
     images = (reader.image(folder, key, rank) for rank in complete)
     return all(image is not None and image.root == history for image in images)
 
 
-def _remove_in_place(folder: Path) -> None:
-    """Remove the manifests first: if this process ends meanwhile, the rest looks like what a dead writer has left."""
-    for manifest in sorted(folder.glob("rank-*.json"), reverse=True):  # the lowest rank says which host removes
-        manifest.unlink(missing_ok=True)
-    shutil.rmtree(folder)
-
-
 def _remove_steps(
-    directory: str | Path,
+    directory: str | Place,
     run_id: str,
     history: int,
     unwanted: Callable[[Key], bool],
     ranks: Collection[int] | None = None,
 ) -> Pruned:
-    run, reader = run_folder(directory, run_id), _Reader(run_id)
+    reader, run = _reader(directory, run_id)
     steps = reader.steps(run)
     problems = [text for text in (reader.unlisted, reader.unreadable) if text]
     removed: list[Key] = []
     for key, folder in steps.items():
-        if unwanted(key) and _may_remove(folder, run_id, key, history, ranks):
+        if unwanted(key) and _may_remove(_Reader(reader.storage, run_id), folder, key, history, ranks):
             try:
-                if not try_rename(folder, run / f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}"):
-                    _remove_in_place(folder)
+                # If this process ends meanwhile, the rest looks like what a dead writer has left. The manifest of the
+                # lowest rank stays longest, since it says which host removes.
+                reader.storage.remove_folder(folder, first=_is_manifest)
                 removed.append(key)
             except FileNotFoundError:
                 pass  # another host has removed it
             except OSError as error:
                 problems.append(f"{folder} cannot be removed: {error}")
-    for gone in run.glob(f"{_REMOVED}*"):  # also those that an earlier call has left
-        try:
-            shutil.rmtree(gone)
-        except FileNotFoundError:
-            pass
-        except OSError as error:
-            problems.append(f"{gone} cannot be removed: {error}")
+    problems += reader.storage.sweep(run)
     return Pruned(removed=tuple(removed), problems=tuple(problems[:MAX_PROBLEMS]))

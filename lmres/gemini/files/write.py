@@ -6,6 +6,8 @@ Temporary files of a dead writer are removed with the folder of their step.
 
 A file system that cannot rename gets each file under its final name, in one pass, again the manifest last. The hidden
 draft of the manifest stays until the end. It tells a reader that a torn manifest was never complete (``layout``).
+
+An object store needs neither: an object appears as a whole, after its digest was checked. The manifest is put last.
 """
 
 from __future__ import annotations
@@ -14,12 +16,13 @@ import contextlib
 import os
 import secrets
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import xxhash
 
 from lmres.errors import DurableError
+from lmres.gemini.files.bucket import Bucket
 from lmres.gemini.files.layout import (
     BANNED,
     DRAFT,
@@ -28,10 +31,13 @@ from lmres.gemini.files.layout import (
     encode_manifest,
     manifest_name,
     run_folder,
+    scan,
     set_aside_after,
     step_folder,
 )
-from lmres.gemini.files.mount import create, make_folder, sync, sync_folder, try_rename
+from lmres.gemini.files.mount import make_folder, sync, sync_folder, try_rename
+from lmres.gemini.files.place import Place, Url
+from lmres.gemini.files.storage import storage_of
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart
 
 CHUNK_BYTES = 4 << 20
@@ -40,14 +46,16 @@ _SYNC_BYTES = 64 << 20  # more unwritten data would slow down other writers on t
 
 
 def write_image(
-    directory: str | Path, *, run_id: str, image: Copy, fds: Mapping[str, int], cancel: threading.Event | None = None
-) -> Path | None:
+    directory: str | Place, *, run_id: str, image: Copy, fds: Mapping[str, int], cancel: threading.Event | None = None
+) -> Place | None:
     """Write the snapshot and its manifest, and return their folder. Return None if ``cancel`` was set.
 
     ``fds``: for each part in ``image.has`` a descriptor of the memory that begins with its bytes. Raises
-    ``DurableError``. Then, and if it was cancelled, nothing is left of it and all other snapshots are untouched.
+    ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
     """
     folder = step_folder(run_folder(directory, run_id), image.key)
+    if isinstance(folder, Url):
+        return _Uploader(image, cancel or threading.Event()).write(folder, run_id, fds)
     writer = _Writer(folder, image, cancel or threading.Event())
     try:
         make_folder(folder)
@@ -66,55 +74,38 @@ def write_image(
     return folder
 
 
-def mark_set_aside(directory: str | Path, run_id: str, key: Key) -> None:
+def mark_set_aside(directory: str | Place, run_id: str, key: Key) -> None:
     """Protect the files of this step from being removed. Raises DurableError."""
     folder = step_folder(run_folder(directory, run_id), key)
     try:
-        _mark(folder / SET_ASIDE)
+        storage_of(folder).put(folder / SET_ASIDE)
     except OSError as error:
         raise DurableError(f"{folder} cannot be marked as set aside: {error.strerror or error}") from error
 
 
-def ban_after(directory: str | Path, run_id: str, image: Copy) -> None:
+def ban_after(directory: str | Place, run_id: str, image: Copy) -> None:
     """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
     try:
         for folder in set_aside_after(directory, run_id, image):
-            _mark(folder / BANNED)
+            storage_of(folder).put(folder / BANNED)
         own = step_folder(run_folder(directory, run_id), image.key) / BANNED
-        if own.exists():
-            own.unlink(missing_ok=True)  # another host may be faster
+        storage_of(own).remove(own)
     except OSError as error:
         raise DurableError(f"the next job may continue from another step than {image.step}: {error}") from error
-
-
-def _mark(path: Path) -> None:
-    with contextlib.suppress(FileExistsError):
-        create(path)
-    sync_folder(path.parent)
 
 
 class _Cancelled(Exception):
     pass
 
 
-class _Writer:
-    """The unfinished files of one snapshot."""
+class _Memory:
+    """Reads the bytes of one snapshot for a writer. ``done``: how many of ``total`` it has taken."""
 
-    def __init__(self, folder: Path, image: Copy, cancel: threading.Event) -> None:
+    def __init__(self, image: Copy, cancel: threading.Event) -> None:
         self.done = 0
         self.total = sum(part.length for part in image.held())
-        self._folder = folder
         self._image = image
         self._cancel = cancel
-        self._unfinished: list[Path] = []
-
-    def check_room(self) -> None:
-        free = _free_bytes(self._folder)
-        if free is not None and free < self.total:
-            raise DurableError(
-                f"{self._image.key}, rank {self._image.rank} needs {self.total} bytes in {self._folder}, "
-                f"{free} are free: remove files or give another directory"
-            )
 
     def chunks(self, part: StatePart, fd: int) -> Iterator[memoryview]:
         """Read the bytes of a part. Raises DurableError at the end if they do not have its digest."""
@@ -137,6 +128,74 @@ class _Writer:
                 f"bytes should have the digest {part.digest} and have {state.hexdigest()})"
             )
 
+    def _content(self, parts: Iterable[str], fds: Mapping[str, int]) -> Iterator[memoryview]:
+        for part in parts:
+            yield from self.chunks(self._image.part(part), fds[part])
+
+
+class _Uploader(_Memory):
+    """Writes one snapshot to a URL."""
+
+    def write(self, folder: Url, run_id: str, fds: Mapping[str, int]) -> Url | None:
+        """Files that are complete stay after a failure, since another host may be writing the same snapshot. Without a
+        manifest they do not count, and they are removed with their step."""
+        bucket, image = Bucket(folder), self._image
+        manifest = folder / manifest_name(image.rank)
+        draft = folder / f"{DRAFT}{manifest.name}.0"
+        try:
+            if not bucket.is_atomic:
+                if scan(folder.parent.parent, run_id, [image.rank], image.key).images:
+                    return folder  # writing it again would put it at risk
+                bucket.put(draft)
+            for name, parts in data_files(image).items():
+                length = sum(image.part(part).length for part in parts)
+                bucket.upload(folder / name, length, _filler(self._content(parts, fds), length))
+            if self._cancel.is_set():
+                return None
+            bucket.put(manifest, encode_manifest(run_id, image))
+            if not bucket.is_atomic:
+                bucket.remove(draft)
+        except _Cancelled:
+            return None
+        except OSError as error:
+            raise DurableError(f"{image.key}, rank {image.rank} could not be written to {folder}: {error}") from error
+        return folder
+
+
+def _filler(chunks: Iterator[memoryview], length: int) -> Callable[[memoryview], None]:
+    """Return a function that fills memory with the next bytes. It gives the last only when the digests are right."""
+    rest = memoryview(b"")
+
+    def fill(into: memoryview) -> None:
+        nonlocal rest, length
+        length -= len(into)
+        while into:
+            rest = rest or next(chunks)
+            count = min(len(rest), len(into))
+            into[:count] = rest[:count]
+            into, rest = into[count:], rest[count:]
+        if not length:
+            next(chunks, None)
+
+    return fill
+
+
+class _Writer(_Memory):
+    """The unfinished files of one snapshot in a folder."""
+
+    def __init__(self, folder: Path, image: Copy, cancel: threading.Event) -> None:
+        super().__init__(image, cancel)
+        self._folder = folder
+        self._unfinished: list[Path] = []
+
+    def check_room(self) -> None:
+        free = _free_bytes(self._folder)
+        if free is not None and free < self.total:
+            raise DurableError(
+                f"{self._image.key}, rank {self._image.rank} needs {self.total} bytes in {self._folder}, "
+                f"{free} are free: remove files or give another directory"
+            )
+
     def write(self, fds: Mapping[str, int], manifest: bytes) -> None:
         """Write all files. The draft of the manifest is first: it shows whether this file system renames."""
         name = manifest_name(self._image.rank)
@@ -153,10 +212,6 @@ class _Writer:
             self._write_in_place(contents, manifest)
             self._unfinished = [draft]
         sync_folder(self._folder)
-
-    def _content(self, parts: Iterable[str], fds: Mapping[str, int]) -> Iterator[memoryview]:
-        for part in parts:
-            yield from self.chunks(self._image.part(part), fds[part])
 
     def _write_and_rename(self, contents: Mapping[str, Iterator[memoryview]]) -> None:
         temporary = {name: self._hidden(_TEMPORARY, name) for name in contents}

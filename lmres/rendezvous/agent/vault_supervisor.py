@@ -16,7 +16,7 @@ from typing import Any, Literal
 from lmres.errors import VaultError
 from lmres.gemini.client.agent import END_S, Vault
 from lmres.gemini.protocol.messages import VaultOptions
-from lmres.policy.paths import local_path
+from lmres.policy import paths
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import now_ms
@@ -147,11 +147,9 @@ class VaultSupervisor:
 
 
 def durable_directory(policy: Policy) -> str | None:
-    """Return the absolute path, because the vault does not run in the folder of the agent."""
+    """Return the URL or the absolute path, because the vault does not run in the folder of the agent."""
     directory = policy.checkpoint.durable.directory
-    return (
-        None if directory is None else str(Path(local_path(directory, what="checkpoint.durable.directory")).absolute())
-    )
+    return None if directory is None else paths.directory(directory, what="checkpoint.durable.directory")
 
 
 def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:

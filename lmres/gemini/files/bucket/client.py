@@ -1,0 +1,207 @@
+"""Single requests to a file system of fsspec. Each has a time limit, and is repeated if its failure may pass.
+
+The pauses between tries are random and grow, as all three services ask for. They are longer after throttling.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+from lmres.gemini.files.bucket.failures import PASSING, StoreRefusal, failure, kind_of
+from lmres.gemini.files.bucket.parallel import within
+from lmres.gemini.files.place import Url
+from lmres.policy.storage_url import SERVICES, missing_back_end
+
+T = TypeVar("T")
+Fill = Callable[[memoryview], None]
+"""Puts the next bytes of a file into the memory. It raises an error instead of giving the last of wrong bytes."""
+
+TRIES = 5
+PAUSE_S = 0.25
+THROTTLED_PAUSE_S = 1.0
+PATIENCE_S = 30.0
+"""No further try begins after this time."""
+REQUEST_S = 60.0
+SLOWEST_BYTES_PER_S = 256 << 10
+PART_BYTES = 16 << 20
+MOST_PARTS = 10_000
+_RENEW_S = 10.0
+_AZURE_BLOCKS = 4
+_chance = random.SystemRandom()  # hosts must not pause alike, and the program's generator must stay untouched
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """``size``: None for a folder. ``version`` changes with the content; it is empty if the store has none."""
+
+    size: int | None
+    version: str = ""
+
+
+def part_bytes(length: int) -> int:
+    """Return the size of the parts of an upload, in whole MiB."""
+    return max(PART_BYTES, -(-length // (MOST_PARTS << 20)) << 20)
+
+
+def limit_s(length: int = 0) -> float:
+    return REQUEST_S + length / SLOWEST_BYTES_PER_S
+
+
+class Client:
+    """The connection to one bucket or server, for any thread. Methods raise the errors of ``failures.failure``."""
+
+    def __init__(self, root: Url) -> None:
+        self.root = root
+        self._service = SERVICES.get(root.scheme)
+        self.is_flat = self._service is not None
+        """An object store: it has no folders, and an object appears as a whole."""
+        self._lock = threading.Lock()
+        self._fs: Any = None
+        self._made_s = 0.0
+
+    def options(self, configured: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments for the back end. ``configured``: those in the user's configuration of fsspec."""
+        if self._service is not None and self._service.extra == "azure":
+            limits = {"connection_timeout": 10, "read_timeout": int(REQUEST_S), "max_concurrency": _AZURE_BLOCKS}
+            return limits | configured
+        return {}
+
+    def _connected(self) -> Any:
+        with self._lock:
+            if self._fs is None:
+                self._fs, self._made_s = within(REQUEST_S, self._connect), time.monotonic()
+            return self._fs
+
+    def _connect(self) -> Any:
+        import fsspec
+
+        if self._service is not None:  # without a handler, Python prints the back end's errors with their signed URLs
+            logging.getLogger(self._service.package).addHandler(logging.NullHandler())
+        options = self.options(fsspec.config.conf.get(self._service.section, {}) if self._service else {})
+        return fsspec.url_to_fs(f"{self.root}/", **options, use_listings_cache=False, skip_instance_cache=True)[0]
+
+    def request(self, url: Url, call: Callable[[Any], T], *, tries: int | None = None) -> T:
+        """Return the result of a call that gets the file system."""
+        end_s, tried = time.monotonic() + PATIENCE_S, 0
+        while True:
+            try:
+                return call(self._connected())
+            except ImportError as error:
+                missing = missing_back_end(str(url)) or f"{url.scheme}:// needs a package that is broken: {error}"
+                raise StoreRefusal(errno.EACCES, missing) from None
+            except Exception as error:
+                kind = kind_of(error)
+                found = failure(kind, error, url)
+            # A back end keeps the login that it found first, and some never connect again.
+            is_stale = kind in ("refused", "no login") or (kind in PASSING and not self.is_flat)
+            if is_stale and time.monotonic() > self._made_s + _RENEW_S:
+                self._fs = None
+            tried += 1
+            if kind not in PASSING or tried >= (tries or TRIES) or time.monotonic() > end_s:
+                raise found
+            time.sleep(_chance.uniform(0, THROTTLED_PAUSE_S if kind == "throttled" else PAUSE_S) * 2 ** (tried - 1))
+
+    def _call(self, method: str, url: Url, *arguments: object, length: int = 0, **options: object) -> Any:
+        def call(fs: Any) -> Any:
+            bound = partial(getattr(fs, method), fs._strip_protocol(str(url)), *arguments, **options)
+            if fs.async_impl and hasattr(bound.func, "__wrapped__"):  # fsspec cancels a coroutine itself
+                return bound(timeout=limit_s(length))
+            return within(limit_s(length), bound)
+
+        return self.request(url, call)
+
+    def list(self, folder: Url) -> dict[str, Entry]:
+        """Return all entries of a folder, and none if it does not exist."""
+        try:
+            listed = self._call("ls", folder, detail=True)
+        except FileNotFoundError:
+            self._check_bucket()
+            return {}
+        own = self.request(folder, lambda fs: fs._strip_protocol(str(folder))).strip("/")
+        names = ((info["name"].strip("/"), info) for info in listed)
+        return {name.rpartition("/")[2]: _entry(info) for name, info in names if name != own}
+
+    def _check_bucket(self) -> None:
+        if self.is_flat:
+            try:
+                self._call("info", self.root)
+            except FileNotFoundError as error:
+                raise failure("no bucket", error, self.root) from None
+            except PermissionError:
+                pass  # the right to use objects does not include the right to see their bucket
+
+    def entry(self, url: Url) -> Entry:
+        return _entry(self._call("info", url))
+
+    def get(self, url: Url, start: int, end: int) -> bytes:
+        data: bytes = self._call("cat_file", url, start=start, end=end, length=end - start)
+        return data
+
+    def put(self, url: Url, data: bytes) -> None:
+        self._make_parent(url)
+        self._call("pipe_file", url, data, length=len(data))
+
+    def upload(self, url: Url, length: int, fill: Fill) -> None:
+        """Write a file of any length. In an object store, it stays as it was if that fails."""
+        size = part_bytes(length)
+        if length <= size:
+            data = bytearray(length)
+            fill(memoryview(data))
+            self.put(url, bytes(data))
+        else:
+            self.upload_parts(url, length, size, fill)
+
+    def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
+        """Write through the file of the back end. That repeats requests itself, since only it knows what has arrived."""
+
+        def once(call: Callable[[Any], T]) -> T:
+            return self.request(url, lambda fs: within(limit_s(step), partial(call, fs)), tries=1)
+
+        step = size * (_AZURE_BLOCKS if self._service is not None and self._service.extra == "azure" else 1)
+        self._make_parent(url)
+        file = once(lambda fs: fs.open(str(url), "wb", block_size=size))
+        try:
+            memory = memoryview(bytearray(min(step, length)))
+            for start in range(0, length, step):
+                fill(memory[: length - start])
+                once(lambda _: file.write(memory[: length - start]))  # noqa: B023  (it is called at once)
+            once(lambda _: file.close())
+        except BaseException:
+            with contextlib.suppress(OSError):  # the first error is reported
+                once(lambda _: self._abandon(file))
+            raise
+
+    def _abandon(self, file: Any) -> None:
+        if self.is_flat:
+            file.closed = True  # or the garbage collector would complete the object with the bytes so far
+            file.discard()
+        else:
+            file.close()
+
+    def _make_parent(self, url: Url) -> None:
+        if not self.is_flat:  # there it would create the bucket
+            self._call("makedirs", url.parent, exist_ok=True)
+
+    def remove(self, url: Url) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self._call("rm_file", url)
+
+    def remove_empty(self, folder: Url) -> None:
+        """Remove what stands for a folder without files. A writer may have filled it again, so failure is no error."""
+        if not self.is_flat:
+            with contextlib.suppress(OSError):
+                self.request(folder, lambda fs: within(REQUEST_S, partial(fs.rmdir, str(folder))), tries=1)
+
+
+def _entry(info: dict[str, Any]) -> Entry:
+    version = info.get("generation") or info.get("etag") or info.get("ETag") or ""
+    return Entry(info["size"] if info["type"] == "file" else None, str(version))

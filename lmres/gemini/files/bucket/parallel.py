@@ -1,0 +1,64 @@
+"""Threads for requests. Unlike those of an executor, they never keep a process from ending."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, wait
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -> None:
+    """Do the work for each item, in this thread and others. One thread at a time takes the next item.
+
+    After an error no more work begins. It is raised when all that has begun is over.
+    """
+    left, lock, errors = iter(items), threading.Lock(), list[BaseException]()
+    started: list[threading.Thread] = []
+
+    def run() -> None:
+        try:
+            while True:
+                with lock:
+                    if errors:
+                        return
+                    item = next(left)
+                    if len(started) + 1 < threads:
+                        with contextlib.suppress(RuntimeError):  # no more threads: those that run do the work
+                            thread = threading.Thread(target=run, name="lmres-bucket", daemon=True)
+                            thread.start()
+                            started.append(thread)
+                work(item)
+                del item  # its memory is free while this thread waits
+        except StopIteration:
+            pass
+        except BaseException as error:
+            errors.append(error)
+
+    run()
+    for thread in started:  # the list grows only while one of them runs
+        thread.join()
+    if errors:
+        raise errors[0]
+
+
+def within(limit_s: float, call: Callable[[], T]) -> T:
+    """Return the result of a call that cannot be interrupted. Raises TimeoutError, and leaves the call to itself."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(call())
+        except BaseException as error:
+            result.set_exception(error)
+
+    try:
+        threading.Thread(target=run, name="lmres-request", daemon=True).start()
+    except RuntimeError:  # the interpreter ends
+        run()
+    if not wait([result], limit_s).done:
+        raise TimeoutError
+    return result.result()

@@ -1,0 +1,128 @@
+"""Requests to S3, and to stores that speak its protocol.
+
+s3fs finds the login and the server, and sends the requests. Its file operations are not used. They upload the parts of
+a stream one after another or need all bytes as one object, and they hide the error that says why a name was not found.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+from lmres.gemini.files.bucket.client import Client, Entry, Fill, limit_s
+from lmres.gemini.files.bucket.parallel import in_parallel
+from lmres.gemini.files.place import Url
+
+PARTS_AT_ONCE = 8
+"""For all uploads of a client together. It bounds their memory."""
+_CONNECTIONS = 64
+_ABORT_S = 5.0
+
+
+class S3Client(Client):
+    def __init__(self, root: Url) -> None:
+        super().__init__(root)
+        self._room = threading.Semaphore(PARTS_AT_ONCE)
+        self._unaborted: deque[tuple[Url, str]] = deque(maxlen=1000)
+
+    def options(self, configured: dict[str, Any]) -> dict[str, Any]:
+        ours = {"retries": {"total_max_attempts": 1}, "max_pool_connections": _CONNECTIONS}  # ``request`` repeats
+        return {"config_kwargs": ours | configured.get("config_kwargs", {})}
+
+    def _connect(self) -> Any:
+        fs = super()._connect()
+        fs.retries = 1
+        return fs
+
+    def _key(self, url: Url) -> str:
+        return str(url)[len(str(self.root)) + 1 :]
+
+    def _s3(self, method: str, url: Url, *, within_s: float = 0, tries: int | None = None, **fields: object) -> Any:
+        fields = {"Bucket": self.root.name, "timeout": within_s or limit_s(), **fields}
+        return self.request(url, lambda fs: fs.call_s3(method, **fields, **fs.req_kw), tries=tries)
+
+    def _pages(self, url: Url, prefix: str, **fields: object) -> Iterator[tuple[str, Entry]]:
+        """Yield the rest of each name that begins with the prefix. A page may be short or empty, and not the last."""
+        while True:
+            try:
+                page = self._s3("list_objects_v2", url, Prefix=prefix, Delimiter="/", **fields)
+            except FileNotFoundError:  # S3 answers with an empty page, so this is another server
+                raise OSError(f"the server of {self.root} does not list it (404): check AWS_ENDPOINT_URL") from None
+            for found in page.get("Contents", ()):
+                yield found["Key"][len(prefix) :], Entry(found["Size"], found.get("ETag", ""))
+            for found in page.get("CommonPrefixes", ()):
+                yield found["Prefix"][len(prefix) :].rstrip("/"), Entry(None)
+            if not page.get("IsTruncated"):
+                return
+            if not page.get("NextContinuationToken"):
+                raise OSError(f"the server of {self.root} gives only a part of the list: it must support ListObjectsV2")
+            fields["ContinuationToken"] = page["NextContinuationToken"]
+
+    def list(self, folder: Url) -> dict[str, Entry]:
+        return {name: entry for name, entry in self._pages(folder, f"{self._key(folder)}/".lstrip("/")) if name}
+
+    def entry(self, url: Url) -> Entry:
+        """The answer to HEAD would not distinguish a missing object from a missing bucket."""
+        for rest, entry in self._pages(url, self._key(url)):
+            if not rest:
+                return entry
+        raise FileNotFoundError(2, "No such file or directory", str(url))
+
+    def put(self, url: Url, data: bytes) -> None:
+        self._s3("put_object", url, Key=self._key(url), Body=data, within_s=limit_s(len(data)))
+
+    def upload(self, url: Url, length: int, fill: Fill) -> None:
+        super().upload(url, length, fill)
+        with contextlib.suppress(IndexError):
+            for _ in range(len(self._unaborted)):  # the store answers again
+                self._abort(*self._unaborted.popleft())
+
+    def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
+        key, tags = self._key(url), dict[int, str]()
+        upload = self._s3("create_multipart_upload", url, Key=key)["UploadId"]
+
+        def parts() -> Iterator[tuple[int, bytearray]]:
+            for number, start in enumerate(range(0, length, size), 1):
+                self._room.acquire()
+                try:
+                    data = bytearray(min(size, length - start))
+                    fill(memoryview(data))
+                except BaseException:
+                    self._room.release()
+                    raise
+                yield number, data
+
+        def send(part: tuple[int, bytearray]) -> None:
+            try:
+                fields = {"Key": key, "UploadId": upload, "PartNumber": part[0], "Body": part[1]}
+                tags[part[0]] = self._s3("upload_part", url, within_s=limit_s(size), tries=None, **fields)["ETag"]
+            finally:
+                self._room.release()
+
+        try:
+            in_parallel(send, parts(), PARTS_AT_ONCE)
+            listed = {"Parts": [{"PartNumber": number, "ETag": tags[number]} for number in sorted(tags)]}
+            fields = {"Key": key, "UploadId": upload, "MultipartUpload": listed}
+            self._s3("complete_multipart_upload", url, within_s=10 * limit_s(), tries=None, **fields)  # takes minutes
+        except BaseException:
+            self._abort(url, upload)
+            raise
+
+    def _abort(self, url: Url, upload: str) -> None:
+        """Free the parts of an upload, now or after the next upload that works. They are billed until then."""
+        try:
+            self._s3("abort_multipart_upload", url, Key=self._key(url), UploadId=upload, within_s=_ABORT_S, tries=1)
+        except OSError as error:
+            if "NoSuchUpload" not in str(error) and not isinstance(error, (FileNotFoundError, PermissionError)):
+                self._unaborted.append((url, upload))
+
+    def remove(self, url: Url) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self._s3("delete_object", url, Key=self._key(url))
+
+    def remove_empty(self, folder: Url) -> None:
+        """Mounts make an object for each folder, and some servers keep folders."""
+        self.remove(folder / "")

@@ -1,0 +1,168 @@
+"""The ``Storage`` of a URL.
+
+1. Each answer is remembered for one look at the directory, and no longer. A listing answers for all files in it.
+2. Calls that are announced are made at the same time, so a scan takes a few round trips, not one for each file.
+3. A small file is not read again while the store names the same version of it.
+4. When the store has failed a request in spite of all tries, this look asks it nothing more.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
+
+from lmres.errors import RecordError
+from lmres.gemini.files.bucket.client import Client, Entry, Fill
+from lmres.gemini.files.bucket.parallel import in_parallel
+from lmres.gemini.files.bucket.s3 import S3Client
+from lmres.gemini.files.mount import Probed
+from lmres.gemini.files.place import Url
+from lmres.policy.storage_url import SERVICES
+
+T = TypeVar("T")
+REQUESTS_AT_ONCE = 16
+RANGE_BYTES = 8 << 20
+_RANGES_AT_ONCE = 4
+_REMEMBERED_FILES = 1 << 15
+
+
+@functools.cache
+def client_of(root: Url) -> Client:
+    return S3Client(root) if SERVICES.get(root.scheme) is SERVICES["s3"] else Client(root)
+
+
+os.register_at_fork(after_in_child=client_of.cache_clear)  # the threads of a client are not forked
+
+
+@functools.lru_cache(_REMEMBERED_FILES)
+def _content(client: Client, path: Url, size: int, version: str) -> bytes:
+    return client.get(path, 0, size) if size else b""
+
+
+class Bucket:
+    """``place``: any URL in the bucket."""
+
+    def __init__(self, place: Url) -> None:
+        self._client = client_of(place.root)
+        self._answers: dict[tuple[str, Url], Any] = {}
+        self._failure: OSError | None = None
+        self.is_atomic = self._client.is_flat
+        """Whether a file appears with all its bytes, or not at all."""
+
+    def _once(self, what: str, path: Url, ask: Callable[[Url], T]) -> T:
+        if (what, path) not in self._answers:
+            if self._failure is not None:
+                raise self._failure.with_traceback(None)
+            try:
+                self._answers[what, path] = ask(path)
+            except OSError as error:
+                self._answers[what, path] = error
+                if not isinstance(error, (FileNotFoundError, PermissionError)):
+                    self._failure = error
+        answer: T = self._answers[what, path]
+        if isinstance(answer, OSError):
+            raise answer.with_traceback(None)
+        return answer
+
+    def _entry(self, path: Url) -> Entry:
+        if ("list", path.parent) not in self._answers:
+            return self._once("entry", path, self._client.entry)
+        found = self._once("list", path.parent, self._client.list).get(path.name)
+        if found is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+        return found
+
+    def list(self, folder: Url) -> Sequence[Url]:
+        return [folder / name for name in sorted(self._once("list", folder, self._client.list))]
+
+    def look(self, path: Url) -> None:
+        self._entry(path)
+
+    def size(self, path: Url) -> int:
+        size = self._entry(path).size
+        if size is None:
+            raise RecordError(f"{path.name} is not a plain file")
+        return size
+
+    def check_readable(self, path: Url) -> None:
+        """Only reading shows that."""
+
+    def read_small(self, path: Url) -> bytes:
+        size, version = self.size(path), self._entry(path).version
+        read = _content if version else _content.__wrapped__
+        return self._once("read", path, lambda _: read(self._client, path, size, version))
+
+    def read(self, path: Url, offset: int, into: memoryview, reached: Callable[[int], None] = lambda _: None) -> None:
+        lock, arrived, whole = threading.Lock(), set[int](), 0
+
+        def read_range(start: int) -> None:
+            nonlocal whole
+            end = min(start + RANGE_BYTES, len(into))
+            data = self._client.get(path, offset + start, offset + end)
+            if len(data) != end - start:
+                raise RecordError(f"{path.name} has fewer than {offset + len(into)} bytes")
+            into[start:end] = data
+            with lock:
+                arrived.add(start)
+                while whole in arrived:
+                    whole += RANGE_BYTES
+                reached(min(whole, len(into)))
+
+        starts = range(0, len(into), RANGE_BYTES)
+        in_parallel(read_range, starts, min(_RANGES_AT_ONCE, len(starts)))
+
+    def ahead(self, call: Callable[[Url], object], paths: Iterable[Url]) -> None:
+        def ask(path: Url) -> None:
+            with contextlib.suppress(OSError, RecordError):  # the call that was announced raises it
+                call(path)
+
+        in_parallel(ask, paths, REQUESTS_AT_ONCE)
+
+    def put(self, path: Url, data: bytes = b"") -> None:
+        self._answers.clear()
+        self._client.put(path, data)
+
+    def upload(self, path: Url, length: int, fill: Fill) -> None:
+        self._answers.clear()
+        self._client.upload(path, length, fill)
+
+    def remove(self, path: Url) -> None:
+        self._answers.clear()
+        self._client.remove(path)
+
+    def remove_folder(self, folder: Url, first: Callable[[str], bool]) -> None:
+        paths = self.list(folder)
+        early = [path for path in paths if first(path.name)]
+        for group in (early[1:], early[:1], [path for path in paths if not first(path.name)]):
+            in_parallel(self._client.remove, group, REQUESTS_AT_ONCE)
+        self._answers["list", folder] = {}
+        self._client.remove_empty(folder)
+        if not paths:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder))
+
+    def sweep(self, parent: Url) -> Sequence[str]:
+        return ()
+
+    def probe(self, directory: Url) -> Probed:
+        """Try each right that snapshots need. The listing is first, since some servers create a bucket for a write."""
+        path, data, doing = directory / f".probe-{secrets.token_hex(8)}", secrets.token_bytes(64), "list files"
+        try:
+            self._client.list(path)
+            doing = "write a file"
+            self.put(path, data)
+            try:
+                doing = "read a file"
+                if self.read_small(path) != data:
+                    raise OSError(errno.EIO, "it has other bytes than were written")
+                doing = "remove a file"
+            finally:
+                self.remove(path)
+        except OSError as error:
+            return Probed(problem=f"cannot {doing} in {directory}: {error.strerror or error}", renames=False)
+        return Probed(renames=False)

@@ -1,0 +1,47 @@
+"""Where a file is: a path on this host, or a URL."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from lmres.policy.storage_url import is_url
+
+
+@dataclass(frozen=True, slots=True)
+class Url:
+    """Is joined and split like a path. ``Path`` itself would make ``s3:/bucket`` of it."""
+
+    text: str
+
+    def __truediv__(self, name: str) -> Url:
+        return Url(f"{self.text}/{name}")
+
+    def __str__(self) -> str:
+        return self.text
+
+    @property
+    def name(self) -> str:
+        return self.text.rpartition("/")[2]
+
+    @property
+    def parent(self) -> Url:
+        return Url(self.text.rpartition("/")[0])
+
+    @property
+    def scheme(self) -> str:
+        return self.text.partition(":")[0]
+
+    @property
+    def root(self) -> Url:
+        """The bucket, or the server."""
+        return Url("/".join(self.text.split("/")[:3]))
+
+
+Place = Path | Url
+
+
+def place_of(directory: str | Place) -> Place:
+    if isinstance(directory, str):
+        return Url(directory.rstrip("/")) if is_url(directory) else Path(directory)
+    return directory
