@@ -8,10 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.policy import storage_url, webhook_url
+from lmres.policy import webhook_url
 from lmres.policy.paths import escaped, local_path, path_or_url
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
+from lmres.system import storage_url
 
 MAX_BYTES = 4 * MAX_CHARS
 DIRECTORY = "checkpoint.durable.directory"

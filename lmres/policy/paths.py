@@ -17,7 +17,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from lmres.errors import ConfigError
-from lmres.policy import storage_url
+from lmres.system import storage_url
 from lmres.policy.messages import shown
 
 _DOLLAR = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\}|[{(])", re.ASCII)

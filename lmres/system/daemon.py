@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import resource
 import signal
 import socket
@@ -26,6 +27,8 @@ _MAX_LOG_BYTES = 1 << 20
 _ROOT = str(Path(__file__).resolve().parents[2])
 _END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 """Signals that schedulers send to every process of a job."""
+_PATH_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|FSSPEC|SSL)_\w*(FILE|DIR|PATH|BUNDLE|CREDENTIALS)")
+"""Variables that tell the clients of object stores where their files are."""
 
 
 @contextlib.contextmanager
@@ -38,6 +41,12 @@ def signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
+def _environment() -> dict[str, str]:
+    """Return the environment for a process in another working directory."""
+    paths = {name: value for name, value in os.environ.items() if _PATH_VARIABLE.fullmatch(name)}
+    return {**os.environ, **{name: str(Path(path).absolute()) for name, path in paths.items() if os.path.lexists(path)}}
+
+
 def start_detached(
     module: str,
     arguments: Sequence[str],
@@ -46,14 +55,17 @@ def start_detached(
     listener: socket.socket,
     log_path: Path,
     oom_score: int,
+    imports_any: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start a Python process that calls ``main(arguments)`` of this module of lmres.
 
     The arguments must contain the number of the listening socket. The socket is always closed in this process.
     ``libraries``: the installed packages that the module needs. ``oom_score``: a constant of
-    ``lmres.system.oom_score``. Raises OSError.
+    ``lmres.system.oom_score``. ``imports_any``: it also needs packages that are not known here. Raises OSError.
     """
     roots = {str(Path(file).resolve().parent.parent): None for file in map(_file_of, libraries)}
+    if imports_any:
+        roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # the first is the folder of the program
     # These folders come last, so that no module in them hides a module of the standard library.
     code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {module} import main; main(sys.argv[1:])"
     try:
@@ -66,6 +78,7 @@ def start_detached(
                     stdout=log_fd,
                     stderr=log_fd,
                     cwd="/",
+                    env=_environment(),
                     pass_fds=(listener.fileno(),),
                     start_new_session=True,
                 )

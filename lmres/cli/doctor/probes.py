@@ -12,7 +12,7 @@ from lmres.errors import VaultError
 from lmres.gemini.client.agent import Vault
 from lmres.gemini.files.storage import probe
 from lmres.gemini.protocol.messages import Assignment, VaultOptions
-from lmres.policy.storage_url import is_url
+from lmres.system.storage_url import is_url
 
 RESULT = "result: "
 VAULT_ADVICE = "no state would be kept: allow what the message names (limits, seccomp profile), or use another Python"

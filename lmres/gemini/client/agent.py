@@ -43,6 +43,7 @@ from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, pack
+from lmres.system.storage_url import is_url
 from lmres.system import oom_score
 from lmres.system.daemon import start_detached
 
@@ -309,6 +310,7 @@ def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
             listener=listener,
             log_path=log_path,
             oom_score=oom_score.VAULT,
+            imports_any=is_url(options.durable_directory),
         )
     except OSError as error:
         raise VaultError(f"the vault process cannot be started: {error}") from error

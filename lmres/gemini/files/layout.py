@@ -42,14 +42,15 @@ import json
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from pathlib import Path
+from typing import Any, Literal, overload
 
 import msgspec
 import xxhash
 
 from lmres.errors import DurableError, RecordError
 from lmres.gemini.files.place import Place as Place  # noqa: PLC0414
-from lmres.gemini.files.place import place_of
+from lmres.gemini.files.place import Url, place_of
 from lmres.gemini.files.storage import Storage, storage_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, Trust
 
@@ -88,6 +89,10 @@ class Pruned:
 # -- names
 
 
+@overload
+def run_folder(directory: Path, run_id: str) -> Path: ...
+@overload
+def run_folder(directory: str | Url, run_id: str) -> Place: ...
 def run_folder(directory: str | Place, run_id: str) -> Place:
     """Return the folder of a run. It is always directly inside ``directory``, and different for each run id."""
     readable = re.sub(r"[^A-Za-z0-9_-]+", "-", run_id)[:32].strip("-") or "run"
@@ -243,7 +248,9 @@ class _Reader:
         """Return what is in a folder, without hidden names and unfinished manifests."""
         try:
             paths = self.storage.list(folder)
-            drafted = {path.name.rpartition(".")[0].removeprefix(DRAFT) for path in paths if path.name.startswith(DRAFT)}
+            drafted = {
+                path.name.rpartition(".")[0].removeprefix(DRAFT) for path in paths if path.name.startswith(DRAFT)
+            }
             self._unfinished |= {path for path in paths if path.name in drafted and self._is_torn(path)}
             return [path for path in paths if not path.name.startswith(".") and path not in self._unfinished]
         except FileNotFoundError:

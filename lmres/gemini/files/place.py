@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmres.policy.storage_url import is_url
+from lmres.system.storage_url import is_url
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import inspect
 import logging
 import random
 import threading
@@ -19,7 +20,7 @@ from typing import Any, TypeVar
 from lmres.gemini.files.bucket.failures import PASSING, StoreRefusal, failure, kind_of
 from lmres.gemini.files.bucket.parallel import within
 from lmres.gemini.files.place import Url
-from lmres.policy.storage_url import SERVICES, missing_back_end
+from lmres.system.storage_url import SERVICES, missing_back_end
 
 T = TypeVar("T")
 Fill = Callable[[memoryview], None]
@@ -113,7 +114,7 @@ class Client:
     def _call(self, method: str, url: Url, *arguments: object, length: int = 0, **options: object) -> Any:
         def call(fs: Any) -> Any:
             bound = partial(getattr(fs, method), fs._strip_protocol(str(url)), *arguments, **options)
-            if fs.async_impl and hasattr(bound.func, "__wrapped__"):  # fsspec cancels a coroutine itself
+            if inspect.iscoroutinefunction(getattr(bound.func, "__wrapped__", None)):  # fsspec can cancel it
                 return bound(timeout=limit_s(length))
             return within(limit_s(length), bound)
 
@@ -161,9 +162,9 @@ class Client:
             self.upload_parts(url, length, size, fill)
 
     def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
-        """Write through the file of the back end. That repeats requests itself, since only it knows what has arrived."""
+        """Write through the file of the back end. It repeats requests itself: only it knows what has arrived."""
 
-        def once(call: Callable[[Any], T]) -> T:
+        def once(call: Callable[[Any], object]) -> Any:
             return self.request(url, lambda fs: within(limit_s(step), partial(call, fs)), tries=1)
 
         step = size * (_AZURE_BLOCKS if self._service is not None and self._service.extra == "azure" else 1)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Literal
 
 from lmres.gemini.files.place import Url
-from lmres.policy.storage_url import SERVICES
+from lmres.system.storage_url import SERVICES
 
 Kind = Literal["absent", "no bucket", "no login", "refused", "full", "throttled", "unreachable", "failed", "rejected"]
 PASSING: frozenset[Kind] = frozenset({"no login", "throttled", "unreachable", "failed"})

@@ -40,11 +40,11 @@ class S3Client(Client):
     def _key(self, url: Url) -> str:
         return str(url)[len(str(self.root)) + 1 :]
 
-    def _s3(self, method: str, url: Url, *, within_s: float = 0, tries: int | None = None, **fields: object) -> Any:
+    def _s3(self, method: str, url: Url, *, within_s: float = 0, tries: int | None = None, **fields: Any) -> Any:
         fields = {"Bucket": self.root.name, "timeout": within_s or limit_s(), **fields}
         return self.request(url, lambda fs: fs.call_s3(method, **fields, **fs.req_kw), tries=tries)
 
-    def _pages(self, url: Url, prefix: str, **fields: object) -> Iterator[tuple[str, Entry]]:
+    def _pages(self, url: Url, prefix: str, **fields: Any) -> Iterator[tuple[str, Entry]]:
         """Yield the rest of each name that begins with the prefix. A page may be short or empty, and not the last."""
         while True:
             try:
@@ -97,16 +97,16 @@ class S3Client(Client):
 
         def send(part: tuple[int, bytearray]) -> None:
             try:
-                fields = {"Key": key, "UploadId": upload, "PartNumber": part[0], "Body": part[1]}
-                tags[part[0]] = self._s3("upload_part", url, within_s=limit_s(size), tries=None, **fields)["ETag"]
+                fields: dict[str, Any] = {"Key": key, "UploadId": upload, "PartNumber": part[0], "Body": part[1]}
+                tags[part[0]] = self._s3("upload_part", url, within_s=limit_s(size), **fields)["ETag"]
             finally:
                 self._room.release()
 
         try:
             in_parallel(send, parts(), PARTS_AT_ONCE)
             listed = {"Parts": [{"PartNumber": number, "ETag": tags[number]} for number in sorted(tags)]}
-            fields = {"Key": key, "UploadId": upload, "MultipartUpload": listed}
-            self._s3("complete_multipart_upload", url, within_s=10 * limit_s(), tries=None, **fields)  # takes minutes
+            fields: dict[str, Any] = {"Key": key, "UploadId": upload, "MultipartUpload": listed}
+            self._s3("complete_multipart_upload", url, within_s=10 * limit_s(), **fields)  # takes minutes
         except BaseException:
             self._abort(url, upload)
             raise

@@ -23,7 +23,7 @@ from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.bucket.s3 import S3Client
 from lmres.gemini.files.mount import Probed
 from lmres.gemini.files.place import Url
-from lmres.policy.storage_url import SERVICES
+from lmres.system.storage_url import SERVICES
 
 T = TypeVar("T")
 REQUESTS_AT_ONCE = 16

@@ -59,7 +59,9 @@ def may_be_secret(text: str) -> bool:
     """Return whether the text looks like a URL that messages must not show."""
     if found := _URL.match(text):
         rest = found[3].removeprefix("/").removeprefix("/")
-        return bool(_SECRET.search(rest)) or ("@" in rest.partition("/")[0] and found[2].lower().startswith(("s3", "g")))
+        return bool(_SECRET.search(rest)) or (
+            "@" in rest.partition("/")[0] and found[2].lower().startswith(("s3", "g"))
+        )
     return bool(_MISTYPED.match(text) and re.search(r"[?#@]", text))
 
 
@@ -82,7 +84,9 @@ def cleaned(text: str) -> str | None:
         raise ValueError("a file URL must name a folder of this host, as in file:///mnt/checkpoints")
     host, *names = found[3].rstrip().removeprefix("/").removeprefix("/").split("/")  # pathlib leaves one slash
     if service and not _BUCKET.fullmatch(host.replace("@", "", service is _AZURE)):
-        raise ValueError(f"the URL has no valid name of a bucket; allowed: {scheme}://BUCKET or {scheme}://BUCKET/FOLDER")
+        raise ValueError(
+            f"the URL has no valid name of a bucket; allowed: {scheme}://BUCKET or {scheme}://BUCKET/FOLDER"
+        )
     if {".", ".."} & set(names) or not "".join(names).isprintable():
         raise ValueError("a URL must have no folders . and .. and no control characters; write the place out")
     return "/".join((f"{scheme}://{host}", *filter(None, names)))
@@ -94,7 +98,9 @@ def missing_back_end(url: str) -> str | None:
     if service := SERVICES.get(scheme):
         if importlib.util.find_spec(service.package) is not None:
             return None
-        return f"{scheme}:// needs the package {service.package}, which is missing: pip install 'lmres[{service.extra}]'"
+        return (
+            f"{scheme}:// needs the package {service.package}, which is missing: pip install 'lmres[{service.extra}]'"
+        )
     import fsspec
 
     try:
@@ -102,5 +108,5 @@ def missing_back_end(url: str) -> str | None:
     except ImportError as error:
         return f"{scheme}:// needs a package that is missing: {error}"
     except ValueError:
-        return f"no installed package knows URLs with {scheme}://; allowed: a folder, s3://, gs://, az://, others of fsspec"
+        return f"no installed package knows {scheme}://; allowed: a folder, s3://, gs://, az://, other URLs of fsspec"
     return None
