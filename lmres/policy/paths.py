@@ -17,8 +17,8 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from lmres.errors import ConfigError
-from lmres.system import storage_url
 from lmres.policy.messages import shown
+from lmres.system import storage_url
 
 _DOLLAR = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\}|[{(])", re.ASCII)
 _URL = re.compile(r"(?:\w+::)*([A-Za-z][A-Za-z0-9+.-]+):/")

@@ -22,7 +22,6 @@ import pytest
 import xxhash
 
 from lmres.errors import DurableError, VaultError
-from lmres.gemini.files import layout
 from lmres.gemini.files import write as durable_write
 from lmres.gemini.files.layout import prune, read_part, run_folder, scan
 from lmres.gemini.protocol.inventory import Key

@@ -69,8 +69,9 @@ def test_a_path(text: str, path: str) -> None:
     ],
 )
 def test_what_is_no_path_is_refused_everywhere(text: str, word: str, capsys: pytest.CaptureFixture[str]) -> None:
+    is_bucket = text.startswith(("s3:", "$REMOTE"))  # which only the directory may be
     with pytest.raises(ConfigError, match=word):
-        with_directory(text)
+        with_directory("file://host/ck" if is_bucket else text)
     for key in ("state_dir", "policy", "secret_file", "lm_resiliency_restart_context_path"):
         assert mentions(refusal({key: text}), key, word)
     for command in (["policy", "check", "p.yaml"], ["secret", text], ["incidents", "--events", text]):

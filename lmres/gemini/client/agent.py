@@ -43,9 +43,9 @@ from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, pack
-from lmres.system.storage_url import is_url
 from lmres.system import oom_score
 from lmres.system.daemon import start_detached
+from lmres.system.storage_url import is_url
 
 SOCKET_NAME = "vault.sock"
 LOG_NAME = "vault.log"

@@ -17,7 +17,6 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from lmres.gemini.files import layout
@@ -184,7 +183,7 @@ class Persister:
             job = self._later.pop(0)
             self._services.writing.run((lambda: None) if self._has_failed else job.write, partial(self._written, job))
 
-    def _written(self, job: _Job, written: Path | None, error: Exception | None) -> None:
+    def _written(self, job: _Job, written: layout.Place | None, error: Exception | None) -> None:
         job.unpin()
         job.close()
         key = job.copy.key
@@ -256,7 +255,7 @@ class _Job:
                 copy_bytes(here, there)
         return True
 
-    def write(self) -> Path | None:
+    def write(self) -> layout.Place | None:
         """Write the files, in the writing thread."""
         options = self._services.options
         assert options.durable_directory is not None

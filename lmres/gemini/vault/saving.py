@@ -20,7 +20,6 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
@@ -124,7 +123,7 @@ class Saver:
         self._has_made_room = None
         left, problems = len(images), list[str]()
 
-        def written(done: Path | None, error: Exception | None) -> None:
+        def written(done: layout.Place | None, error: Exception | None) -> None:
             nonlocal left
             left -= 1
             if done is None:
@@ -157,7 +156,7 @@ class Saver:
             return str(error)
         return ""
 
-    def _write_image(self, directory: str, image: Copy) -> Path | None:
+    def _write_image(self, directory: str, image: Copy) -> layout.Place | None:
         """Write one snapshot, in a thread. On failure free disk space and try once more. Raises DurableError."""
         try:
             return self._write_once(directory, image)
@@ -166,7 +165,7 @@ class Saver:
                 raise
             return self._write_once(directory, image)
 
-    def _write_once(self, directory: str, image: Copy) -> Path | None:
+    def _write_once(self, directory: str, image: Copy) -> layout.Place | None:
         with ExitStack() as kept:
             fds = {}
             for name in image.has:

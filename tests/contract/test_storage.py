@@ -1,0 +1,263 @@
+"""Snapshots behave alike in a folder, in a real S3 server, and in a file system of fsspec that lmres does not know."""
+
+from __future__ import annotations
+
+import secrets
+import subprocess
+import sys
+import threading
+import tracemalloc
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from lmres.errors import DurableError
+from lmres.gemini.files import layout, write
+from lmres.gemini.files.bucket import client, s3
+from lmres.gemini.files.bucket import storage as bucket
+from lmres.gemini.files.bucket.parallel import in_parallel
+from lmres.gemini.files.place import Place, place_of
+from lmres.gemini.files.storage import probe, storage_of
+from lmres.gemini.protocol.inventory import Key
+from tests.contract.durable_kit import RUN, check_whole, make
+from tests.s3_server import S3Server, logged_in, running_s3
+
+PART = 5 << 20
+LARGE = 2 * PART + 1234
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with running_s3(tmp_path_factory.mktemp("s3")) as running:
+        yield running
+
+
+@pytest.fixture(params=["folder", "s3", "other"])
+def directory(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    if request.param == "s3":
+        return request.getfixturevalue("server").directory()
+    return f"{tmp_path}/a b" if request.param == "folder" else f"local://{tmp_path}/a b"
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "PART_BYTES", PART)
+    monkeypatch.setattr(bucket, "RANGE_BYTES", 1 << 20)
+
+
+def found(directory: str, **options: object) -> list[tuple[int, int]]:
+    scanned = layout.scan(directory, RUN, **options)
+    assert not (scanned.unlisted or scanned.unreadable or scanned.damaged), scanned
+    return [(image.step, image.rank) for image in scanned.images]
+
+
+def names(folder: Place) -> list[str]:
+    try:
+        return [path.name for path in storage_of(folder).list(folder)]
+    except FileNotFoundError:
+        return []
+
+
+def overwrite(path: Place, data: bytes) -> None:
+    storage_of(path).remove(path)
+    storage_of(path).put(path, data)
+
+
+@pytest.mark.parametrize("length", [8, LARGE])
+def test_what_is_written_is_read(directory: str, length: int) -> None:
+    assert found(directory) == []
+    made = make(step=0, length=length)  # its log is empty
+    folder = made.write(directory)
+    assert str(folder).startswith(directory)
+    assert names(folder) == ["rank-000000.json", "rank-000000.log", "rank-000000.safetensors"]
+    assert layout.scan(directory, RUN) == layout.Scanned(images=(made.image,))
+    check_whole(directory)
+    for offset, count in ((0, 0), (1, 3), (3, len(made.shared) - 3)):
+        into = bytearray(count)
+        layout.read_range(directory, RUN, made.image, "shared", offset, memoryview(into))
+        assert into == made.shared[offset : offset + count]
+    with pytest.raises(DurableError):
+        layout.read_range(directory, RUN, made.image, "own", 1, memoryview(bytearray(len(made.own))))
+
+
+def test_a_scan_of_some_ranks_or_one_step(directory: str) -> None:
+    for step in (10, 20):
+        for rank in (0, 1, 2):
+            make(step=step, rank=rank).write(directory)
+    assert found(directory, ranks=[1, 7]) == [(20, 1), (10, 1)]
+    assert found(directory, only=Key(10, 1)) == [(10, 0), (10, 1), (10, 2)]
+    assert found(directory, ranks=[0], only=Key(30, 1)) == found(directory, ranks=[]) == []
+
+
+def test_marks_and_removal(directory: str) -> None:
+    folders = {step: make(step=step).write(directory) for step in (10, 20, 30, 40)}
+    for step in (10, 40, 40):
+        write.mark_set_aside(directory, RUN, Key(step, 1))
+    assert layout.prune(directory, RUN, {(30, 1)}, ranks=[1]) == layout.Pruned(removed=(), problems=())
+    assert layout.prune(directory, RUN, {(30, 1)}) == layout.Pruned(removed=(Key(20, 1),), problems=())
+    assert layout.prune(directory, RUN, {(30, 1)}).removed == () and names(folders[20]) == []
+    for step, banned in ((30, [40]), (40, [])):
+        write.ban_after(directory, RUN, make(step=step).image)
+        for ranks in (None, [0]):
+            images = layout.scan(directory, RUN, ranks).images
+            assert [image.step for image in images if image.is_banned] == banned
+            assert [image.step for image in images if image.is_aside] == [40, 10]
+    assert layout.discard_after(directory, RUN, make(step=10).image).removed == (Key(30, 1),)
+
+
+def test_files_without_a_manifest_are_no_snapshot_and_are_removed(directory: str) -> None:
+    folder = make().write(directory)
+    assert found(directory) == [(10, 0)]
+    storage_of(folder).remove(folder / layout.manifest_name(0))
+    assert found(directory) == found(directory, ranks=[0]) == []
+    assert layout.prune(directory, RUN, {(20, 1)}).removed == (Key(10, 1),) and names(folder) == []
+
+
+def test_damage_is_noticed_also_after_a_scan(directory: str) -> None:
+    made = make()
+    folder = made.write(directory)
+    assert found(directory) == [(10, 0)]
+    overwrite(folder / "rank-000000.log", bytes(len(made.log)))
+    with pytest.raises(DurableError, match="digest"):
+        check_whole(directory)
+    manifest = folder / layout.manifest_name(0)
+    overwrite(manifest, storage_of(manifest).read_small(manifest).replace(b"true", b"null"))
+    assert "check sum" in layout.scan(directory, RUN).damaged
+    made.write(directory)
+    overwrite(folder / "rank-000000.safetensors", b"short")
+    assert "5 bytes" in layout.scan(directory, RUN).damaged
+    assert layout.prune(directory, RUN, {(20, 1)}).removed == ()
+
+
+@pytest.mark.parametrize("length", [8, LARGE])
+def test_memory_that_has_changed_is_not_written_and_replaces_nothing(directory: str, length: int) -> None:
+    made = make(length=length)
+    wrong = made.shared[:-1] + bytes([made.shared[-1] ^ 1])
+    with pytest.raises(DurableError, match="changed"):
+        made.write(directory, shared=wrong)
+    assert found(directory) == []
+    made.write(directory)
+    try:
+        made.write(directory, shared=wrong)
+    except DurableError as error:
+        assert "changed" in str(error)
+    assert found(directory) == [(10, 0)]
+    check_whole(directory)
+
+
+def test_a_cancelled_write_is_no_snapshot(directory: str) -> None:
+    cancel = threading.Event()
+    cancel.set()
+    assert make(length=LARGE).write(directory, cancel=cancel) is None and found(directory) == []
+
+
+def test_the_probe_leaves_nothing(directory: str) -> None:
+    assert probe(directory).problem == "" and names(place_of(directory)) == []
+
+
+def test_a_folder_needs_no_fsspec(tmp_path: Path) -> None:
+    code = (
+        "import sys; import lmres.gemini.vault.main; from lmres.gemini.files import layout;"
+        "layout.scan(sys.argv[1], 'run'); assert not {'fsspec', 'asyncio', 'yaml'} & set(sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", code, tmp_path], check=True, timeout=120)
+
+
+# -- only S3
+
+
+@pytest.fixture
+def sent(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
+    """The requests of lmres to the server, each with its URL."""
+    real, requests = client.Client.request, []
+
+    def request(self: client.Client, url: Place, *arguments: object, **options: object) -> object:
+        requests.append((sys._getframe(1).f_locals["method"], str(url)))
+        return real(self, url, *arguments, **options)
+
+    monkeypatch.setattr(client.Client, "request", request)
+    return requests
+
+
+def test_a_step_of_more_files_than_a_page_of_a_listing(server: S3Server, sent: list[tuple[str, str]]) -> None:
+    directory, made = server.directory(), make(step=0, length=8)
+    in_parallel(lambda rank: replace(made, image=replace(made.image, rank=rank)).write(directory), range(340), 8)
+    for reads in (340, 0):
+        sent.clear()
+        assert found(directory) == [(0, rank) for rank in range(340)]
+        assert Counter(method for method, _ in sent) == Counter(list_objects_v2=3, cat_file=reads)
+    sent.clear()
+    assert layout.prune(directory, RUN, {(1, 1)}).removed == (Key(0, 1),)
+    removed = [url for method, url in sent if method == "delete_object"]
+    assert all(url.endswith(".json") for url in removed[:340]) and removed[339].endswith("rank-000000.json")
+    assert not server.client.list_objects_v2(Bucket="bucket", Prefix=directory.rpartition("/")[2]).get("Contents")
+
+
+def test_parts_go_up_at_the_same_time_in_bounded_memory(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(s3, "PARTS_AT_ONCE", 2)
+    real, both = s3.S3Client._s3, threading.Barrier(2, timeout=60)
+
+    def together(self: s3.S3Client, method: str, *arguments: object, **fields: object) -> object:
+        if fields.get("PartNumber") in (1, 2):
+            both.wait()
+        return real(self, method, *arguments, **fields)
+
+    directory, made = server.directory(), make(length=16 * PART)
+    make(step=5).write(directory)
+    monkeypatch.setattr(s3.S3Client, "_s3", together)
+    tracemalloc.start()
+    try:
+        made.write(directory)
+        assert tracemalloc.get_traced_memory()[1] < 9 * PART
+    finally:
+        tracemalloc.stop()
+    check_whole(directory)
+
+
+@pytest.mark.parametrize("length", [1, 160 << 30, (5 << 40) - 1])
+def test_parts_are_within_the_limits_of_s3(length: int) -> None:
+    assert 5 << 20 <= client.part_bytes(length) <= 5 << 30 and length <= 10_000 * client.part_bytes(length)
+
+
+def test_a_failed_upload_is_aborted_when_the_server_answers(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory, real = server.directory(), s3.S3Client._s3
+
+    def unfinished() -> int:
+        uploads = server.client.list_multipart_uploads(Bucket="bucket").get("Uploads", [])
+        return sum(directory.rpartition("/")[2] in upload["Key"] for upload in uploads)
+
+    def cut(self: s3.S3Client, method: str, *arguments: object, **fields: object) -> object:
+        if fields.get("PartNumber") == 2 or method == lost:
+            raise OSError("cut")
+        return real(self, method, *arguments, **fields)
+
+    for lost, left in (("", 0), ("abort_multipart_upload", 1)):  # noqa: B007
+        with monkeypatch.context() as patch, pytest.raises(DurableError, match="cut"):
+            patch.setattr(s3.S3Client, "_s3", cut)
+            make(length=LARGE).write(directory)
+        assert unfinished() == left and found(directory) == []
+    make().write(directory)
+    assert unfinished() == 0
+
+
+def test_a_wrong_login_is_not_taken_for_an_empty_directory(server: S3Server) -> None:
+    directory, secret = server.directory(), secrets.token_hex(16)
+    make().write(directory)
+    with logged_in({**server.environment, "AWS_SECRET_ACCESS_KEY": secret}):
+        with pytest.raises(DurableError) as caught:
+            make(step=20).write(directory)
+        scans = [layout.scan(directory, RUN), layout.scan(directory, RUN, [0], Key(10, 1))]
+        for text in (str(caught.value), probe(directory).problem, *(scan.unreadable for scan in scans)):
+            assert "refuses access" in text and "AWS_ACCESS_KEY_ID" in text and secret not in text
+        assert layout.prune(directory, RUN, {(20, 1)}).problems
+    assert found(directory) == [(10, 0)]
+
+
+@pytest.mark.usefixtures("server")
+def test_a_bucket_that_does_not_exist_is_named() -> None:
+    scans = [layout.scan("s3://typo/ck", RUN), layout.scan("s3://typo", RUN, [0], Key(10, 1))]
+    for text in (probe("s3://typo").problem, *(scan.unreadable for scan in scans)):
+        assert "s3://typo does not exist" in text
