@@ -457,6 +457,7 @@ class Checkpointer:
         if self._pending is None:
             if self._vault.gate > step:
                 raise CanNotSave(not_before=self._vault.gate)
+            self._vault.need_slot(step)
             return False
         self._seal()
         if self._nonfinite_step == step:

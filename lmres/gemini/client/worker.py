@@ -74,7 +74,7 @@ class WorkerVault:
         """Steps between two replays, likewise."""
         self.round_s = 0.0
         """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
-        self._flush_step = self._flushed_step = -1
+        self._flush_step = self._flushed_step = self._needed_step = -1
         self._loadings = 0
         self._paced: messages.Pace | None = None
         self._wanted: messages.Reserve | None = None
@@ -193,6 +193,12 @@ class WorkerVault:
             self._send(messages.Flush(step))
             self._flush_step = step
         return self._flushed_step == step
+
+    def need_slot(self, step: int) -> None:
+        """Say that the training is paused until this step is captured, so that no reader keeps a slot from it."""
+        if self._needed_step != step:
+            self._needed_step = step
+            self._send_or_skip(messages.NeedSlot())
 
     def spoilt(self, step: int, *, layout: str) -> None:
         """Report that this step has no snapshot, because its parameters are not finite. Replicas may have one."""

@@ -17,6 +17,7 @@ from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 
 MAX_MESSAGE_BYTES: Final = 32 << 20
+HOLD_S: Final = 30.0
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 Number: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]
 
@@ -212,6 +213,10 @@ class Flush(_Message):
     step: Count
 
 
+class NeedSlot(_Message):
+    """The worker is paused, and waits for a slot to capture its step."""
+
+
 # -- to a worker
 
 
@@ -397,6 +402,8 @@ class Event(_Message):
 
 
 class VaultHello(_Message):
+    """``node_id``: empty if a reader connects (``client.source``), which is not a vault."""
+
     run_id: str
     node_id: str
 
@@ -467,6 +474,38 @@ class Holders(_Message):
     ranks: dict[str, tuple[int, ...]]
 
 
+# -- between a reader (``client.source``) and a vault
+
+
+class WhichSnapshots(_Message):
+    """Asks for the snapshots in memory: those of one key, or all."""
+
+    key: Key | None = None
+
+
+class Snapshots(_Message):
+    """``kept``: the keys that all vaults of the group keep in memory, as far as this one knows."""
+
+    copies: tuple[Copy, ...]
+    kept: tuple[Key, ...] = ()
+
+
+class HoldStep(_Message):
+    """Asks the hub to keep a step (None: the safe one) in memory and in files, until this connection ends.
+
+    The hub ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way (``vault.holds``).
+    """
+
+    step: Count | None = None
+
+
+class StepHeld(_Message):
+    """``key``: what stays in memory; None if the group does not keep this step there. ``directory``: for files."""
+
+    key: Key | None
+    directory: str | None
+
+
 # -- over a connection of its own (``vault.replication.transfer``)
 
 
@@ -488,15 +527,16 @@ class NoPart(_Message):
 
 
 FromWorker: TypeAlias = (
-    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await | Flush
+    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await | Flush | NeedSlot
 )
 ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | RoundLimit | Flushed | Loading | Found | NotFound
 WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
 WithVault: TypeAlias = (
     VaultHello | VaultWelcome | Ping | Pong | Manifest | Held | NotHeld | Report | Verdict | WhoHas | Holders
 )
+WithReader: TypeAlias = WhichSnapshots | Snapshots | HoldStep | StepHeld
 Transfer: TypeAlias = GetPart | PartFollows | NoPart
-Message: TypeAlias = ClientRefused | FromWorker | ToWorker | WithAgent | WithVault | Transfer
+Message: TypeAlias = ClientRefused | FromWorker | ToWorker | WithAgent | WithVault | WithReader | Transfer
 
 _DECODER: Final = msgspec.msgpack.Decoder(Message)
 

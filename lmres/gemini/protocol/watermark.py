@@ -123,7 +123,8 @@ class Hub:
     """The hub of one generation. ``safe``: the restored key, None if the generation began at step 0.
 
     ``durable_interval``: steps between two keys that are written to files, None to write none. ``keep``: how many of
-    them stay. ``certifier``: compares replicas, None to compare nothing.
+    them stay. ``certifier``: compares replicas, None to compare nothing. ``held``: keys that stay in memory for
+    readers. ``held_steps``: steps whose files stay for them.
     """
 
     members: frozenset[str]
@@ -131,6 +132,8 @@ class Hub:
     durable_interval: int | None = None
     keep: int = 2
     certifier: Certifier | None = None
+    held: frozenset[Key] = frozenset()
+    held_steps: frozenset[int] = frozenset()
     _whole: dict[str, set[Key]] = field(default_factory=dict)
     _digested: dict[str, frozenset[Key]] = field(default_factory=dict)
     _floor: dict[str, int] = field(default_factory=dict)
@@ -190,7 +193,7 @@ class Hub:
             interval=max((captures for captures, _ in self._intervals.values()), default=0),
             replay_interval=max((replays for _, replays in self._intervals.values()), default=0),
             persist=self._persist,
-            delete=self._deletable(),
+            delete=tuple(key for key in self._deletable() if key.step not in self.held_steps),
             kept=self._kept(),
             anchor=self._anchor(),
             verified=self._verified(),
@@ -275,6 +278,7 @@ class Hub:
 
     def _kept(self) -> tuple[Key, ...]:
         kept = self.certifier.kept if self.certifier is not None else ()
+        kept = (*kept, *sorted(self.held.difference(kept)))
         return tuple(k for k in kept if self.safe is not None and k <= self.safe)
 
     def _anchor(self) -> Key | None:

@@ -27,6 +27,7 @@ from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.vault import replicas
 from lmres.gemini.vault.allocator import Allocator
 from lmres.gemini.vault.fetch import Fetched
+from lmres.gemini.vault.holds import Holds
 from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
 from lmres.gemini.vault.ranks import LocalRank
@@ -81,6 +82,7 @@ class VaultCore:
             on_change=self.changed,
         )
         self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
+        self.holds = Holds(services, self.coordinator)
         self.persister = Persister(services, on_change=self.changed)
         self.saver = Saver(
             services,
@@ -149,6 +151,10 @@ class VaultCore:
             unlisted=found.unlisted,
             unreadable=found.unreadable or ("" if is_any_whole or is_partial else found.damaged),
         )
+
+    def in_memory(self) -> list[Copy]:
+        """Return all sealed snapshots and copies, for a reader."""
+        return self._copies()
 
     def _listing_begins(self) -> None:
         self.persister.listing_begins()

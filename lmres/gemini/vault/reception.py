@@ -2,7 +2,7 @@
 
 - The private socket: the agent, and the workers of this host. Only processes of the same user and the same run are
   accepted. A worker that connects before its generation is assigned waits for the assignment, as long as it wants.
-- The control port: the vaults of other hosts.
+- The control port: the vaults of other hosts, and readers of a step (``client.source``).
 
 An invalid message ends only its own connection.
 """
@@ -52,7 +52,7 @@ class Reception:
         self._agent: VaultChannel | None = None
         self._without_agent_since_s = services.loop.attended_s
         self._vaults: dict[VaultChannel, str] = {}
-        """Connections of other vaults, with their node ids after the hello."""
+        """Connections of other vaults, with their node ids after the hello. A reader has none."""
         self._handshakes: dict[socket.socket, Handshake] = {}
         """Connections to the control port that are not trusted yet. They get no thread, since strangers may be many."""
         self._watch(control)
@@ -158,14 +158,17 @@ class Reception:
         elif message.run_id != options.run_id:
             self._turn_away(channel, f"this vault belongs to the run {options.run_id!r}, not to {message.run_id!r}")
         else:
-            self._vaults[channel] = message.node_id or "?"
+            self._vaults[channel] = message.node_id
             channel.on_message = self._handle_vault
             channel.send(messages.VaultWelcome(node_id=options.node_id, parts_port=self._core.parts_port))
 
     def _handle_vault(self, channel: VaultChannel, message: Message) -> None:
         match message:
             case messages.Ping():
+                self._core.holds.renew(channel)
                 channel.send(messages.Pong())
+            case messages.HoldStep():
+                self._core.holds.add(channel, message.step)
             case messages.Manifest():
                 self._core.receiver.manifest(channel, message)
             case messages.Report():
@@ -173,12 +176,18 @@ class Reception:
             case messages.WhoHas():
                 ranks = {digest: tuple(self._services.contents.ranks(digest)) for digest in message.digests}
                 channel.send(messages.Holders({digest: found for digest, found in ranks.items() if found}))
+            case messages.WhichSnapshots():
+                copies = tuple(copy for copy in self._core.in_memory() if message.key in (None, copy.key))
+                verdict = self._core.coordinator.verdict
+                kept = tuple(sorted({*verdict.kept, *([] if verdict.safe is None else [verdict.safe])}))
+                channel.send(messages.Snapshots(copies, kept))
             case _:
                 channel.close(f"{type(message).__name__} was not expected")
 
     def _vault_gone(self, channel: VaultChannel, reason: str) -> None:
         name = self._vaults.pop(channel, "")
         self._core.coordinator.forget(channel)
+        self._core.holds.remove(channel)
         if name:
             self._services.log(f"vault {name} disconnected ({reason})")
 

@@ -72,6 +72,8 @@ class WorkerLink:
                 case messages.Flush():
                     self._core.flush(self.rank, message.step, lambda: self.send(messages.Flushed(message.step)))
                     return
+                case messages.NeedSlot():
+                    self._core.holds.give_way()
                 case messages.Await():
                     self.awaits = True
                     self._core.answer_worker(self.rank)

@@ -126,6 +126,17 @@ class CoordinatorLink:
         elif message.generation >= self._generation and len(self._early) < _MAX_EARLY:
             self._early[node_id] = (message, channel)
 
+    @property
+    def hub(self) -> Hub | None:
+        """The hub of this generation, if it is in this vault."""
+        return self._hub
+
+    def hold(self, keys: frozenset[Key], steps: frozenset[int]) -> None:
+        """Keep these keys in memory and these steps in files, in all vaults. This vault is the hub."""
+        assert self._hub is not None
+        self._hub.held, self._hub.held_steps = keys, steps
+        self._send_verdict(self._hub.verdict(), to=())
+
     def forget(self, channel: VaultChannel) -> None:
         self._listeners.pop(channel, None)
 

@@ -60,11 +60,15 @@ class PullLimits:
 
 @dataclass(slots=True)
 class _Chunk:
-    """The bytes from ``start`` to ``end`` of a part. ``have``: the end of those that have arrived."""
+    """The bytes from ``start`` to ``end`` of a part. ``have``: the end of those that have arrived.
+
+    ``base``: the place in the part at which the receiving memory begins.
+    """
 
     start: int
     end: int
     have: int
+    base: int = 0
 
 
 class Puller:
@@ -116,6 +120,19 @@ class Puller:
                 f"{state.hexdigest()}: it is not used"
             )
         return state
+
+    def read(self, part: StatePart, offset: int, into: memoryview) -> None:
+        """Fill ``into`` with the bytes of the part from ``offset`` on. The caller must check the digest.
+
+        Raises ``PartMissing`` or ``TransferError``.
+        """
+        end = offset + len(into)
+        chunks = [_Chunk(at, min(at + CHUNK_BYTES, end), at, offset) for at in range(offset, end, CHUNK_BYTES)]
+        pool = ThreadPoolExecutor(STREAMS, "parts-pull")
+        try:
+            list((pool.map if len(chunks) > 1 else map)(partial(self._fetch, part, into), chunks))
+        finally:
+            pool.shutdown(cancel_futures=True)
 
     def close(self) -> None:
         """End running pulls with ``TransferError``, and close all connections."""
@@ -178,7 +195,7 @@ class Puller:
                 raise TransferError(f"{self} does not send part {part.digest} of {part.length} bytes: {answer!r:.300}")
         while chunk.have < chunk.end:
             self._left_s(part, end_s)
-            with into[chunk.have : chunk.end] as view:
+            with into[chunk.have - chunk.base : chunk.end - chunk.base] as view:
                 chunk.have += _receive(sock, view)
 
     @contextlib.contextmanager

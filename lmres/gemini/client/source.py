@@ -1,0 +1,251 @@
+"""Read the snapshots of one key from the vaults of a run, in a worker or in the command line.
+
+Rules:
+
+1. A vault is asked what it has only when it is needed: first the likely holders of a rank, then the others, a few at a
+   time, until one has what is wanted. Each answer describes all ranks of that vault.
+2. A part is identified by its digest. So any vault serves it that has it in a snapshot of this key: as a copy, or as
+   the shared part of a replica.
+3. If a holder fails, the next one is tried, and the fallback last. Every wait has a limit.
+4. A range is not checked here, and a vault may reuse its memory during a read. ``reading.CheckedReader`` notices that.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, TypeVar
+
+from lmres.errors import PartMissing, RecordError, StateError, TransferError, VaultAway, VaultError
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.messages import VaultPeer
+from lmres.gemini.vault.replication.transfer import Puller, PullLimits
+from lmres.gemini.wire.channel import pack, read_message
+from lmres.system.auth import Secret
+from lmres.system.handshake import VAULT, shake_hands
+
+if TYPE_CHECKING:
+    from lmres.gemini.reading import StepSource
+
+ASK_S = 10.0
+_AT_ONCE = 32
+_MAX_PULLERS = 4
+"""A vault serves a limited number of connections, so a reader keeps few of them open."""
+_MAX_SHOWN = 3
+_Answer = TypeVar("_Answer")
+_Found = TypeVar("_Found")
+
+
+class VaultVisit:
+    """A reader's connection to the control port of a vault. All methods raise VaultAway."""
+
+    def __init__(self, peer: VaultPeer, *, run_id: str, secret: Secret | None, timeout_s: float = ASK_S) -> None:
+        self._name = f"the vault of {peer.node_id} at {peer.address}:{peer.port}"
+        try:
+            self._sock = socket.create_connection((peer.address, peer.port), timeout=timeout_s)
+        except OSError as error:
+            raise VaultAway(f"{self._name} can not be reached ({error})") from error
+        try:
+            shake_hands(self._sock, VAULT, secret, timeout_s=timeout_s)
+            self._sock.settimeout(timeout_s)
+            welcome = self.ask(messages.VaultHello(run_id=run_id, node_id=""), messages.VaultWelcome)
+        except (OSError, VaultAway) as error:
+            self.close()
+            if isinstance(error, VaultAway):
+                raise
+            raise VaultAway(f"{self._name} does not accept the connection ({error})") from error
+        self.parts_port = welcome.parts_port
+
+    def ask(self, message: messages.Message, expected: type[_Answer]) -> _Answer:
+        try:
+            self._sock.sendall(pack(message))
+            answer = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
+        except (OSError, RecordError) as error:
+            raise VaultAway(f"{self._name} does not answer ({error})") from error
+        if not isinstance(answer, expected):
+            why = answer.why if isinstance(answer, messages.ClientRefused) else f"it sent {answer!r:.100}"
+            raise VaultAway(f"{self._name} refuses: {why}")
+        return answer
+
+    def close(self) -> None:
+        self._sock.close()
+
+    def __enter__(self) -> VaultVisit:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VaultContents:
+    """What a vault has in memory. ``kept``: see ``messages.Snapshots``. ``problem``: why it has not answered."""
+
+    peer: VaultPeer
+    parts_port: int = 0
+    copies: tuple[Copy, ...] = ()
+    kept: tuple[Key, ...] = ()
+    problem: str = ""
+
+
+def ask_vaults(
+    vaults: Sequence[VaultPeer], key: Key | None, *, run_id: str, secret: Secret | None, timeout_s: float = ASK_S
+) -> list[VaultContents]:
+    """Return what these vaults have of a key (None: of all keys), in their order."""
+
+    def ask(peer: VaultPeer) -> VaultContents:
+        try:
+            with VaultVisit(peer, run_id=run_id, secret=secret, timeout_s=timeout_s) as visit:
+                answer = visit.ask(messages.WhichSnapshots(key), messages.Snapshots)
+        except VaultAway as error:
+            return VaultContents(peer=peer, problem=str(error))
+        return VaultContents(peer=peer, parts_port=visit.parts_port, copies=answer.copies, kept=answer.kept)
+
+    with ThreadPoolExecutor(_AT_ONCE, "vault-ask") as pool:
+        return list(pool.map(ask, vaults))
+
+
+class VaultSource:
+    """A ``StepSource`` for the memory of these vaults. Any thread may use it, until ``close``.
+
+    ``likely``: returns the ids of the nodes that probably have a rank's snapshot, the best first. ``fallback``: serves
+    what no vault has. ``timeout_s``: how long a vault may be silent.
+
+    ``copy`` and ``read`` raise StateError if no source has what is wanted. They raise TransferError if a vault that
+    has failed may still have it.
+    """
+
+    def __init__(
+        self,
+        vaults: Iterable[VaultPeer],
+        run_id: str,
+        key: Key,
+        *,
+        secret: Secret | None = None,
+        likely: Callable[[int], Iterable[str]] = lambda _: (),
+        fallback: StepSource | None = None,
+        timeout_s: float = ASK_S,
+    ) -> None:
+        self.key = key
+        self._run_id = run_id
+        self._secret = secret
+        self._likely = likely
+        self._fallback = fallback
+        self._timeout_s = timeout_s
+        self._lock = threading.Lock()
+        self._unasked = {peer.node_id: peer for peer in vaults}
+        self._copies: dict[int, Copy] = {}
+        self._holders: dict[StatePart, list[VaultContents]] = {}
+        self._failed: dict[str, str] = {}  # by node id, why its vault is not used any more
+        self._pullers: dict[str, Puller] = {}  # the last one was used last
+
+    def copy(self, rank: int) -> Copy:
+        """Return the description of this rank's snapshot."""
+        found = self._search(rank, lambda: self._copies.get(rank))
+        if found is not None:
+            return found
+        found = self._fall_back(f"the state of rank {rank}", lambda fallback: fallback.copy(rank))
+        with self._lock:
+            return self._copies.setdefault(rank, found)
+
+    def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        """Fill ``into`` with the bytes from ``offset`` on of the named part of this rank's snapshot."""
+        wanted, into = self.copy(rank).part(part), into.cast("B") if into.nbytes else into
+        what = f"the {part} part of rank {rank}"
+        if offset < 0 or offset + into.nbytes > wanted.length:
+            raise StateError(f"{what} has {wanted.length} bytes, but {into.nbytes} from {offset} on are wanted")
+        if not into.nbytes:
+            return
+        while (holder := self._search(rank, lambda: self._holder_of(wanted))) is not None:
+            if self._read_from(holder, wanted, offset, into):
+                return
+
+        def read(fallback: StepSource) -> None:
+            if fallback.copy(rank).part(part) != wanted:
+                raise StateError("the files hold another part than the vaults had")
+            fallback.read(rank, part, offset, into)
+
+        self._fall_back(what, read)
+
+    def close(self) -> None:
+        """Close the connections. A later read opens new ones."""
+        with self._lock:
+            while self._pullers:
+                self._pullers.popitem()[1].close()
+
+    def __enter__(self) -> VaultSource:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _search(self, rank: int, find: Callable[[], _Found | None]) -> _Found | None:
+        """Ask more vaults until ``find`` returns something, or all have been asked."""
+        with self._lock:
+            batches = self._batches(rank)
+            while (found := find()) is None and (batch := next(batches, None)) is not None:
+                answers = ask_vaults(
+                    batch, self.key, run_id=self._run_id, secret=self._secret, timeout_s=self._timeout_s
+                )
+                for contents in answers:
+                    self._note(contents)
+            return found
+
+    def _batches(self, rank: int) -> Iterator[list[VaultPeer]]:
+        for node_id in self._likely(rank):
+            if node_id in self._unasked:
+                yield [self._unasked.pop(node_id)]
+        while self._unasked:
+            yield [self._unasked.pop(node_id) for node_id in list(self._unasked)[:_AT_ONCE]]
+
+    def _note(self, contents: VaultContents) -> None:
+        if contents.problem:
+            self._failed[contents.peer.node_id] = contents.problem
+        for copy in contents.copies:
+            self._copies.setdefault(copy.rank, replace(copy, has=PART_NAMES))
+        for part in {part for copy in contents.copies for part in copy.held()}:
+            self._holders.setdefault(part, []).append(contents)
+
+    def _holder_of(self, part: StatePart) -> VaultContents | None:
+        return next((each for each in self._holders.get(part, ()) if each.peer.node_id not in self._failed), None)
+
+    def _read_from(self, holder: VaultContents, part: StatePart, offset: int, into: memoryview) -> bool:
+        """Read a range. Return False if this holder fails; it is then not chosen again."""
+        node_id = holder.peer.node_id
+        with self._lock:  # a puller is taken out while it is used, so that no other thread closes it
+            puller = self._pullers.pop(node_id, None)
+        limits = PullLimits(idle_s=self._timeout_s, attempts=3)
+        puller = puller or Puller(
+            holder.peer.address, holder.parts_port, run_id=self._run_id, secret=self._secret, limits=limits
+        )
+        try:
+            puller.read(part, offset, into)
+        except TransferError as error:
+            puller.close()
+            with self._lock:
+                if isinstance(error, PartMissing):
+                    self._holders[part] = [each for each in self._holders[part] if each is not holder]
+                else:
+                    self._failed[node_id] = f"{node_id}: {error}"
+            return False
+        with self._lock:
+            if self._pullers.setdefault(node_id, puller) is not puller:
+                puller.close()
+            while len(self._pullers) > _MAX_PULLERS:
+                self._pullers.pop(next(iter(self._pullers))).close()
+        return True
+
+    def _fall_back(self, what: str, use: Callable[[StepSource], _Found]) -> _Found:
+        problems, is_final = list(self._failed.values())[:_MAX_SHOWN], not self._failed
+        if self._fallback is not None:
+            try:
+                return use(self._fallback)
+            except VaultError as error:
+                problems.append(str(error))
+                is_final = is_final and isinstance(error, StateError)
+        why = "; ".join([f"no vault can send {what} at step {self.key.step}", *problems])
+        raise StateError(why) if is_final else TransferError(why)

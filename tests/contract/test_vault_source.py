@@ -1,0 +1,149 @@
+"""Readers of a step in the memory of real vaults: ranges of parts, holders that are gone, and holding the step."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmres.errors import StateError, TransferError, VaultAway
+from lmres.gemini.client import source as source_module
+from lmres.gemini.client.hold import StepHold
+from lmres.gemini.client.source import VaultSource, ask_vaults
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import Key
+from lmres.system.auth import Secret, make_secret, read_secret
+from tests.contract.vault_kit import RUN, Group, capture, log_bytes, own_bytes, shared_bytes, until, wait_grant
+
+SIZE = 9 << 20  # more than one chunk
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def started(stack: ExitStack, folder: Path, count: int, **options: Any) -> tuple[Group, list[WorkerVault]]:
+    group = Group(folder, count, **options)
+    stack.callback(group.close)
+    group.assign(1, world_size=count)
+    workers = group.workers(1, SIZE)
+    for worker in workers:
+        stack.callback(worker.close)
+    return group, workers
+
+
+def advance(group: Group, workers: list[WorkerVault], step: int) -> None:
+    for worker in workers:
+        capture(worker, step, size=SIZE)
+    group.until_safe(step)
+
+
+def source_of(stack: ExitStack, group: Group, step: int, **options: Any) -> VaultSource:
+    return stack.enter_context(VaultSource([node.peer for node in group.nodes], RUN, Key(step, 1), **options))
+
+
+def read(source: VaultSource, rank: int, part: str, offset: int, count: int) -> bytes:
+    into = bytearray(count)
+    source.read(rank, part, offset, memoryview(into))
+    return bytes(into)
+
+
+def test_ranges_come_from_the_next_holder_and_at_last_from_files(
+    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_secret(tmp_path / "secret")
+    secret, directory = read_secret(str(tmp_path / "secret")), str(tmp_path / "files")
+    options = {"secret_file": str(tmp_path / "secret"), "durable_directory": directory, "durable_every": 1}
+    group, workers = started(stack, tmp_path, 3, **options)
+    advance(group, workers, 1)
+    until(lambda: all(node.told("durable") for node in group.nodes), "step 1 is in files")
+    asked: list[str] = []
+
+    def ask(vaults: Any, *arguments: Any, **more: Any) -> Any:
+        asked.extend(peer.node_id for peer in vaults)
+        return ask_vaults(vaults, *arguments, **more)
+
+    monkeypatch.setattr(source_module, "ask_vaults", ask)
+    source = source_of(stack, group, 1, secret=secret, likely=lambda rank: [f"n{rank}"])
+    wanted = shared_bytes(1, SIZE, 1)
+
+    assert read(source, 1, "shared", 3, SIZE - 5) == wanted[3:-2]
+    assert read(source, 1, "own", 9, 100) == own_bytes(1, 1, 4096)[9:109]
+    assert read(source, 1, "log", 0, source.copy(1).log.length) == log_bytes(1, 1)
+    assert asked == ["n1"]
+    with pytest.raises(StateError, match=str(SIZE)):
+        read(source, 1, "shared", SIZE - 1, 2)
+    with pytest.raises(StateError, match="rank 3"):
+        source.copy(3)
+    with pytest.raises(StateError, match="step 2"):
+        source_of(stack, group, 2, secret=secret).copy(0)
+    with pytest.raises(TransferError, match="does not accept"):
+        source_of(stack, group, 1, secret=Secret(b"another secret of the same user")).copy(0)
+
+    os.kill(group.nodes[1].status()["pid"], signal.SIGKILL)
+    assert read(source, 1, "shared", 5, 64) == wanted[5:69]
+    os.kill(group.nodes[2].status()["pid"], signal.SIGKILL)
+    until(lambda: ask_vaults([group.nodes[2].peer], None, run_id=RUN, secret=secret)[0].problem, "n2 is gone")
+    with pytest.raises(TransferError, match="n2"):
+        read(source, 1, "shared", 5, 64)
+
+
+def test_a_silent_vault_is_passed_over(stack: ExitStack, tmp_path: Path) -> None:
+    group, workers = started(stack, tmp_path, 2)
+    advance(group, workers, 1)
+    pid = group.nodes[0].status()["pid"]
+    os.kill(pid, signal.SIGSTOP)
+    stack.callback(os.kill, pid, signal.SIGCONT)
+    source = source_of(stack, group, 1, likely=lambda _: ["n0"], timeout_s=3.0)
+    assert read(source, 0, "shared", 8, 16) == shared_bytes(1, 16, 0)
+
+
+def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buffer(
+    stack: ExitStack, tmp_path: Path
+) -> None:
+    directory = tmp_path / "files"
+    group, workers = started(stack, tmp_path, 2, durable_directory=str(directory), durable_every=1, durable_keep=1)
+    hub = group.nodes[0].peer
+
+    def in_files() -> set[int]:
+        return {copy.step for copy in layout.scan(directory, RUN).images}
+
+    def write(step: int) -> None:
+        advance(group, workers, step)
+        for node in group.nodes:
+            until(lambda node=node: any(told["step"] == step for told in node.told("durable")), f"files of {step}")
+
+    write(1)
+    with pytest.raises(VaultAway, match="does not decide"):
+        StepHold(group.nodes[1].peer, None, run_id=RUN, secret=None)
+    with StepHold(hub, None, run_id=RUN, secret=None) as hold:
+        assert (hold.key, hold.directory) == ((1, 1), str(directory))
+        write(2)
+        for node in group.nodes:
+            assert node.status()["ranks"][node.name[1]]["slots"] == ["sealed", "sealed"]
+        source = source_of(stack, group, 1)
+        assert [read(source, rank, "shared", 0, SIZE) for rank in (0, 1)] == [shared_bytes(1, SIZE, r) for r in (0, 1)]
+        assert not hold.why_lost()
+    write(3)
+    until(lambda: in_files() == {3}, "the released step is pruned")
+
+    write(4)
+    with StepHold(hub, None, run_id=RUN, secret=None) as hold:
+        write(5)
+        workers[0].need_slot(6)
+        wait_grant(workers[1])
+        assert "needs this memory" in hold.why_lost()
+
+    with StepHold(hub, 6, run_id=RUN, secret=None) as hold:
+        assert hold.key is None
+        for step in (6, 7, 8):
+            write(step)
+        until(lambda: in_files() == {6, 8}, "only the held step is spared")
