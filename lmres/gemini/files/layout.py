@@ -115,7 +115,7 @@ def data_files(image: Copy) -> dict[str, tuple[str, ...]]:
     return {**data, f"{rank}.log": ("log",)}
 
 
-def _key_of(folder: Place) -> Key | None:
+def key_of(folder: Place) -> Key | None:
     """Return the key whose folder has exactly this name, or None."""
     found = _STEP.fullmatch(folder.name)
     key = Key(int(found[1]), int(found[2])) if found else None
@@ -172,8 +172,8 @@ def encode_manifest(run_id: str, image: Copy) -> bytes:
     return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
 
 
-def _decode_manifest(data: bytes, *, run_id: str, key: Key, rank: int) -> Copy:
-    """Return the snapshot that a manifest describes. Raises ``RecordError`` if it is not valid."""
+def _decode_manifest(data: bytes) -> tuple[str, Copy]:
+    """Return the run id and the snapshot that a manifest describes. Raises ``RecordError`` if it is not valid."""
     try:
         fields = json.loads(data)
         version = fields["version"]
@@ -208,11 +208,7 @@ def _decode_manifest(data: bytes, *, run_id: str, key: Key, rank: int) -> Copy:
         )
     except (KeyError, ValueError, RecursionError) as error:
         raise RecordError(f"its manifest of version {version} is not valid: {error!s:.200}") from None
-    if manifest.run_id != run_id:
-        raise RecordError(f"it belongs to the run {manifest.run_id!r:.100}")
-    if (image.key, image.rank) != (key, rank):
-        raise RecordError(f"it says {image.key}, rank {image.rank}, but it is stored as {key}, rank {rank}")
-    return image
+    return manifest.run_id, image
 
 
 def _check(fields: dict[str, object]) -> str:
@@ -237,7 +233,7 @@ class _Reader:
     def steps(self, run: Place) -> dict[Key, Place]:
         found = {}
         for folder in self.entries(run):
-            key = _key_of(folder)
+            key = key_of(folder)
             if key is None:
                 self.problems.append(f"{folder} was not written by lmres: skipped")
             else:
@@ -275,14 +271,14 @@ class _Reader:
         """Announce that the manifests among these entries of steps will be read."""
 
         def read(path: Place) -> None:
-            key, name = _key_of(path.parent), _RANK.fullmatch(path.name)
+            key, name = key_of(path.parent), _RANK.fullmatch(path.name)
             if key is not None and name is not None:
                 _read_manifest(self.storage, path.parent, self.run_id, key, int(name[1]))
 
         self.storage.ahead(read, (path for path in entries if _is_manifest(path.name)))
 
     def _is_torn(self, manifest: Place) -> bool:
-        key, name = _key_of(manifest.parent), _RANK.fullmatch(manifest.name)
+        key, name = key_of(manifest.parent), _RANK.fullmatch(manifest.name)
         try:
             if key is not None and name is not None:
                 _read_manifest(self.storage, manifest.parent, self.run_id, key, int(name[1]))
@@ -428,12 +424,20 @@ def _opened(directory: str | Place, run_id: str, image: Copy, part: str) -> Iter
         raise DurableError(f"{path} cannot be read: {error}") from error
 
 
-def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, rank: int) -> Copy:
-    """Return the snapshot of a rank. Raises OSError or RecordError if it is not complete."""
-    path = folder / manifest_name(rank)
+def open_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy]:
+    """Return the run id and the snapshot that a manifest names, wherever it is. Raises OSError or RecordError."""
     if storage.size(path) > _MAX_MANIFEST_BYTES:
         raise RecordError(f"its manifest has more than {_MAX_MANIFEST_BYTES} bytes")
-    image = _decode_manifest(storage.read_small(path), run_id=run_id, key=key, rank=rank)
+    return _decode_manifest(storage.read_small(path))
+
+
+def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, rank: int) -> Copy:
+    """Return the snapshot of a rank. Raises OSError or RecordError if it is not complete."""
+    its_run, image = open_manifest(storage, folder / manifest_name(rank))
+    if its_run != run_id:
+        raise RecordError(f"it belongs to the run {its_run!r:.100}")
+    if (image.key, image.rank) != (key, rank):
+        raise RecordError(f"it says {image.key}, rank {image.rank}, but it is stored as {key}, rank {rank}")
     for name in data_files(image):
         _check_size(storage, folder / name, image)
         storage.check_readable(folder / name)
