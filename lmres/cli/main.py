@@ -11,7 +11,20 @@ from collections.abc import Sequence
 from typing import Final
 
 from lmres import __version__
-from lmres.cli import bench, dashboard, drill, incidents, policy, requests, secret, simulate, status, top, version
+from lmres.cli import (
+    bench,
+    checkpoints,
+    dashboard,
+    drill,
+    incidents,
+    policy,
+    requests,
+    secret,
+    simulate,
+    status,
+    top,
+    version,
+)
 from lmres.cli.command import Command, CommandOutput, Parser, add_json_option
 from lmres.cli.doctor import command as doctor
 from lmres.cli.text import clean
@@ -27,6 +40,7 @@ COMMANDS: Final[tuple[Command, ...]] = (
     requests.READMIT,
     requests.REHEARSE,
     requests.STOP,
+    checkpoints.COMMAND,
     doctor.COMMAND,
     bench.COMMAND,
     drill.COMMAND,

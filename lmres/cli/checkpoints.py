@@ -1,0 +1,187 @@
+"""``lmres checkpoints``: list the kept steps, verify them, or export one. Only ``export`` imports torch."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from lmres.cli.command import Command, CommandOutput, add_json_option, between
+from lmres.cli.run_selection import add_run_options
+from lmres.cli.text import clean, columns, size_text, table
+from lmres.errors import ConfigError
+from lmres.export.directory import Directory
+from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, first_few, select
+from lmres.export.target import Target
+from lmres.export.verify import verify
+from lmres.policy.paths import local_path
+
+DAMAGED = 1
+"""The exit code of ``verify``."""
+_WHOLE_NUMBER = between(int, 0, 1e18)
+
+
+def _configure(parser: argparse.ArgumentParser) -> None:
+    actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
+    for name, act, text in (
+        ("list", _list, "show the steps that are kept"),
+        ("verify", _verify, f"read every byte: exit {DAMAGED} if something is damaged, or no step is complete"),
+    ):
+        action = actions.add_parser(name, help=text, description=text)
+        action.add_argument(
+            "directory",
+            metavar="DIRECTORY",
+            nargs="?",
+            help="the durable directory or its URL, or the folder of a run or a step in it (default: a running job)",
+        )
+        default = "the one that a new job would continue from" if act is _export else "all"
+        action.add_argument("--step", type=_WHOLE_NUMBER, metavar="STEP", help=f"default: {default}")
+        if act is _export:
+            _add_export_options(action)
+        add_run_options(action)
+        add_json_option(action)
+        action.set_defaults(action=act)
+
+
+def _add_export_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--to", metavar="PATH", required=True, help="a folder, or a file that ends in .safetensors")
+    parser.add_argument(
+        "--format",
+        choices=("safetensors", "dcp"),
+        default="safetensors",
+        help="safetensors (default): the model; dcp: model and optimizer, for torch.distributed.checkpoint",
+    )
+    parser.add_argument("--model", metavar="NAME", help="which of several models, or 'all' (default: the trained one)")
+    parser.add_argument("--submodule", metavar="NAME", help="only this part of the model, with names as if it were all")
+    parser.add_argument(
+        "--rank", type=_WHOLE_NUMBER, metavar="RANK", help="take this rank's model, even if other ranks have another"
+    )
+    parser.add_argument("--overwrite", action="store_true", help="replace an earlier export at PATH")
+
+
+def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    checkpoints, run_id = _open(arguments)
+    steps = select(checkpoints.steps(), where=checkpoints.where, run_id=run_id, number=arguments.step)
+    code: int = arguments.action(arguments, output, checkpoints, steps)
+    return code
+
+
+def _open(arguments: argparse.Namespace) -> tuple[Checkpoints, str | None]:
+    """Return where the steps are, and the run to take there; None for all."""
+    if arguments.directory is None:
+        raise ConfigError("no checkpoints selected: give DIRECTORY")
+    return Directory(arguments.directory), arguments.rdzv_id
+
+
+# -- list
+
+
+def _list(_: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]) -> int:
+    first = defaults(steps)
+    facts = [{**_facts(step), "default": any(step is each for each in first)} for step in steps]
+    rows = [[*_cells(each), size_text(each["bytes"]), ", ".join(_remarks(each))] for each in facts]
+    lines = table([["run", "step", "generation", "ranks", "size", "state"], *rows], width=columns(), shrink=(5,))
+    text = "\n".join(lines) if steps else f"{clean(checkpoints.where)} has no steps"
+    output.emit({"where": checkpoints.where, "steps": facts}, text)
+    return 0
+
+
+def _facts(step: KeptStep) -> dict[str, Any]:
+    copies = step.copies
+    return {
+        "run_id": step.run_id,
+        "step": step.key.step,
+        "generation": step.key.origin,
+        "ranks": step.ranks,
+        "bytes": sum(part.length for copy in copies for part in copy.held()),
+        "places": sorted({copy.place for copy in copies}),
+        "complete": step.is_complete,
+        "missing_ranks": step.missing,
+        "damaged": list(map(asdict, step.damaged)),
+        "finite": step.is_finite,
+        "verified": step.is_complete and all(copy.trust == "verified" for copy in copies),
+        "set_aside": any(copy.is_aside for copy in copies),
+        "banned": any(copy.is_banned for copy in copies),
+    }
+
+
+def _cells(facts: dict[str, Any]) -> list[str]:
+    return [str(facts[name]) for name in ("run_id", "step", "generation")] + [str(facts["ranks"] or "-")]
+
+
+def _remarks(facts: dict[str, Any]) -> list[str]:
+    lacks = f" (no rank {first_few(facts['missing_ranks'])})" if facts["missing_ranks"] else ""
+    said = {
+        "complete": facts["complete"],
+        f"incomplete{lacks}": not facts["complete"],
+        "damaged": facts["damaged"],
+        "not finite": not facts["finite"],
+        "replicas agree": facts["verified"],
+        "set aside": facts["set_aside"],
+        "banned": facts["banned"],
+        "default": facts["default"],
+    }
+    return [text for text, holds in said.items() if holds]
+
+
+# -- verify
+
+
+def _verify(_: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]) -> int:
+    found = [(step, verify(checkpoints, step)) for step in steps]
+    if any(damaged for _, damaged in found):  # a job that runs removes its old steps
+        still = {(step.run_id, step.key) for step in checkpoints.steps()}
+        found = [(step, damaged) for step, damaged in found if not damaged or (step.run_id, step.key) in still]
+    lines = []
+    for step, damaged in found:
+        state = "DAMAGED" if damaged else "intact" if step.is_complete else f"incomplete: {step.lack}"
+        lines += [f"run {step.run_id}, {step.key}: {state}", *(f"  {each.file} {each.problem}" for each in damaged)]
+    has_complete = any(step.is_complete for step, _ in found)
+    is_good = has_complete and not any(damaged for _, damaged in found)
+    lines += [] if has_complete else [f"{checkpoints.where} has no complete step"]
+    facts = [{**_facts(step), "damaged": list(map(asdict, damaged))} for step, damaged in found]
+    output.emit({"where": checkpoints.where, "ok": is_good, "steps": facts}, "\n".join(map(clean, lines)))
+    return 0 if is_good else DAMAGED
+
+
+# -- export
+
+
+def _export(
+    arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
+) -> int:
+    path = Path(local_path(arguments.to, what="--to")).absolute()
+    if isinstance(checkpoints, Directory) and checkpoints.contains(path):
+        raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write: give another place")
+    target = Target.of(path, arguments.format, overwrite=arguments.overwrite)
+    step, notes = choose(steps, where=checkpoints.where)
+
+    from lmres.export.write import Wanted, export  # imports torch
+
+    wanted = Wanted(form=arguments.format, model=arguments.model, submodule=arguments.submodule, rank=arguments.rank)
+    before = signal.signal(signal.SIGTERM, lambda number, _: _end(number))
+    try:
+        with checkpoints.source(step) as source:
+            done = export(source, target, wanted)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    notes += done.notes
+    facts = {"run_id": step.run_id, "step": step.key.step, "generation": step.key.origin}
+    what = f"{done.model}{' and its optimizer' * done.has_optimizer} ({done.tensors} tensors, {size_text(done.bytes)})"
+    lines = [f"run {step.run_id}, step {step.key.step}: {what} exported to {path}", *(f"note: {n}" for n in notes)]
+    facts |= {"to": str(path), "format": wanted.form, **asdict(done), "notes": notes}
+    output.emit(facts, "\n".join(map(clean, lines)))
+    return 0
+
+
+def _end(number: int) -> None:
+    """End by an exception, so that the unfinished files are removed."""
+    raise SystemExit(128 + number)
+
+
+COMMAND = Command(
+    name="checkpoints", help="list or verify the kept steps, or export one for torch", configure=_configure, run=_run
+)

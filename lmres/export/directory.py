@@ -1,0 +1,155 @@
+"""The steps in a durable directory, in the folder of one run, or in the folder of one step (``gemini.files.layout``).
+
+The manifests name the run and the step. So a folder may have been copied out of its directory, and renamed.
+
+A rank without a manifest makes a step incomplete: its writer has not finished, or has died. A manifest that is not
+valid, and a file that is not as its manifest says, are damage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from lmres.errors import ConfigError, DurableError, RecordError
+from lmres.export.steps import Damage, KeptStep
+from lmres.gemini.files import layout
+from lmres.gemini.files.place import Place, place_of
+from lmres.gemini.files.storage import Storage, storage_of
+from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.policy import paths
+
+_RUN = re.compile(r"[\w-]+-[0-9a-f]{24}")
+_MANIFEST = re.compile(r"rank-\d+\.json")
+
+
+class Directory:
+    """``Checkpoints`` in files. They are only read."""
+
+    def __init__(self, given: str) -> None:
+        """Raises ConfigError."""
+        self.where = paths.directory(given, what="DIRECTORY", to_read=True)
+        self._place = place_of(self.where)
+        self._folders: dict[tuple[str, Key], Place] = {}
+        if isinstance(self._place, Path) and not self._place.is_dir():
+            raise ConfigError(f"DIRECTORY: {self.where} is no folder; give the checkpoint.durable.directory of the run")
+
+    def steps(self) -> list[KeptStep]:
+        storage, steps = storage_of(self._place), []
+        try:
+            for folders in _runs(storage, self._place):
+                storage.ahead(storage.list, folders)
+                read = [(folder, step) for folder in folders if (step := _read_step(storage, folder)) is not None]
+                for folder, step in read:
+                    run_id = step.run_id or next((other.run_id for _, other in read if other.run_id), None)
+                    steps.append(replace(step, run_id=run_id or folder.parent.name))
+                    self._folders[steps[-1].run_id, step.key] = folder
+        except OSError as error:
+            raise DurableError(f"{self.where} cannot be read: {error}") from error
+        return steps
+
+    def source(self, step: KeptStep) -> contextlib.AbstractContextManager[_FolderSource]:
+        folder = self._folders[step.run_id, step.key]
+        holders = {copy.shared: copy for copy in reversed(step.copies) if "shared" in copy.has}
+        return contextlib.nullcontext(_FolderSource(step.key, folder, {c.rank: c for c in step.copies}, holders))
+
+    def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
+        return str(_file_of(self._folders[step.run_id, step.key], copy, part))
+
+    def contains(self, path: Path) -> bool:
+        """Return whether the path is in the folder of a step that was found, or in that of its run."""
+        local = (folder.resolve() for folder in self._folders.values() if isinstance(folder, Path))
+        return any(path.resolve().is_relative_to(f.parent if _RUN.fullmatch(f.parent.name) else f) for f in local)
+
+
+@dataclass(frozen=True, slots=True)
+class _FolderSource:
+    """A ``StepSource`` for a folder of any name, also of a step that is not complete."""
+
+    key: Key
+    folder: Place
+    copies: dict[int, Copy]
+    holders: dict[Any, Copy]
+    """For each shared part, the first snapshot whose file has it."""
+
+    def copy(self, rank: int) -> Copy:
+        return self.copies[rank]
+
+    def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        copy = self.copies[rank]
+        copy = copy if part in copy.has else self.holders[copy.shared]
+        path = _file_of(self.folder, copy, part)
+        try:
+            storage_of(path).read(path, offset + (copy.own.length if part == "shared" else 0), into)
+        except (OSError, RecordError) as error:
+            raise DurableError(f"{path} cannot be read: {error}") from error
+
+
+def _file_of(folder: Place, copy: Copy, part: str) -> Place:
+    return next(folder / name for name, parts in layout.data_files(copy).items() if part in parts)
+
+
+def _entries(storage: Storage[Any], folder: Place) -> Sequence[Place]:
+    try:
+        return storage.list(folder)
+    except (FileNotFoundError, NotADirectoryError):  # a job that runs removes its old steps
+        return ()
+
+
+def _runs(storage: Storage[Any], place: Place) -> Iterator[list[Place]]:
+    """Yield the folders of the steps, run by run."""
+    entries = _entries(storage, place)
+    if layout.key_of(place) is not None or any(_MANIFEST.fullmatch(path.name) for path in entries):
+        yield [place]
+    for run in (place, *(path for path in entries if _RUN.fullmatch(path.name))):
+        yield [path for path in _entries(storage, run) if layout.key_of(path) is not None]
+
+
+def _read_step(storage: Storage[Any], folder: Place) -> KeptStep | None:
+    """Return the step in a folder, with an empty run id if no manifest tells it. None if the folder is gone."""
+    entries = _entries(storage, folder)
+    names = {path.name for path in entries}
+    manifests = [path for path in entries if _MANIFEST.fullmatch(path.name)]
+    drafted = {name.removeprefix(layout.DRAFT).rpartition(".")[0] for name in names if name.startswith(layout.DRAFT)}
+    storage.ahead(lambda path: layout.open_manifest(storage, path), manifests)
+    run_id, key = "", layout.key_of(folder)
+    copies: list[Copy] = []
+    damaged: list[Damage] = []
+    for path in manifests:
+        try:
+            its_run, copy = layout.open_manifest(storage, path)
+        except FileNotFoundError:
+            continue
+        except (RecordError, PermissionError) as error:
+            if path.name not in drafted:  # else its writer has not finished
+                damaged.append(Damage(file=str(path), problem=f"cannot be read: {error}"))
+            continue
+        run_id, key = run_id or its_run, key or copy.key
+        if (its_run, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
+            problem = f"belongs to rank {copy.rank} in {copy.key} of the run {its_run!r}"
+            damaged.append(Damage(file=str(path), problem=problem))
+        elif wrong := list(_wrong_sizes(storage, folder, copy)):
+            damaged += wrong
+        else:
+            copies.append(replace(copy, is_aside=layout.SET_ASIDE in names, is_banned=layout.BANNED in names))
+    if key is None and damaged:
+        raise DurableError(f"{damaged[0].file} {damaged[0].problem}")
+    if key is None or not entries:
+        return None
+    return KeptStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged))
+
+
+def _wrong_sizes(storage: Storage[Any], folder: Place, copy: Copy) -> Iterator[Damage]:
+    for name, parts in layout.data_files(copy).items():
+        wanted = sum(copy.part(part).length for part in parts)
+        try:
+            if (size := storage.size(folder / name)) != wanted:
+                yield Damage(file=str(folder / name), problem=f"has {size} bytes, but should have {wanted}")
+        except FileNotFoundError:
+            yield Damage(file=str(folder / name), problem="is missing")
+        except RecordError as error:
+            yield Damage(file=str(folder / name), problem=f"cannot be read: {error}")

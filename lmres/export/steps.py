@@ -1,0 +1,160 @@
+"""The steps that a directory or a running job keeps, and which of them a command means."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from lmres.errors import ConfigError
+from lmres.gemini.protocol.inventory import Copy, Key, newest_first
+
+if TYPE_CHECKING:
+    from lmres.gemini.reading import StepSource
+
+_REPLICA = re.compile(r"(.*)\.\d+")
+"""In quorum mode each replica writes as the run ``RUN.GROUP``."""
+_MAX_SHOWN = 8
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Damage:
+    """A file, or a part in a vault, that cannot be used."""
+
+    file: str
+    problem: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeptStep:
+    """The snapshots of one key. ``damaged``: what a listing has shown, without reading the snapshots."""
+
+    run_id: str
+    key: Key
+    copies: tuple[Copy, ...]
+    damaged: tuple[Damage, ...] = ()
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks that the run had; 0 if no snapshot tells it."""
+        return self.copies[0].world_size if self.copies else 0
+
+    @property
+    def missing(self) -> list[int]:
+        """The ranks of which a part is nowhere."""
+        held = {part for copy in self.copies for part in copy.held()}
+        whole = {c.rank for c in self.copies if all(part in held or not part.length for _, part in c.parts())}
+        return [rank for rank in range(self.ranks) if rank not in whole]
+
+    @property
+    def is_complete(self) -> bool:
+        return self.ranks > 0 and not self.missing
+
+    @property
+    def is_finite(self) -> bool:
+        return all(copy.finite for copy in self.copies)
+
+    @property
+    def lack(self) -> str:
+        """Why the step is not complete; empty if it is."""
+        if self.is_complete:
+            return ""
+        if self.damaged:
+            return f"{self.damaged[0].file} {self.damaged[0].problem}"
+        return f"the state of rank {first_few(self.missing)} is missing" if self.ranks else "no rank has written it"
+
+
+class Checkpoints(Protocol):
+    """A directory, or the memory of a running job. ``where`` names it in messages."""
+
+    @property
+    def where(self) -> str: ...
+
+    def steps(self) -> list[KeptStep]:
+        """Return the steps of all runs. Raises LmresError if some may be missing from the list."""
+
+    def source(self, step: KeptStep) -> AbstractContextManager[StepSource]:
+        """Return the snapshots of a step, for reading."""
+
+    def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
+        """Return the file or the vault that has this part."""
+
+
+def in_order(steps: Iterable[KeptStep]) -> list[KeptStep]:
+    """Return the steps run by run, and in each run in the order in which a new job would try them."""
+    runs: dict[str, dict[Key, KeptStep]] = {}
+    for step in steps:
+        runs.setdefault(step.run_id, {})[step.key] = step
+    ordered = []
+    for _, by_key in sorted(runs.items()):
+        keys = newest_first(copy for step in by_key.values() for copy in step.copies)
+        for key in sorted(by_key.keys() - set(keys)):  # without a snapshot, its history is not known
+            keys.insert(next((at for at, other in enumerate(keys) if other < key), len(keys)), key)
+        ordered += [by_key[key] for key in keys]
+    return ordered
+
+
+def select(steps: Sequence[KeptStep], *, where: str, run_id: str | None, number: int | None) -> list[KeptStep]:
+    """Return in order the steps of this run or its replicas, with this number. Raises ConfigError if one that was
+    asked for is not there."""
+    found = in_order(steps)
+    if run_id is not None:
+        runs = sorted({step.run_id for step in found})
+        wanted = [run_id] if run_id in runs else [run for run in runs if _job_of(run) == run_id]
+        if not wanted:
+            raise ConfigError(f"{where} has no run {run_id!r}; its runs: {first_few(map(repr, runs))}")
+        found = [step for step in found if step.run_id in wanted]
+    if number is not None:
+        numbers = sorted({step.key.step for step in found}, reverse=True)
+        if number not in numbers:
+            raise ConfigError(f"{where} has no step {number}; its steps: {first_few(numbers)}")
+        found = [step for step in found if step.key.step == number]
+    return found
+
+
+def defaults(steps: Sequence[KeptStep]) -> list[KeptStep]:
+    """Return for each run the step from which a new job would continue. ``steps`` are in order."""
+    first: dict[str, KeptStep] = {}
+    for step in steps:
+        if step.is_complete and step.is_finite:
+            first.setdefault(step.run_id, step)
+    return list(first.values())
+
+
+def choose(steps: Sequence[KeptStep], *, where: str) -> tuple[KeptStep, list[str]]:
+    """Return the one of the selected steps to export, and notes about that choice. Raises ConfigError."""
+    runs = sorted({step.run_id for step in steps})
+    if len(set(map(_job_of, runs))) > 1:
+        raise ConfigError(f"{where} has several runs: {first_few(map(repr, runs))}; choose one with --rdzv-id")
+    usable = defaults(steps)
+    if not usable and len({step.key.step for step in steps}) == 1:  # it was asked for, perhaps to find its NaN
+        usable = [step for step in steps if step.is_complete][:1]
+    if not usable:
+        why = f" (step {steps[0].key.step}: {_unfit(steps[0])})" if steps else ""
+        raise ConfigError(f"{where} has no complete step to export{why}")
+    chosen = max(usable, key=lambda step: step.key.step)
+    before = [step for step in steps[: steps.index(chosen)] if step.run_id == chosen.run_id]
+    notes = [f"step {step.key.step} is skipped: {_unfit(step)}" for step in before[:_MAX_SHOWN]]
+    if not chosen.is_finite:
+        notes.append(f"step {chosen.key.step} has values that are not finite")
+    if len(runs) > 1:
+        notes.append(f"the runs {first_few(runs)} count as replicas of one job; --rdzv-id chooses another one")
+    return chosen, notes
+
+
+def _unfit(step: KeptStep) -> str:
+    return step.lack or "it has values that are not finite"
+
+
+def _job_of(run_id: str) -> str:
+    found = _REPLICA.fullmatch(run_id)
+    return found[1] if found else run_id
+
+
+def first_few(things: Iterable[object]) -> str:
+    """Return the beginning of a list, for a message."""
+    texts = list(map(str, things))
+    shown = ", ".join(texts[:_MAX_SHOWN]) or "none"
+    return f"{shown} and {len(texts) - _MAX_SHOWN} more" if len(texts) > _MAX_SHOWN else shown

@@ -1,0 +1,98 @@
+"""The place of an export. Files are written in a hidden folder and moved when all are complete.
+
+A folder that exists may have other files, such as a tokenizer. They stay, also with ``--overwrite``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from lmres.errors import ConfigError, DurableError
+
+WEIGHTS = "model.safetensors"
+"""The name that ``from_pretrained`` looks for."""
+_SUFFIX = ".safetensors"
+_DCP_INDEX = ".metadata"
+_DCP_DATA = "__*.distcp"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Target:
+    """``main``: the file in ``folder`` without which the export cannot be loaded. It is moved last."""
+
+    path: Path
+    folder: Path
+    main: str
+    overwrite: bool
+
+    @staticmethod
+    def of(path: Path, form: str, *, overwrite: bool) -> Target:
+        """Raises ConfigError if the export would replace something, or cannot be there."""
+        is_file = path.suffix == _SUFFIX and not path.is_dir()
+        if is_file and form == "dcp":
+            raise ConfigError(f"--to {path}: the format dcp is a folder; give a name that does not end in {_SUFFIX}")
+        main = path.name if is_file else _DCP_INDEX if form == "dcp" else WEIGHTS
+        target = Target(path=path, folder=path.parent if is_file else path, main=main, overwrite=overwrite)
+        if not target._existing().is_dir():
+            raise ConfigError(
+                f"--to {path}: {target._existing()} is a file; give a folder, or a name that ends in {_SUFFIX}"
+            )
+        target._check_free()
+        return target
+
+    @property
+    def takes_side_files(self) -> bool:
+        """Whether a configuration beside the weights would be found by what loads them."""
+        return self.main == WEIGHTS
+
+    def keeps(self, name: str) -> bool:
+        """Return whether a file beside the weights is the user's, and stays."""
+        return os.path.lexists(self.folder / name) and not (self.overwrite and self.path == self.folder)
+
+    @contextlib.contextmanager
+    def staged(self) -> Iterator[Path]:
+        """Yield a folder to write into, and move its files to their place. Raises DurableError."""
+        staging = self._existing() / f".lmres-export-{secrets.token_hex(4)}"
+        try:
+            staging.mkdir()
+            yield staging
+            self._check_free()
+            self._move(staging)
+        except OSError as error:
+            raise DurableError(f"{self.path} cannot be written: {error.strerror or error}") from error
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+
+    def _existing(self) -> Path:
+        return next(folder for folder in (self.folder, *self.folder.parents) if os.path.lexists(folder))
+
+    def _check_free(self) -> None:
+        if (self.folder / self.main).is_dir():
+            raise ConfigError(f"{self.folder / self.main} is a folder: give another --to")
+        taken = [path for path in (self.folder / self.main, *self._outdated()) if os.path.lexists(path)]
+        if taken and not self.overwrite:
+            raise ConfigError(f"{taken[0]} exists: give another --to, or --overwrite to replace it")
+
+    def _outdated(self) -> list[Path]:
+        """Return the files of an earlier checkpoint in this format that must not be mixed with the new ones."""
+        if self.main == _DCP_INDEX:
+            return [self.folder / _DCP_INDEX, *self.folder.glob(_DCP_DATA)]
+        return [self.folder / f"{WEIGHTS}.index.json"] if self.path == self.folder else []
+
+    def _move(self, staging: Path) -> None:
+        if not self.folder.exists():
+            self.folder.parent.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(OSError):  # a mounted bucket cannot rename a folder
+                staging.rename(self.folder)
+                return
+            self.folder.mkdir(exist_ok=True)
+        for path in self._outdated():
+            path.unlink(missing_ok=True)
+        for path in sorted(staging.iterdir(), key=lambda path: path.name == self.main):
+            shutil.move(path, self.folder / path.name)

@@ -1,0 +1,43 @@
+"""Read every byte of a kept step, and compare it with the digests from its capture."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import xxhash
+
+from lmres.errors import VaultError
+from lmres.export.steps import Checkpoints, Damage, KeptStep
+from lmres.gemini.protocol.inventory import Copy
+
+if TYPE_CHECKING:
+    from lmres.gemini.reading import StepSource
+
+_READ_BYTES = 16 << 20
+
+
+def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
+    """Return all that is damaged, each file once. A step that is not complete is read as far as it is there."""
+    found = {damage.file: damage for damage in step.damaged}
+    with checkpoints.source(step) as source:
+        for copy in step.copies:
+            for part in copy.has:
+                name = checkpoints.name_of(step, copy, part)
+                if name not in found and (problem := _problem(source, copy, part)):
+                    found[name] = Damage(file=name, problem=problem)
+    return sorted(found.values(), key=lambda damage: damage.file)
+
+
+def _problem(source: StepSource, copy: Copy, part: str) -> str:
+    wanted, state = copy.part(part), xxhash.xxh3_128()
+    buffer = memoryview(bytearray(min(wanted.length, _READ_BYTES)))
+    try:
+        for offset in range(0, wanted.length, _READ_BYTES):
+            piece = buffer[: wanted.length - offset]
+            source.read(copy.rank, part, offset, piece)
+            state.update(piece)
+    except VaultError as error:
+        return f"cannot be read: {error.__cause__ or error}"
+    if state.hexdigest() != wanted.digest:
+        return f"has changed: its {part} part has the digest {state.hexdigest()}, but should have {wanted.digest}"
+    return ""
