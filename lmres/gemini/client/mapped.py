@@ -12,8 +12,12 @@ import os
 import threading
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from lmres.gemini.client.populate import forget, populate, read_ahead, remove
+
+if TYPE_CHECKING:
+    from lmres.gemini.reading import StepSource
 
 _AHEAD_BYTES = 32 << 20
 
@@ -40,6 +44,10 @@ class Restored:
 
     ``log_length``: how much of ``WorkerVault.log`` belongs to it. ``source``: local, peer, replica or durable.
     ``bytes``: its size. ``fetch_ms``: the time the vault took to load and check it.
+
+    ``other``: set if another number of ranks has captured this step. This snapshot and the log are then those of the
+    rank's donor (``inventory.donor_of``), and ``other`` reads the snapshots of all old ranks, until the same moment. It
+    raises StateError if a part is lost, and another VaultError if a later attempt may work.
     """
 
     step: int
@@ -50,6 +58,7 @@ class Restored:
     log_length: int
     bytes: int
     fetch_ms: float
+    other: StepSource | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

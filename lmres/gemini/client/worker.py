@@ -23,6 +23,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import RecordError, StateError, VaultAway, VaultError
@@ -39,6 +40,7 @@ from lmres.gemini.client.mapped import (
 )
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed
+from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, pack
@@ -82,6 +84,8 @@ class WorkerVault:
         self._log: memoryview | None = None
         self._log_file: Descriptor | None = None
         self._restored: Restored | None = None
+        self._found: messages.Found | None = None
+        self._sources = contextlib.ExitStack()
         self._awaits = False
         self._restore_answer: str | None = None  # "restored", "nothing", or why it failed
         self._thread = threading.Thread(target=self._run, name="lmres-vault", daemon=True)
@@ -166,6 +170,7 @@ class WorkerVault:
         """
         self._use_up(grant)
         self._flush_step = self._flushed_step = -1
+        self._release_restored()
         self._send(
             messages.Seal(
                 slot=grant.slot,
@@ -262,7 +267,21 @@ class WorkerVault:
         answer = self._restore_answer or ""
         if answer not in ("restored", "nothing"):
             raise StateError(answer)
-        return self._restored if answer == "restored" else None
+        return self._with_old_ranks() if answer == "restored" else None
+
+    def _with_old_ranks(self) -> Restored | None:
+        restored, found = self._restored, self._found
+        if restored is None or found is None or found.old is None or found.options is None:
+            return restored
+        from lmres.gemini.client.old_ranks import old_ranks  # few workers need all that it imports
+
+        source = old_ranks(found.old, Key(found.step, found.origin), found.options, reader=self.rank)
+        return replace(restored, other=self._sources.enter_context(source))
+
+    def _release_restored(self) -> None:
+        """The vault frees the memory of a donor's snapshot, but the system gets it back only with the last mapping."""
+        self._restored = self._found = None
+        self._sources.close()
 
     def close(self) -> None:
         """Disconnect. A grant that was not sealed is lost. Memory stays mapped while views of it are in use."""
@@ -274,7 +293,7 @@ class WorkerVault:
             self._thread.join(5.0)
         self._grant = None
         self._slots = {}
-        self._restored = None
+        self._release_restored()
         if self._log_file is not None:
             self._log_file.close()
 
@@ -418,6 +437,7 @@ class WorkerVault:
                     self._changed.notify_all()
             case messages.Found():
                 self.round_s = max(self.round_s, round_limit_s(message.bytes))
+                self._found = message
                 self._restored = Restored(
                     step=message.step,
                     origin=message.origin,

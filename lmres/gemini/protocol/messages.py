@@ -103,6 +103,7 @@ class Prepare:
     - ``on_demand``: fetch a rank's snapshot only when its worker asks for it, since the worker may have it already.
     - ``world_size``: of the new group, 0 if it stays.
     - ``old``: if set, each rank gets the snapshot of its donor, and ``manifests`` are those of the donors.
+    - ``backups``: old ranks that only one vault has. This one loads them too, if it has the memory.
     """
 
     generation: Count
@@ -114,6 +115,7 @@ class Prepare:
     on_demand: bool = False
     world_size: Count = 0
     old: OldGroup | None = None
+    backups: tuple[Count, ...] = ()
 
     @property
     def key(self) -> Key:

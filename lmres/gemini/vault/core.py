@@ -219,6 +219,7 @@ class VaultCore:
             self._services,
             prepare,
             {self._rank(number): self._donor(number, prepare) for number in prepare.ranks},
+            backups=[self._donor(number, prepare) for number in prepare.backups],
             listed=self._listing.found.images,
             is_held=lambda: bool(self._set_aside_jobs),
             make_room=lambda: self._keep_only(prepare.key),
@@ -226,7 +227,7 @@ class VaultCore:
         )
 
     def _donor(self, number: int, prepare: Prepare) -> LocalRank:
-        """Return the rank into which the snapshot for this local rank is loaded."""
+        """Return the rank into which the snapshot for this number is loaded. An old rank is its own donor."""
         if prepare.old is None:
             return self._rank(number)
         size = prepare.old.world_size
@@ -264,12 +265,14 @@ class VaultCore:
     def _reclaim(self, is_overdue: bool) -> None:
         """Free what other ranks have left here in earlier generations, as far as no vault still restores from it.
 
-        The safe key goes only if nothing else is left to free.
+        The safe key goes only if nothing else is left to free, and its backups first.
         """
         held, safe = self._services.memory.held, self.coordinator.safe
         self.receiver.drop_former(() if self._is_resized else self.ranks.keys())
         self._retired.trim(lambda key: key == safe)
         self.receiver.free_spare()
+        if self._services.memory.held >= held and self._restoration is not None:
+            self._retired.close(self._restoration.backups)
         is_restored = self.receiver.has_new_key or any(rank.has_new_key for rank in self.ranks.values())
         if self._services.memory.held >= held and (is_overdue or is_restored):
             self.receiver.drop_former(None)
@@ -277,7 +280,10 @@ class VaultCore:
             self.receiver.free_spare()
 
     def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
-        if fetched is None:
+        if fetched is None and self._restoration is not None and rank in self._restoration.backups:
+            self._services.log(f"no second copy of the old rank {rank.rank} is made: {why}")
+            rank.free_empty()
+        elif fetched is None:
             self._services.emit("problem", {"rank": rank.rank, "reason": why})
         else:
             copy = fetched.copy

@@ -8,7 +8,8 @@ that does not help, it fails without blaming the snapshot. Waiting workers are t
 large state may take as long as it needs.
 
 If the key is of another number of ranks, the snapshots of the donors are loaded instead, each into a retired rank. A
-local rank then gets its donor's snapshot and a copy of its log.
+local rank then gets its donor's snapshot and a copy of its log. Backups are loaded last. No worker waits for them,
+and they do not wait for memory.
 """
 
 from __future__ import annotations
@@ -85,9 +86,9 @@ class _ImageFailure:
 class Restoration:
     """The work for one request. ``done`` gets each rank with the loaded snapshot, or with the reason it failed.
 
-    ``donors``: for each local rank, the rank into which its snapshot is loaded; as a rule itself. ``listed``: the
-    snapshots in files, as they were last listed. ``is_held``: returns whether the slots must not be written to yet.
-    ``make_room``: frees what the restore can do without.
+    ``donors``: for each local rank, the rank into which its snapshot is loaded; as a rule itself. ``backups``: the
+    ranks for ``Prepare.backups``. ``listed``: the snapshots in files, as they were last listed. ``is_held``: returns
+    whether the slots must not be written to yet. ``make_room``: frees what the restore can do without.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class Restoration:
         prepare: Prepare,
         donors: Mapping[LocalRank, LocalRank],
         *,
+        backups: Sequence[LocalRank],
         listed: Sequence[Copy],
         is_held: Callable[[], bool],
         make_room: Callable[[], None],
@@ -103,7 +105,8 @@ class Restoration:
     ) -> None:
         self._services = services
         self._donors = donors
-        self.ranks = ranks = list(dict.fromkeys(donors.values()))
+        self.backups = backups
+        self.ranks = ranks = list(dict.fromkeys([*donors.values(), *backups]))
         """The ranks into which snapshots are loaded."""
         self.prepare = prepare = replace(prepare, ranks=tuple(rank.rank for rank in ranks))
         self._with_log: set[LocalRank] = set()
@@ -118,7 +121,7 @@ class Restoration:
         self._cancelled = False
         self._locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads
         self._loaded: dict[StatePart, Segment] = {}
-        self._with_memory = {rank.rank for rank in ranks if _target_has_memory(rank, prepare.key)}
+        self._with_memory = {rank.rank for rank in donors.values() if _target_has_memory(rank, prepare.key)}
         options = services.options
         is_listed = bool(whole_in_files([copy for copy in listed if copy.key == prepare.key]))
         known = listed if is_listed else None  # a slow directory is not read twice
@@ -152,8 +155,6 @@ class Restoration:
         self._load(self._donors.get(rank, rank))
 
     def _load(self, rank: LocalRank) -> None:
-        if rank.is_closed:
-            self._results[rank.rank] = _ImageFailure(f"{self.prepare.key} is no longer in this vault", final=False)
         if rank.rank not in self._left and rank.rank not in self._results:
             self._left.add(rank.rank)
             self._when_idle(rank)
@@ -215,7 +216,12 @@ class Restoration:
         """
         if self._cancelled:
             return
-        waits = rank.rank not in self._with_memory and self._with_memory & self._left
+        if rank.is_closed:
+            self._left.discard(rank.rank)
+            self._results[rank.rank] = _ImageFailure(f"{self.prepare.key} is no longer in this vault", final=False)
+            return
+        waits = bool(rank.rank not in self._with_memory and self._with_memory & self._left)
+        waits = waits or (rank in self.backups and any(map(self.running, self._donors)))
         if rank.busy or rank.restoring or waits or self._is_held():
             self._services.loop.after(_POLL_S, partial(self._when_idle, rank))
             return
@@ -263,6 +269,8 @@ class Restoration:
     def _waits_for_memory(self, rank: LocalRank, index: int) -> bool:
         """Make room and try again soon. Return False if the rank has waited long enough."""
         loop = self._services.loop
+        if rank in self.backups:
+            return False
         if loop.attended_s - self._starved_s.setdefault(rank.rank, loop.attended_s) >= MEMORY_S:
             return False
         if rank.table.key(index) != self.prepare.key:

@@ -42,7 +42,7 @@ class RetiredRanks:
                 if rank not in with_memory:
                     rank.free_empty()
 
-    def close(self) -> None:
-        for rank in [rank for rank in self._world_sizes if not rank.restoring]:
+    def close(self, only: Container[LocalRank] | None = None) -> None:
+        for rank in [rank for rank in self._world_sizes if not rank.restoring and (only is None or rank in only)]:
             del self._world_sizes[rank]
             rank.close()

@@ -413,12 +413,13 @@ class VaultController:
 
     def _prepare(self, vault_plan: VaultPlan, *, on_demand: bool = False) -> None:
         """Order the vault to prepare the state that the plan restores."""
-        order = preparation(vault_plan, local_world_size=self._context.local_world_size)
+        size, replicas = self._context.local_world_size, self._context.policy.checkpoint.replicas
+        order = preparation(vault_plan, local_world_size=size, replicas=replicas)
         if order is None:
             return
         if self._order is not None and self._order.generation == order.generation:
             # Use what the first order knew of the snapshots: agents withdraw their reports when workers start.
-            order = replace(order, manifests=self._order.manifests, old=self._order.old)
+            order = replace(order, manifests=self._order.manifests, old=self._order.old, backups=self._order.backups)
         self._order = order
         vault = self._supervisor.living()
         vault.prepare(replace(order, on_demand=on_demand))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from lmres.gemini.protocol.inventory import GroupShape, Holdings, Key, donor_of, group_shape, topology_text
@@ -67,7 +67,7 @@ def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, re
     )
 
 
-def preparation(vault_plan: VaultPlan, *, local_world_size: int) -> Prepare | None:
+def preparation(vault_plan: VaultPlan, *, local_world_size: int, replicas: int = 1) -> Prepare | None:
     """Return what this vault must prepare before the workers start, None if no step is restored or the node is a
     standby."""
     plan = vault_plan.plan
@@ -79,16 +79,21 @@ def preparation(vault_plan: VaultPlan, *, local_world_size: int) -> Prepare | No
     nodes = (
         _holders_for(plan, vault_plan.slot, local_world_size) if vault_plan.is_large else sorted(vault_plan.holdings)
     )
-    return Prepare(
+    prepare = Prepare(
         generation=plan.origin,
         step=plan.recovery_step,
         origin=plan.recovery_origin,
         ranks=ranks,
         sources=_peers(vault_plan, nodes),
-        manifests=copies_of(vault_plan.holdings.values(), key, ranks if old is None else _donors(ranks, old)),
+        manifests=copies_of(vault_plan.holdings.values(), key, ranks),
         world_size=len(plan.active) * local_world_size,
-        old=None if old is None else _old_group(vault_plan, old),
     )
+    if old is None:
+        return prepare
+    group = _old_group(vault_plan, old)
+    backups = _backups(plan, vault_plan.slot, local_world_size, old, group.holders) if replicas > 1 else ()
+    manifests = copies_of(vault_plan.holdings.values(), key, (*_donors(ranks, old), *backups))
+    return replace(prepare, manifests=manifests, old=group, backups=backups)
 
 
 def _old_shape(plan: Plan, local_world_size: int) -> GroupShape | None:
@@ -101,12 +106,29 @@ def _donors(ranks: Iterable[int], old: GroupShape) -> list[int]:
     return [donor_of(rank, old.world_size) for rank in ranks]
 
 
+def _backups(
+    plan: Plan, slot: int | None, local_world_size: int, old: GroupShape, holders: Mapping[int, Collection[str]]
+) -> tuple[int, ...]:
+    """Return the old ranks of which this slot's vault makes a second copy, since their other holder is lost."""
+    found, size = [], len(plan.active)
+    for old_slot, nodes in holders.items() if "durable" not in plan.recovery_source.values() else ():
+        for rank in _ranks(old_slot, old.local_world_size) if len(nodes) == 1 else ():
+            loading = (heir // local_world_size for heir in range(rank, size * local_world_size, old.world_size))
+            others = [
+                at for at in (*loading, old_slot % size, (old_slot + 1) % size) if plan.active[at].node_id not in nodes
+            ]
+            if others[:1] == [slot]:
+                found.append(rank)
+    return tuple(sorted(set(found) - set(_donors(_ranks(slot, local_world_size), old))))
+
+
 def _holders_for(plan: Plan, slot: int | None, local_world_size: int) -> list[str]:
     """Return the nodes of a large run that have the snapshots which this slot's vault loads."""
     old = _old_shape(plan, local_world_size)
     if old is None:
         return list(plan.holders.get(str(slot), ()))
-    slots = sorted({donor // old.local_world_size for donor in _donors(_ranks(slot, local_world_size), old)})
+    backups = _backups(plan, slot, local_world_size, old, {int(at): nodes for at, nodes in plan.holders.items()})
+    slots = [rank // old.local_world_size for rank in (*_donors(_ranks(slot, local_world_size), old), *backups)]
     return list(dict.fromkeys(node for slot in slots for node in plan.holders.get(str(slot), ())))
 
 
