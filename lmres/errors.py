@@ -117,5 +117,9 @@ class StateMismatch(ResumeError):
     """The state does not fit the program: other parameters, or more steps than it makes. Do not try again."""
 
 
+class ReshardRefused(ResumeError):
+    """The state is of another number of ranks, and its layout can not be resharded. Use the old number of ranks."""
+
+
 class NotExact(ResumeError):
     """The state is restored, but the run would differ from a clean one, and the policy forbids that. End the run."""

@@ -74,16 +74,11 @@ def lost_node_and_no_standby_shrinks() -> Story:
     story = started(nodes="abd", checkpointing=True, on_no_standby="shrink")
     story.goes("a").holds("b", "0@7/1", "1@7/1").holds("d", "1@7/1", "2@7/1").commits()
     story.forms().exits("d", -9)
-    story.holds("b", "0@7/1", "1@7/1").holds("d", "1@7/1", "2@7/1").commits()  # these states stay unused
+    story.holds("b", "0@7/1", "1@7/1").holds(
+        "d", "1@7/1", "2@7/1"
+    ).commits()  # the old group's state is still the newest
     story.forms().exits("d", -9, step=9)
     story.holds("b", "0@8/3", nodes=2).holds("d", "1@8/3", nodes=2).commits()
-    return story
-
-
-def larger_than_its_states_starts_by_itself() -> Story:
-    story = Story(min_nodes=3, checkpointing=True, on_no_standby="shrink")
-    story.joins("a", "b", "c")
-    story.holds("a", files="0@40/3 1@40/3", nodes=2).holds("b").holds("c").commits()
     return story
 
 
@@ -411,7 +406,7 @@ def state_not_finite() -> Story:
 
 
 def state_of_another_topology() -> Story:
-    story = Story(min_nodes=2, checkpointing=True)
+    story = Story(min_nodes=2, checkpointing=True, exact=True)
     files = "0@100/1 1@100/1 2@100/1 3@100/1"
     story.joins("a", "b").holds("a", files=files, nodes=4).holds("b", files=files, nodes=4).decides()
     return story

@@ -155,7 +155,7 @@ def new_job_fails_in_the_code_of_the_program_on_its_way_back() -> Story:
 
 
 def new_job_fits_only_an_earlier_history() -> Story:
-    story = _new_job()
+    story = Story(checkpointing=True, directory="/files", exact=True).joins("a", "b")
     story.holds("a", files="0@100/3^1 1@100/3^1").holds("b", files="0@60/4^4", nodes=1).decides()
     return story
 

@@ -275,8 +275,8 @@ def check_state(view: View, plan: Plan, observed: Observed, keeps: bool) -> None
     if plan.recovery_step == 0:
         return
     key = (plan.recovery_step, plan.recovery_origin)
-    there = {c.rank for h in held for c in h.copies if c.key == key}
-    assert there >= set(range(len(plan.active)))
+    there = [c for h in held for c in h.copies if c.key == key]
+    assert {c.rank for c in there} >= set(range(there[0].world_size if plan.recovery_topology else len(plan.active)))
     assert key not in {(b.step, b.origin) for b in view.banned()}
     assert set(plan.recovery_source) == {str(n.slot) for n in plan.active}
 

@@ -111,7 +111,7 @@ class Doubts:
             return False
         vaults = truth.vaults_of(self.world, read.told)
         trusted = (key for key in states.keys(vaults) - read.banned if not self.is_distrusted(key))
-        return not any(states.is_whole(key, len(plan.active), vaults) for key in trusted)
+        return not any(states.is_whole(key, plan, vaults) for key in trusted)
 
     def is_distrusted(self, key: Key, *, before: Plan | None = None) -> bool:
         """Whether this state must not be restored any more. ``before``: what this plan gives up does not count."""

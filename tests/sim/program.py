@@ -6,7 +6,7 @@ import random
 from typing import TYPE_CHECKING, TypeAlias
 
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK
+from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK, REFUSED
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -34,6 +34,7 @@ class Program:
         chance = random.Random(f"way back of {world.seed}")
         self.flaw = chance.choice(FLAWS) if chance.random() <= 0.1 else ""
         """What is wrong with its way back."""
+        self.can_reshard = chance.random() < 0.7
         self._tried: set[tuple[int, int]] = set()
         self._standing: set[Group] = set()
 
@@ -80,6 +81,8 @@ class Program:
     def _way_back_failure(self, plan: Plan) -> tuple[str, str] | None:
         key = (plan.recovery_step, plan.recovery_origin)
         is_first, self._tried = key not in self._tried, self._tried | {key}
+        if not self.can_reshard and self.world.states.sizes[plan.recovery_origin] != len(plan.active):
+            return REFUSED, "the optimizer's state is split by rank"
         if self.flaw == "does not fit":
             return MISMATCH, "a parameter has another shape"
         fails = {"fails": True, "fails at first": is_first, "works only directly": not plan.fallback.direct}

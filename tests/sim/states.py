@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, donor_of, topology_text
 from lmres.gemini.protocol.placement import PlacedHost, placement
 from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
 from lmres.rendezvous.protocol.plan import Plan
@@ -355,10 +355,13 @@ class States:
             return ""
         key = Key(plan.recovery_step, plan.recovery_origin)
         near = [self.vault(p) for p in self.world.living() if p.round_epoch == process.round_epoch]
-        missing = sorted(part_names(slot, key, ddp=self.ddp) - self.parts(near, intact=True))
+        size = self.sizes[key.origin]
+        ranks = [slot] if size == len(plan.active) else range(size)  # a new shard may have rows of any old one
+        needed = {part for rank in ranks for part in part_names(rank, key, ddp=self.ddp)}
+        missing = sorted(needed - self.parts(near, intact=True))
         if missing:
             return f"{key} can not be restored for rank {slot}: nobody has {', '.join(n for n, _ in missing)}"
-        pair = vault.buffers.setdefault(slot, [None, None])
+        pair = vault.buffers.setdefault(donor_of(slot, size), [None, None])
         there = next((i for i, old in enumerate(pair) if old is not None and old.key == key), None)
         free = there if there is not None else next((i for i, old in enumerate(pair) if old is None), 0)
         pair[free] = Image(key)
@@ -411,9 +414,11 @@ class States:
                     found |= {p for p in part_names(rank, image.key, ddp=self.ddp) if p[0] in image.has}
         return found
 
-    def is_whole(self, key: Key, ranks: int, vaults: Iterable[Vault]) -> bool:
-        parts = self.parts(vaults)
-        return self.sizes[key.origin] == ranks and all(part_names(r, key, ddp=self.ddp) <= parts for r in range(ranks))
+    def is_whole(self, key: Key, plan: Plan, vaults: Iterable[Vault]) -> bool:
+        """Whether all ranks that have captured the key have their parts there, and this plan's group may take it."""
+        parts, ranks = self.parts(vaults), self.sizes[key.origin]
+        fits = ranks == len(plan.active) or (self.world.scenario.quorum is None and not plan.reshard_refused)
+        return fits and all(part_names(r, key, ddp=self.ddp) <= parts for r in range(ranks))
 
     def keys(self, vaults: Iterable[Vault]) -> set[Key]:
         return set(self.files) | {i.key for v in vaults if v.alive for _, i in v.images()}

@@ -157,6 +157,7 @@ class Plan:
     - ``recovery_step``, ``recovery_origin``: the state that all ranks restore (0, 0: none), each slot from its
       ``recovery_source``.
     - ``recovery_topology``: the shape of the group that has captured this state, if this plan's is another.
+    - ``reshard_refused``: the workers of this run have reported that their state fits only its own number of ranks.
     - ``origin``: marks the states that are captured from now on. It rises with each generation. It is higher if states
       of an earlier run with this id were found, so that the two can never be confused.
     - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
@@ -176,7 +177,7 @@ class Plan:
     - ``generations``: for each group of the run, the newest plan that concerns it.
     """
 
-    OPTIONAL_IN_PARTS = ("recovery_topology",)
+    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused")
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
     plan_id: str
@@ -215,6 +216,7 @@ class Plan:
     group: int | None = None
     starts: int | None = None
     recovery_topology: str | None = None
+    reshard_refused: bool | None = None
 
     def __post_init__(self) -> None:
         slots = [s.slot for s in self.active]

@@ -36,9 +36,9 @@ class LeavesFiles(Invariant):
         banned, vaults = set(read.banned), truth.vaults_of(self.world, read.told)
         banned |= {k for k in states.keys(vaults) if self.world.doubts.is_distrusted(k)}
         newer = [k for k in states.keys(vaults) - banned if states.age(k) > states.age(key)]
-        newer = [k for k in newer if states.is_whole(k, len(plan.active), vaults)]
+        newer = [k for k in newer if states.is_whole(k, plan, vaults)]
         if not plan.writers:  # files that are there already stay, though not every vault has reported them
-            newer = [k for k in newer if len(states.files.get(k, ())) < len(plan.active)]
+            newer = [k for k in newer if len(states.files.get(k, ())) < states.sizes[k.origin]]
         if newer and "no host has all parts" not in plan.reason:
             self.fail(f"{plan.plan_id} leaves {key}, but {max(newer)} is there: {plan.reason}")
         lost = key.step != self.world.program.step and key not in states.corrupted
@@ -71,7 +71,7 @@ class LeavesFiles(Invariant):
             return  # an agent that came after the end has nothing to wait for
         key = Key(plan.recovery_step, plan.recovery_origin)
         ranks = self.world.states.files.get(key, set())
-        whole = len(ranks) == len(plan.active)
+        whole = len(ranks) == self.world.states.sizes[key.origin]
         late = process.notice is not None and process.notice.is_over(process.clock_ms)
 
         if "had not finished writing" in end.reason:

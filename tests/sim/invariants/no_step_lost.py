@@ -32,7 +32,7 @@ class NoStepLost(Invariant):
         key = Key(step, previous.origin)
         vaults = truth.vaults_of(self.world, read.told)
         spoilt = key in states.corrupted or states.lost_at_ms or self.world.doubts.is_distrusted(key)
-        if plan.recovery_step != step and not spoilt and states.is_whole(key, len(plan.active), vaults):
+        if plan.recovery_step != step and not spoilt and states.is_whole(key, plan, vaults):
             self.fail(f"{plan.plan_id} resumes at {plan.recovery_step}, though all stood at {step}")
         if plan.recovery_step != step and not spoilt:
             self.fail(f"{plan.plan_id} resumes at {plan.recovery_step}: {key} was saved, and is not whole")

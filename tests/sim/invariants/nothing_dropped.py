@@ -1,5 +1,6 @@
-"""No plan begins below a restorable state, unless no fallback is left or the group shrinks. Then the newest state
-is set aside, and the plan says so. No plan begins below it either because a live node has not reported."""
+"""No plan begins below a restorable state, unless no fallback is left, or it is of another number of ranks and the
+workers have refused to reshard it. Then the newest state is set aside, and the plan says so. No plan begins below it
+either because a live node has not reported."""
 
 from lmres.gemini.protocol.inventory import Key
 from lmres.rendezvous.protocol.plan import Plan
@@ -19,7 +20,7 @@ class NothingDropped(Invariant):
             hidden = self._newest(plan, previous, (*read.told, *unheard))
             if hidden is not None and (previous is None or read.step):
                 self.fail(f"{plan.plan_id} restores nothing without a report from {unheard}, but {hidden} is there")
-        elif previous is None or not (plan.action == "shrink" or _is_exhausted(plan, previous)):
+        elif previous is None or not (_is_refused(plan, previous) or _is_exhausted(plan, previous)):
             self.fail(f"{plan.plan_id} restores nothing, but {newest} is there")
         elif "set aside" not in plan.reason or age(Key(*plan.set_aside or (0, 0))) < age(newest):
             self.fail(f"{plan.plan_id} gives up {newest}, and sets aside {plan.set_aside}")
@@ -28,9 +29,15 @@ class NothingDropped(Invariant):
         """The newest state that the group before this plan could have restored from these nodes."""
         states, doubts, vaults = self.world.states, self.world.doubts, truth.vaults_of(self.world, nodes)
         keys = states.keys(vaults) - self.oracle.read(plan).banned if vaults else set()
-        ranks = len((previous or plan).active)
-        good = (k for k in keys if not doubts.is_distrusted(k, before=plan) and states.is_whole(k, ranks, vaults))
+        group = previous or plan
+        good = (k for k in keys if not doubts.is_distrusted(k, before=plan) and states.is_whole(k, group, vaults))
         return max(good, key=states.age, default=None)
+
+
+def _is_refused(plan: Plan, previous: Plan) -> bool:
+    if previous.reshard_refused:
+        return plan.action == "shrink"
+    return bool(plan.reshard_refused and previous.recovery_topology)
 
 
 def _is_exhausted(plan: Plan, previous: Plan) -> bool:

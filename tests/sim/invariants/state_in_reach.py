@@ -31,7 +31,7 @@ class StateInReach(Invariant):
         told = read.told
         died = [n for n in told if states.lost_at_ms.get(n, -1) >= self._told_ms.get(n, 0)]
         vaults = truth.vaults_of(self.world, told)
-        if not died and len(vaults) == len(told) and not states.is_whole(key, len(plan.active), vaults):
+        if not died and len(vaults) == len(told) and not states.is_whole(key, plan, vaults):
             self.fail(f"{plan.plan_id} resumes at {key}, which is not there for all ranks")
         if key in read.banned:
             self.fail(f"{plan.plan_id} resumes at {key}, which is banned")

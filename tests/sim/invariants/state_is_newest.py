@@ -21,10 +21,9 @@ class StateIsNewest(Invariant):
         chosen = Key(plan.recovery_step, plan.recovery_origin)
         read = self.oracle.read(plan)
         banned, vaults = set(read.banned), truth.vaults_of(self.world, read.told)
-        ranks = len(plan.active)
         banned |= {k for k in states.keys(vaults) if self.world.doubts.is_distrusted(k)}
         for key in states.keys(vaults) - banned:
-            if (lost or states.age(key) > states.age(chosen)) and states.is_whole(key, ranks, vaults):
+            if (lost or states.age(key) > states.age(chosen)) and states.is_whole(key, plan, vaults):
                 self.fail(f"{plan.plan_id} {'gives up' if lost else f'resumes at {chosen}'}, but {key} is there")
         self._check_safe(plan, chosen, banned, lost)
 
@@ -37,7 +36,8 @@ class StateIsNewest(Invariant):
         if key == chosen:
             states.newest_safe = safe
         heard = set(truth.vaults_of(self.world, self.oracle.read(plan).told))
-        all_known = len(holders) == len(plan.active)  # else a vault was killed before it had its rank
+        all_known = len(holders) == states.sizes[key.origin]  # else a vault was killed before it had its rank
+        all_known = all_known and (len(holders) == len(plan.active) or not plan.reshard_refused)
         kept = all_known and all(any(v in heard for v in of_rank) for of_rank in holders.values())
         distrusted = self.world.doubts.is_distrusted(key)
         if kept and not distrusted and key not in banned | states.corrupted and (lost or key > chosen):

@@ -2,14 +2,14 @@
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK
+from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK, REFUSED
 from tests.sim.oracle import Invariant
 
 
 class WayBackEndsNothing(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         exception = plan.cause.exception if plan.cause is not None else None
-        if previous is None or exception is None or exception.type_name not in (NO_WAY_BACK, MISMATCH):
+        if previous is None or exception is None or exception.type_name not in (NO_WAY_BACK, MISMATCH, REFUSED):
             return
         is_refused = plan.exit_code == ExitCode.BAD_CONFIGURATION and self.oracle.is_new_job()
         if plan.action == "stop" and "no standby" not in plan.reason and not is_refused:

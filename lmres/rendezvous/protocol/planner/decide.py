@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from lmres.errors import ExitCode
+from lmres.gemini.protocol.inventory import group_shape
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import (
@@ -289,7 +290,13 @@ class Rules:
         if not self.checkpointing.enabled:
             return None
         trusted = newest_trusted(self.view, head) if head is not None else None
-        return resume(self.view, self.config, head, active, self.known(head), trusted=(0, 0) if by_itself else trusted)
+        trusted, known = (0, 0) if by_itself else trusted, self.known(head)
+        return resume(self.view, self.config, head, active, known, trusted=trusted, reshards=self.reshards(head))
+
+    def reshards(self, head: Plan | None) -> bool:
+        """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
+        kept, was_refused = self.checkpointing, head is not None and head.reshard_refused
+        return kept.enabled and not (kept.exact or was_refused) and self.view.group is None
 
     def made(self, head: Plan, first: blame.FaultWitness | None) -> int:
         """Return the number of steps that the run has completed."""
@@ -459,7 +466,9 @@ def _with_files(rules: Rules, head: Plan, plan: Plan, state: Resume, made: int) 
     """Return the stop plan with the order to write this state to files, from which the next run continues."""
     directory, size = rules.checkpointing.directory, rules.config.local_world_size
     assert directory is not None
-    homes = {n.slot * size + i: n.node_id for n in head.active for i in range(size)}
+    old = group_shape(state.topology)
+    ranks = old.world_size if old is not None else len(head.active) * size
+    homes = {rank: head.active[rank // size % len(head.active)].node_id for rank in range(ranks)}
     return preemption.with_files(
         plan,
         state,
@@ -657,10 +666,11 @@ def _can_shrink(rules: Rules, head: Plan, slots: SlotChanges) -> bool:
 def restart(rules: Rules, head: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
     active, has_failed = slots.nodes_after(head), bool(case.fallback.reason)
-    if slots.empty and not has_failed:
+    drops_state = bool(slots.empty) and not rules.reshards(head)
+    if drops_state and not has_failed:
         reason = f"the captured states fit a group of {len(head.active)} nodes, not of {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
-    state = case.state if active == head.active or slots.empty else rules.resume(head, active)
+    state = case.state if active == head.active or drops_state else rules.resume(head, active)
     newest = state.newest if state is not None else None
     waits = rules.wait_if_lost(head, state, made, has_failed=case.first is not None)
     if waits is not None:
@@ -696,7 +706,8 @@ def _all_lost(made: int) -> str:
 def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
     """Return the last plan of a run that may not go on without its state. ``has_failed``: the way back has."""
     cause = case.first.cause if case.first is not None else None
-    is_new_job = (has_failed or not shrinks) and is_inherited(rules.view, head, made)
+    is_by_policy = rules.policy.on_no_standby == "shrink" if fallback.is_refusal(cause) else shrinks and not has_failed
+    is_new_job = not is_by_policy and is_inherited(rules.view, head, made)
     exact = rules.checkpointing.exact
     code = fallback.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
     if code is None:

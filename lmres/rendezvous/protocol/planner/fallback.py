@@ -11,7 +11,8 @@ failures what the workers do                                       when
 
 A way back has failed if the workers fail before their first new step. That spends no restart. A new step sets the count
 back to 0. A later failure that follows each restore at the same step leads to the last row at once: ``direct`` would
-only run the whole loop again on trained weights.
+only run the whole loop again on trained weights. So does a state of another number of ranks that the workers can not
+reshard; the run then never asks them again.
 
 A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
 restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
@@ -33,6 +34,8 @@ NO_WAY_BACK = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state in this attempt."""
 MISMATCH = "lmres.errors.StateMismatch"
 """That of a worker whose parameters have other names or shapes than those in the state."""
+REFUSED = "lmres.errors.ReshardRefused"
+"""That of a worker whose state is of another number of ranks, in a layout that can not be resharded."""
 NOT_EXACT = "lmres.errors.NotExact"
 """That of a worker that would differ from a clean run, which the policy forbids."""
 DAMAGED = "lmres.errors.StateError"
@@ -79,7 +82,10 @@ def next_fallback(
         return FallbackChoice(fallback=same, streak=streak)  # no state has been touched
     if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
         # The agent has banned that state. The older one gets all attempts.
-        return FallbackChoice(fallback=Fallback(own_failure=before.own_failure), streak=Streak(), is_counted=False)
+        return uncounted(head)
+    if is_refusal(cause) and head.recovery_step:
+        reason = f"the state of step {head.recovery_step} fits only {head.recovery_topology}: {in_full(cause)}"
+        return uncounted(head, reason)
     follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
     if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and head.recovery_step):
@@ -87,6 +93,19 @@ def next_fallback(
     elif failures >= MAX_FAILURES or not way_back_failed(head, cause, streak, limit=limit):
         return FallbackChoice(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
     return _one_down(head, cause, streak, failures + 1, exact=exact)
+
+
+def uncounted(head: Plan, reason: str = "") -> FallbackChoice:
+    """Return a start with all attempts, after a failure that the next plan avoids. ``reason``: as in ``Fallback``."""
+    fallback = Fallback(reason=reason, own_failure=head.fallback.own_failure)
+    return FallbackChoice(fallback=fallback, streak=Streak(), is_counted=False)
+
+
+def in_full(cause: Cause) -> str:
+    """Return the headline, with the whole message if the error is ours. The detail has only its beginning."""
+    if _is_ours(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
+        cause = replace(cause, detail=cause.exception.message)
+    return cause.headline()
 
 
 def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit: int) -> Fallback:
@@ -111,9 +130,7 @@ def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact:
         reason = f"the same failure follows each restore: {cause.headline()}"
         fallback = Fallback(reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or own)
         return FallbackChoice(fallback=fallback, streak=streak, is_counted=False)
-    if _is_ours(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
-        cause = replace(cause, detail=cause.exception.message)  # the detail has only its beginning
-    reason = cause.headline()
+    reason = in_full(cause)
     if not _has_raised(cause, MISMATCH):
         reason = f"returning to step {head.recovery_step} failed: {reason}"
     elif "does not fit" not in reason:
@@ -174,6 +191,11 @@ def is_consequence(head: Plan, cause: Cause | None) -> bool:
     return _has_raised(cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
 
 
+def is_refusal(cause: Cause | None) -> bool:
+    """Return whether a worker has reported that its state can not be resharded."""
+    return _has_raised(cause, REFUSED)
+
+
 def same_fallback(head: Plan) -> FallbackChoice:
     """Return the fallback of the newest plan again. What was captured since then is not given up."""
     fallback = replace(head.fallback, reason="", begins_again=False, steps_made=0)
@@ -193,7 +215,7 @@ def _has_raised(cause: Cause | None, type_name: str) -> bool:
 
 
 def _is_ours(cause: Cause) -> bool:
-    return any(_has_raised(cause, name) for name in (NO_WAY_BACK, MISMATCH, NOT_EXACT, DAMAGED))
+    return any(_has_raised(cause, name) for name in (NO_WAY_BACK, MISMATCH, REFUSED, NOT_EXACT, DAMAGED))
 
 
 def is_from_outside(cause: Cause) -> bool:

@@ -15,6 +15,7 @@ from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import Action, ActiveNode, Cause, Fallback, Plan, Quarantined, Streak, Strike
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
+from lmres.rendezvous.protocol.planner.fallback import is_refusal
 from lmres.rendezvous.protocol.planner.resume import Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, active_node, to_be_replaced
 from lmres.rendezvous.protocol.records import Member
@@ -115,6 +116,7 @@ def recovery_plan(
         run_ms=case.run_ms,
         origin=head.origin + 1,
         fallback=case.fallback,
+        reshard_refused=head.reshard_refused or (first is not None and is_refusal(first.cause)) or None,
     )
 
 
@@ -181,6 +183,7 @@ def stop_plan(
             run_ms=head.run_ms,
             origin=head.origin + 1,
             exit_code=int(code),
+            reshard_refused=head.reshard_refused,
         )
     )
 
@@ -266,6 +269,7 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         recovery_step=state.step,
         recovery_origin=state.from_origin,
         recovery_source=state.source,
+        recovery_topology=state.topology or None,
         holders=state.holders,
         trust=state.trust,
         origin=state.origin,

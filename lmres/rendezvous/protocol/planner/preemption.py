@@ -316,9 +316,7 @@ def files_result(view: View, head: Plan) -> str:
     problems = [f"{n}: {saved[n].problem}" for n in writers if n in saved and saved[n].problem]
     unfinished = some_names([n for n in writers if n not in saved])
     if not problems and not unfinished:
-        few = view.config is not None and len(head.active) < view.config.min_nodes
-        limit = f" if it has --nnodes={len(head.active)}" * few  # a run of the usual size can not use them
-        return f"; all files are written, and the next run with this --rdzv-id continues from them{limit}"
+        return f"; all files are written, and the next run with this --rdzv-id continues from them{_if_few(view, head)}"
     older = _newest_in_files(view, head)
     left = f"from step {older}, which is in files" if older else "from the program's own checkpoint, if it has one"
     if view.keys.is_large or head.parts:  # no vault may have read the files of all ranks
@@ -329,12 +327,21 @@ def files_result(view: View, head: Plan) -> str:
     return f"; {late}; without these files the next run continues {left}"
 
 
+def _if_few(view: View, head: Plan) -> str:
+    """Return what a run of the usual size needs to use the files of a group that has shrunk."""
+    config = view.config
+    if config is None or head.parts or (nodes := len(head.writers) // config.local_world_size) >= config.min_nodes:
+        return ""
+    return f" if it has --nnodes={nodes}" + ("" if head.reshard_refused else " or can reshard the state")
+
+
 def _newest_in_files(view: View, head: Plan) -> int:
     """Return the newest step of which every rank had a file when the last plan was made, 0 if there is none."""
-    ranks: dict[Key, set[int]] = {}
-    wanted = len(head.active) * (view.config.local_world_size if view.config is not None else 1)
+    ranks: dict[tuple[Key, int], set[int]] = {}
+    size = len(head.active) * (view.config.local_world_size if view.config is not None else 1)
     for _, held in view.holdings().values():
-        for copy in held.copies:
-            if copy.place == "durable" and len(ranks.setdefault(copy.key, set())) < wanted:
-                ranks[copy.key].update(range(wanted) if copy.for_all else [copy.rank])
-    return max((key.step for key, found in ranks.items() if len(found) == wanted), default=0)
+        for copy in (c for c in held.copies if c.place == "durable"):
+            wanted = copy.world_size or size
+            if len(found := ranks.setdefault((copy.key, wanted), set())) < wanted:
+                found.update(range(wanted) if copy.for_all else [copy.rank])
+    return max((key.step for (key, wanted), found in ranks.items() if len(found) == wanted), default=0)

@@ -19,8 +19,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 
-from lmres.gemini.protocol.inventory import Doubt, Holdings, Key, newest_first, topology_text
+from lmres.gemini.protocol.inventory import Doubt, Holdings, Key, group_shape, newest_first, topology_text
 from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, Stock, choose, choose_despite
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
@@ -69,6 +70,7 @@ class Resume:
     - ``lost``: there was a state, but none can be restored; ``words`` say why.
     - ``refused``: none can be restored because the states are from a group of another shape.
     - ``incomplete``: newer states of which only parts are reported.
+    - ``topology``: the shape of the group that has captured the state, "" if it is the new group's.
     """
 
     step: int
@@ -84,6 +86,7 @@ class Resume:
     silence: str = ""
     holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
     incomplete: tuple[Key, ...] = ()
+    topology: str = ""
 
 
 def valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
@@ -204,10 +207,12 @@ def resume(
     known: Known,
     *,
     trusted: tuple[int, int] | None = None,
+    reshards: bool = False,
 ) -> Resume:
     """Return the state to restore, from the reports received so far.
 
     ``trusted``: the newest state that may be restored, None for any. (0, 0): none may, and the run begins again.
+    ``reshards``: it may be of another number of ranks.
     """
     slots = {n.slot: n.node_id for n in active}
     held, doubts = known.held, doubts_of(head, trusted)
@@ -219,7 +224,8 @@ def resume(
     def pick(
         doubts: tuple[Doubt, ...], trusted: tuple[int, int] | None = None, banned: frozenset[tuple[int, int]] = banned
     ) -> RestoreChoice | NothingToRestore:
-        return choose(
+        choice = partial(
+            choose,
             known.stock,
             slots=slots,
             local_world_size=config.local_world_size,
@@ -228,6 +234,10 @@ def resume(
             trusted=trusted,
             doubts=doubts,
         )
+        found = choice(reshards=view.group is None)  # replicas heal each other, so they have one shape
+        old = group_shape(found.topology) if isinstance(found, RestoreChoice) else None
+        is_resized = old is not None and old.world_size != len(slots) * config.local_world_size
+        return choice() if is_resized and not reshards else found
 
     found, silence = pick(doubts, trusted), _without(view, held)
     best = pick(doubts, trusted, frozenset()) if banned else found
@@ -250,6 +260,7 @@ def resume(
                 doubts=doubts,
                 holders={str(s): nodes for s, nodes in found.holders.items()} if view.keys.is_large else {},
                 incomplete=found.incomplete,
+                topology=found.topology,
             )
         case NothingToRestore():
             began_again = head is not None and not head.recovery_step and bool(known.stock.copies)
