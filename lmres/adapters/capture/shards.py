@@ -1,0 +1,61 @@
+"""Compute which box of the whole tensor a shard is, from what ``tensors.spec_of`` has noted.
+
+DTensor splits a dimension as ``torch.chunk`` does: into pieces of the size rounded up, so the last ones may be short or
+empty. Dimensions of the mesh split in their order. A strided shard (FSDP2 over tensor parallelism) is the exception: it
+splits what later dimensions have left, and its factor is the number of their pieces.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+from lmres.errors import CaptureError
+
+Box: TypeAlias = tuple[range, ...]
+"""The indices in each dimension of the whole tensor."""
+_SHARD = re.compile(r"S\((\d+)\)|_S\((\d+), (\d+)\)")
+
+
+def whole_box(shape: Sequence[int]) -> Box:
+    return tuple(map(range, shape))
+
+
+def shape_of(box: Box) -> tuple[int, ...]:
+    return tuple(map(len, box))
+
+
+def overlap(one: Box, other: Box) -> Box:
+    """Return the common part, which may have no element."""
+    return tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(one, other, strict=True))
+
+
+def within(box: Box, outer: Box) -> tuple[slice, ...]:
+    """Return the index of ``box`` in a tensor that holds ``outer``."""
+    return tuple(slice(a.start - b.start, a.stop - b.start) for a, b in zip(box, outer, strict=True))
+
+
+def box_of(spec: Mapping[str, Any]) -> Box | None:
+    """Return the box of a shard; None on a rank outside its mesh. Raises CaptureError if the shard is no box of the
+    tensor, as with ``Partial``."""
+    mesh, coordinate = spec["mesh"], spec["coordinate"]
+    if len(coordinate) != len(mesh):
+        return None
+    orders: dict[int, list[int]] = {}
+    for axis, text in reversed(list(enumerate(spec["placements"]))):
+        if text == "R":
+            continue
+        found = _SHARD.fullmatch(text)
+        order = orders.setdefault(int(found[1] or found[2]), []) if found else []
+        pieces = [math.prod(mesh[later] for later in order[:count]) for count in range(len(order) + 1)]
+        if found is None or int(found[3] or 1) not in pieces:
+            raise CaptureError(f"shards with the placements ({', '.join(spec['placements'])}) cannot be joined")
+        order.insert(pieces.index(int(found[3] or 1)), axis)
+    box = list(whole_box(spec["shape"]))
+    for dim, order in orders.items():
+        for axis in order:
+            size = -(-len(box[dim]) // mesh[axis])
+            box[dim] = box[dim][size * coordinate[axis] : size * (coordinate[axis] + 1)]
+    return tuple(box)

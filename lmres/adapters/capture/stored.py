@@ -1,0 +1,194 @@
+"""Read tensors from the images of all ranks of a step, and join their shards. No image is loaded as a whole.
+
+Headers are read when they are needed. Ranks have nearly the same header, so what is equal is kept once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+import xxhash
+
+from lmres.adapters.capture.image import META, PADDING
+from lmres.adapters.capture.shards import Box, box_of, overlap, shape_of, whole_box, within
+from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, memory_of, quiet
+from lmres.adapters.capture.upgrade import check_format
+from lmres.errors import CaptureError, VaultError
+from lmres.gemini.reading import CheckedReader, StepSource
+
+_FROM_FORMAT = {code: name for name, code in FORMAT_NAMES.items()}
+_LEAST_SLAB_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Entry:
+    """One item in the image of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.spec_of``."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    part: str
+    offset: int
+    spec: dict[str, Any] | None = field(hash=False)
+
+    @property
+    def nbytes(self) -> int:
+        return int(math.prod(self.shape) * self.dtype.itemsize)
+
+    @property
+    def whole_shape(self) -> tuple[int, ...]:
+        return self.shape if self.spec is None else tuple(self.spec["shape"])
+
+    @property
+    def layout(self) -> tuple[Any, ...]:
+        """What the shards of one tensor have in common."""
+        return self.dtype, self.whole_shape, self.spec and (self.spec["placements"], self.spec["mesh"])
+
+    @property
+    def box(self) -> Box | None:
+        """See ``shards.box_of``."""
+        return whole_box(self.shape) if self.spec is None else box_of(self.spec)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Header:
+    """``meta``: as it was written, in any format, but without the notes of the items. It must not be changed."""
+
+    meta: Mapping[str, Any]
+    entries: Mapping[str, Entry]
+
+
+class StoredStep:
+    """The images of one step. Nothing that was read may be trusted before ``finish`` has returned.
+
+    The methods raise what the source raises, and CaptureError if the images do not hold what is wanted.
+    """
+
+    def __init__(self, source: StepSource) -> None:
+        self.source = source
+        self._reader = CheckedReader(source)
+        self._headers: dict[int, Header] = {}
+        self._equal: dict[str, Any] = {}
+
+    @property
+    def ranks(self) -> range:
+        return range(self.source.copy(next(iter(self._headers), 0)).world_size)
+
+    def finish(self) -> None:
+        """See ``CheckedReader.finish``."""
+        self._reader.finish()
+
+    @contextlib.contextmanager
+    def checked(self) -> Iterator[None]:
+        """If the block fails because of what it has read, raise StateError instead if those bytes were damaged."""
+        try:
+            yield
+        except (VaultError, OSError):
+            raise
+        except Exception:
+            self.finish()
+            raise
+
+    def header(self, rank: int) -> Header:
+        if rank not in self._headers:
+            with self.checked():
+                try:
+                    self._headers[rank] = self._read_header(rank)
+                except (KeyError, TypeError, ValueError, AttributeError) as error:
+                    raise CaptureError(f"the saved state of rank {rank} cannot be read: {error!r:.200}") from error
+        return self._headers[rank]
+
+    def read(self, item: str, box: Box | None = None, ranks: Iterable[int] | None = None) -> torch.Tensor:
+        """Return a box of the whole tensor as a new contiguous one on the CPU; without ``box``, all of it.
+
+        Each shard comes from the first of ``ranks`` that has it, and later ranks are not looked at. A tensor that is no
+        DTensor counts as whole.
+        """
+        with quiet(), self.checked():
+            first, target, seen, filled = None, None, set(), 0
+            for rank in self.ranks if ranks is None else ranks:
+                entry = self.header(rank).entries.get(item)
+                held = None if entry is None else entry.box
+                if entry is None or held is None:
+                    continue
+                if first is None or target is None or box is None:
+                    first, box = entry, whole_box(entry.whole_shape) if box is None else box
+                    target = torch.empty(shape_of(box), dtype=entry.dtype, device="cpu")
+                common = overlap(held, box) if entry.layout == first.layout else None
+                if common is None or (all(held) and shape_of(held) != entry.shape):
+                    raise CaptureError(f"rank {rank} has '{item}' in a shape or layout that does not fit the others")
+                if held not in seen and all(common):
+                    self._copy(rank, entry, within(common, held), target[(*within(common, box), ...)])
+                    seen.add(held)
+                    filled += math.prod(shape_of(common))
+                if filled == target.numel():
+                    return target
+            raise CaptureError(f"the saved state lacks '{item}', or some of its shards")
+
+    def digest(self, rank: int, item: str) -> str:
+        """Return a digest of the bytes that a rank has of an item."""
+        entry, state = self.header(rank).entries[item], xxhash.xxh3_128()
+        buffer = memoryview(bytearray(min(entry.nbytes, _slab_bytes(entry))))
+        for at in range(0, entry.nbytes, _slab_bytes(entry)):
+            self._reader.read(rank, entry.part, entry.offset + at, buffer[: entry.nbytes - at])
+            state.update(buffer[: entry.nbytes - at])
+        return state.hexdigest()
+
+    def _copy(self, rank: int, entry: Entry, index: tuple[slice, ...], into: torch.Tensor) -> None:
+        """Copy a part of a shard. Only whole rows follow one another in the image."""
+        rows, row_bytes = (index[0], entry.nbytes // entry.shape[0]) if index else (slice(0, 1), entry.nbytes)
+        if into.is_contiguous() and into.nbytes == (rows.stop - rows.start) * row_bytes:
+            self._reader.read(rank, entry.part, entry.offset + rows.start * row_bytes, memory_of(into))
+            return
+        count = max(1, _slab_bytes(entry) // row_bytes)
+        slab = torch.empty((min(count, len(into)), *entry.shape[1:]), dtype=entry.dtype, device="cpu")
+        for at in range(0, len(into), count):
+            some = slab[: len(into) - at]
+            self._reader.read(rank, entry.part, entry.offset + (rows.start + at) * row_bytes, memory_of(some))
+            _as_bytes(into[at : at + count]).copy_(_as_bytes(some[(slice(None), *index[1:])]))
+
+    def _read_header(self, rank: int) -> Header:
+        own_bytes, start = self.source.copy(rank).own.length, bytearray(8)
+        self._reader.read(rank, "own", 0, memoryview(start))
+        length = 8 + int.from_bytes(start, "little")
+        if length > own_bytes:
+            raise ValueError(f"a header of {length} bytes, in a part of {own_bytes}")
+        text = bytearray(length - 8)
+        self._reader.read(rank, "own", 8, memoryview(text))
+        header = json.loads(text)
+        meta = json.loads(header.pop("__metadata__")[META])
+        check_format(meta["format"])
+        header.pop(PADDING, None)
+        typed, notes = meta.pop("types"), meta.pop("items") | meta.pop("changing_items")
+        entries = {}
+        for name, stored in header.items():
+            begin, end = (length + at for at in stored["data_offsets"])
+            true_type = typed.get(name)
+            entry = entries[sys.intern(name)] = Entry(
+                dtype=DTYPES[true_type["dtype"] if true_type else _FROM_FORMAT[stored["dtype"]]],
+                shape=tuple((true_type or stored)["shape"]),
+                part="shared" if begin >= own_bytes else "own",
+                offset=begin - own_bytes if begin >= own_bytes else begin,
+                spec=self._once(notes.get(name, {}).get("shard")),
+            )
+            if entry.nbytes != end - begin:
+                raise ValueError(f"'{name}' has {end - begin} bytes, which does not fit its shape")
+        return Header(meta={key: self._once(value) for key, value in meta.items()}, entries=entries)
+
+    def _once(self, value: Any) -> Any:
+        return value and self._equal.setdefault(xxhash.xxh3_128_hexdigest(json.dumps(value).encode()), value)
+
+
+def _slab_bytes(entry: Entry) -> int:
+    return max(_LEAST_SLAB_BYTES, entry.nbytes // 4)
+
+
+def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the same memory with one more dimension, the bytes of an element. Torch cannot copy all types."""
+    return tensor.unsqueeze(-1).view(torch.uint8)

@@ -1,0 +1,148 @@
+"""Read ranges of the snapshots of all ranks, without loading any snapshot as a whole.
+
+A digest covers a whole part. So a range is known to be right only when the rest of its part has been read too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import xxhash
+
+from lmres.errors import DurableError, StateError
+from lmres.gemini.files import layout
+from lmres.gemini.files.place import Place
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart
+
+_LEAST_BUFFER, _MOST_BUFFER = 1 << 20, 64 << 20
+
+
+class StepSource(Protocol):
+    """The snapshots of one key. The methods raise StateError if what is wanted is lost, and another VaultError if a
+    later call may get it."""
+
+    @property
+    def key(self) -> Key: ...
+
+    def copy(self, rank: int) -> Copy:
+        """Return the description of a rank's snapshot."""
+
+    def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        """Fill ``into`` with the bytes of a part from this offset on. No digest is checked."""
+
+
+class FilesSource:
+    """The ``StepSource`` of a durable directory. It reads the manifests when they are first needed."""
+
+    def __init__(self, directory: str | Place, run_id: str, key: Key) -> None:
+        self.key = key
+        self._directory, self._run_id = directory, run_id
+        self._copies: dict[int, Copy] = {}
+
+    def copy(self, rank: int) -> Copy:
+        if rank not in self._copies:
+            self._scan(rank)
+        if rank not in self._copies:
+            raise StateError(f"{self._directory} has no state of rank {rank} at {self.key}")
+        return self._copies[rank]
+
+    def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        copy = self.copy(rank)
+        holder = copy if part in copy.has else self._holder(copy)
+        if holder is None:
+            self._scan(None)
+            holder = self._holder(copy)
+        if holder is None:
+            raise StateError(f"{self._directory} has no file with the parameters of rank {rank} at {self.key}")
+        layout.read_range(self._directory, self._run_id, holder, part, offset, into)
+
+    def _holder(self, copy: Copy) -> Copy | None:
+        return next((c for c in list(self._copies.values()) if "shared" in c.has and c.shared == copy.shared), None)
+
+    def _scan(self, rank: int | None) -> None:
+        found = layout.scan(self._directory, self._run_id, None if rank is None else [rank], only=self.key)
+        self._copies |= {copy.rank: copy for copy in found.images}
+        if problem := found.unlisted or found.unreadable:
+            raise DurableError(problem)
+
+
+@dataclass(slots=True)
+class _Touched:
+    """A part that has been read from. ``state`` has hashed its first ``hashed`` bytes. ``earlier``: start, end and
+    digest of the ranges that were read behind that point."""
+
+    rank: int
+    name: str
+    state: xxhash.xxh3_128 = field(default_factory=xxhash.xxh3_128)
+    hashed: int = 0
+    earlier: list[tuple[int, int, int]] = field(default_factory=list)
+
+
+class CheckedReader:
+    """Reads ranges from a source. They must not be trusted before ``finish`` has returned.
+
+    A part that is read in its order is fetched once, and any other one twice.
+    """
+
+    def __init__(self, source: StepSource) -> None:
+        self.source = source
+        self._touched: dict[StatePart, _Touched] = {}
+        self._buffer_bytes = _LEAST_BUFFER
+
+    def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        """See ``StepSource.read``."""
+        wanted, end = self.source.copy(rank).part(part), offset + len(into)
+        if not 0 <= offset <= end <= wanted.length:
+            raise StateError(f"the {part} part of rank {rank} has {wanted.length} bytes, not those up to {end}")
+        if not len(into):
+            return
+        touched = self._touched.setdefault(wanted, _Touched(rank, part))
+        # Large requests are faster, but the caller's own reads show how much memory it can spare.
+        self._buffer_bytes = min(max(self._buffer_bytes, len(into) // 4), _MOST_BUFFER)
+        self._hash_until(touched, offset)
+        self.source.read(touched.rank, touched.name, offset, into)
+        if offset == touched.hashed:
+            touched.state.update(into)
+            touched.hashed = end
+        else:
+            touched.earlier.append((offset, end, xxhash.xxh3_128_intdigest(into)))
+
+    def finish(self) -> None:
+        """Read the rest of each part that was touched. Raises StateError if a byte was not that of the capture."""
+        for wanted, touched in self._touched.items():
+            self._hash_until(touched, wanted.length)
+            if touched.state.hexdigest() != wanted.digest or not self._agrees(touched, wanted):
+                raise StateError(
+                    f"the {touched.name} part of rank {touched.rank} at {self.source.key} is damaged: its bytes do not"
+                    f" have the digest {wanted.digest}"
+                )
+            touched.earlier.clear()
+
+    def _hash_until(self, touched: _Touched, end: int) -> None:
+        for start, piece in self._pieces(touched, touched.hashed, end):
+            touched.state.update(piece)
+            touched.hashed = start + len(piece)
+
+    def _agrees(self, touched: _Touched, wanted: StatePart) -> bool:
+        """Read the part again, and return whether the ranges that were read out of order are ranges of it."""
+        if not touched.earlier:
+            return True
+        whole, waiting = xxhash.xxh3_128(), sorted(set(touched.earlier), reverse=True)
+        begun: dict[tuple[int, int, int], xxhash.xxh3_128] = {}
+        for at, piece in self._pieces(touched, 0, wanted.length):
+            whole.update(piece)
+            while waiting and waiting[-1][0] < at + len(piece):
+                begun[waiting.pop()] = xxhash.xxh3_128()
+            for (start, end, digest), state in list(begun.items()):
+                state.update(piece[max(start - at, 0) : end - at])
+                if end <= at + len(piece) and begun.pop((start, end, digest)).intdigest() != digest:
+                    return False
+        return whole.hexdigest() == wanted.digest
+
+    def _pieces(self, touched: _Touched, start: int, end: int) -> Iterator[tuple[int, memoryview]]:
+        buffer = memoryview(bytearray(max(0, min(end - start, self._buffer_bytes))))
+        for at in range(start, end, self._buffer_bytes):
+            self.source.read(touched.rank, touched.name, at, buffer[: end - at])
+            yield at, buffer[: end - at]
