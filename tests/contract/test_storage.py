@@ -1,7 +1,11 @@
-"""Snapshots behave alike in a folder, in a real S3 server, and in a file system of fsspec that lmres does not know."""
+"""Snapshots behave alike in a folder, in a real S3 server, and in a file system of fsspec that lmres does not know.
+
+``LMRES_TEST_DIRECTORY`` adds a store of your own, such as ``gs://bucket/tests``. The tests leave their files there.
+"""
 
 from __future__ import annotations
 
+import os
 import secrets
 import subprocess
 import sys
@@ -9,6 +13,7 @@ import threading
 import tracemalloc
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,7 +27,10 @@ from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Place, place_of
 from lmres.gemini.files.storage import probe, storage_of
 from lmres.gemini.protocol.inventory import Key
+from tests.contract import vault_kit
 from tests.contract.durable_kit import RUN, check_whole, make
+from tests.contract.test_saving import saved, training
+from tests.contract.test_vault_copies import Group
 from tests.s3_server import S3Server, logged_in, running_s3
 
 PART = 5 << 20
@@ -32,11 +40,14 @@ LARGE = 2 * PART + 1234
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     with running_s3(tmp_path_factory.mktemp("s3")) as running:
+        running.client.put_object(Bucket="bucket", Key="warm", Body=bytes(5000))  # the second write takes up to 20 s
         yield running
 
 
-@pytest.fixture(params=["folder", "s3", "other"])
+@pytest.fixture(params=["folder", "s3", "other", *filter(None, [os.environ.get("LMRES_TEST_DIRECTORY")])])
 def directory(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    if "://" in request.param:
+        return f"{request.param}/{secrets.token_hex(4)}"
     if request.param == "s3":
         return request.getfixturevalue("server").directory()
     return f"{tmp_path}/a b" if request.param == "folder" else f"local://{tmp_path}/a b"
@@ -167,6 +178,29 @@ def test_a_folder_needs_no_fsspec(tmp_path: Path) -> None:
 
 
 # -- only S3
+
+
+def test_vaults_save_to_a_bucket_and_others_restore_from_it(server: S3Server, tmp_path: Path) -> None:
+    files = {"durable_directory": server.directory()}
+    with ExitStack() as stack:
+        group = training(stack, tmp_path / "one", 2, alike=True, **files)
+        group.until_safe(1)
+        for rank, node in enumerate(group.nodes):
+            node.vault.save(1, 1, (rank,), sharing=(1,))
+            assert saved(node) == ""
+        group.close()
+        again = Group(tmp_path / "two", 2, copies=1, **files)
+        stack.callback(again.close)
+        vault_kit.until(lambda: all(node.vault.freeze(0) for node in again.nodes), "the vaults have read the bucket")
+        copies = sum(again.freeze(0), ())
+        for rank, node in enumerate(again.nodes):
+            hub = None if rank == 0 else again.nodes[0].peer
+            vault_kit.restore(node, 5, copies, (1, 1), (rank,), hub=hub, members=("n0", "n1"))
+            worker = node.connect(rank, 5)
+            stack.callback(worker.close)
+            restored = worker.await_restore(vault_kit.BOUND_S)
+            assert restored is not None and restored.source == "durable"
+            vault_kit.check_whole(restored, rank, worker.log, alike=True)
 
 
 @pytest.fixture

@@ -30,11 +30,12 @@ TRIES = 5
 PAUSE_S = 0.25
 THROTTLED_PAUSE_S = 1.0
 PATIENCE_S = 30.0
-"""No further try begins after this time."""
+"""No try but the second begins after this time."""
 REQUEST_S = 60.0
 SLOWEST_BYTES_PER_S = 256 << 10
 PART_BYTES = 16 << 20
 MOST_PARTS = 10_000
+ABORT_S = 5.0
 _RENEW_S = 10.0
 _AZURE_BLOCKS = 4
 _chance = random.SystemRandom()  # hosts must not pause alike, and the program's generator must stay untouched
@@ -107,7 +108,7 @@ class Client:
             if is_stale and time.monotonic() > self._made_s + _RENEW_S:
                 self._fs = None
             tried += 1
-            if kind not in PASSING or tried >= (tries or TRIES) or time.monotonic() > end_s:
+            if kind not in PASSING or tried >= (tries or TRIES) or (tried > 1 and time.monotonic() > end_s):
                 raise found
             time.sleep(_chance.uniform(0, THROTTLED_PAUSE_S if kind == "throttled" else PAUSE_S) * 2 ** (tried - 1))
 
@@ -164,8 +165,8 @@ class Client:
     def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
         """Write through the file of the back end. It repeats requests itself: only it knows what has arrived."""
 
-        def once(call: Callable[[Any], object]) -> Any:
-            return self.request(url, lambda fs: within(limit_s(step), partial(call, fs)), tries=1)
+        def once(call: Callable[[Any], object], within_s: float = 0) -> Any:
+            return self.request(url, lambda fs: within(within_s or limit_s(step), partial(call, fs)), tries=1)
 
         step = size * (_AZURE_BLOCKS if self._service is not None and self._service.extra == "azure" else 1)
         self._make_parent(url)
@@ -178,7 +179,7 @@ class Client:
             once(lambda _: file.close())
         except BaseException:
             with contextlib.suppress(OSError):  # the first error is reported
-                once(lambda _: self._abandon(file))
+                once(lambda _: self._abandon(file), ABORT_S)
             raise
 
     def _abandon(self, file: Any) -> None:

@@ -7,19 +7,22 @@ a stream one after another or need all bytes as one object, and they hide the er
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import threading
 from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
-from lmres.gemini.files.bucket.client import Client, Entry, Fill, limit_s
+from lmres.gemini.files.bucket.client import ABORT_S, Client, Entry, Fill, limit_s
+from lmres.gemini.files.bucket.failures import StoreFailure
 from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Url
 
 PARTS_AT_ONCE = 8
 """For all uploads of a client together. It bounds their memory."""
+SILENCE_S = 30.0
 _CONNECTIONS = 64
-_ABORT_S = 5.0
 
 
 class S3Client(Client):
@@ -29,7 +32,8 @@ class S3Client(Client):
         self._unaborted: deque[tuple[Url, str]] = deque(maxlen=1000)
 
     def options(self, configured: dict[str, Any]) -> dict[str, Any]:
-        ours = {"retries": {"total_max_attempts": 1}, "max_pool_connections": _CONNECTIONS}  # ``request`` repeats
+        once = {"total_max_attempts": 1}  # ``request`` repeats
+        ours = {"retries": once, "max_pool_connections": _CONNECTIONS, "read_timeout": SILENCE_S}
         return {"config_kwargs": ours | configured.get("config_kwargs", {})}
 
     def _connect(self) -> Any:
@@ -49,16 +53,17 @@ class S3Client(Client):
         while True:
             try:
                 page = self._s3("list_objects_v2", url, Prefix=prefix, Delimiter="/", **fields)
-            except FileNotFoundError:  # S3 answers with an empty page, so this is another server
-                raise OSError(f"the server of {self.root} does not list it (404): check AWS_ENDPOINT_URL") from None
+            except FileNotFoundError:  # S3 would answer with an empty page
+                page = {}
+            if "IsTruncated" not in page or (page["IsTruncated"] and not page.get("NextContinuationToken")):
+                problem = f"the server of {self.root} does not answer ListObjectsV2 as S3 does: check AWS_ENDPOINT_URL"
+                raise StoreFailure(errno.EIO, problem)
             for found in page.get("Contents", ()):
                 yield found["Key"][len(prefix) :], Entry(found["Size"], found.get("ETag", ""))
             for found in page.get("CommonPrefixes", ()):
                 yield found["Prefix"][len(prefix) :].rstrip("/"), Entry(None)
-            if not page.get("IsTruncated"):
+            if not page["IsTruncated"]:
                 return
-            if not page.get("NextContinuationToken"):
-                raise OSError(f"the server of {self.root} gives only a part of the list: it must support ListObjectsV2")
             fields["ContinuationToken"] = page["NextContinuationToken"]
 
     def list(self, folder: Url) -> dict[str, Entry]:
@@ -69,7 +74,7 @@ class S3Client(Client):
         for rest, entry in self._pages(url, self._key(url)):
             if not rest:
                 return entry
-        raise FileNotFoundError(2, "No such file or directory", str(url))
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(url))
 
     def put(self, url: Url, data: bytes) -> None:
         self._s3("put_object", url, Key=self._key(url), Body=data, within_s=limit_s(len(data)))
@@ -114,7 +119,7 @@ class S3Client(Client):
     def _abort(self, url: Url, upload: str) -> None:
         """Free the parts of an upload, now or after the next upload that works. They are billed until then."""
         try:
-            self._s3("abort_multipart_upload", url, Key=self._key(url), UploadId=upload, within_s=_ABORT_S, tries=1)
+            self._s3("abort_multipart_upload", url, Key=self._key(url), UploadId=upload, within_s=ABORT_S, tries=1)
         except OSError as error:
             if "NoSuchUpload" not in str(error) and not isinstance(error, (FileNotFoundError, PermissionError)):
                 self._unaborted.append((url, upload))
