@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from botocore.exceptions import NoCredentialsError
 
 from lmres.drill.cluster import free_port
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket import client
-from lmres.gemini.files.bucket.failures import without_secrets
+from lmres.gemini.files.bucket.failures import kind_of, without_secrets
 from tests.contract.durable_kit import RUN, make
 from tests.s3_server import SECRET, environment, logged_in
 
@@ -144,6 +145,13 @@ def test_a_request_has_a_time_limit(script: Script, monkeypatch: pytest.MonkeyPa
 def test_no_server() -> None:
     with logged_in(environment(free_port())):
         assert "cannot be reached" in layout.scan(DIRECTORY, RUN).unlisted
+
+
+def test_a_missing_login_is_not_taken_for_a_missing_file() -> None:
+    assert kind_of(NoCredentialsError()) == kind_of(FileNotFoundError("token"), may_be_absent=False) == "no login"
+    hidden = FileNotFoundError("bucket")  # gcsfs, for an empty bucket whose properties may not be read
+    hidden.__context__ = OSError("Forbidden: b/bucket\nno access")
+    assert kind_of(hidden) == "refused" and kind_of(FileNotFoundError("bucket/key")) == "absent"
 
 
 def test_no_secret_is_in_an_error_or_its_causes(script: Script) -> None:

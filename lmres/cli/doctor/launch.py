@@ -132,5 +132,5 @@ def check_policy(file: str | None) -> CheckResult:
         return CheckResult("fail", str(error), "correct the file")
     problem = unavailable(policy)
     if problem is not None:
-        return CheckResult("fail", f"{file}: {problem}", "correct the file")
+        return CheckResult("fail", f"{file}: {problem}", "correct the file, or install what it needs")
     return CheckResult("ok", f"{file} is valid (digest {policy_digest(policy)[:12]})")

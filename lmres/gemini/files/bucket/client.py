@@ -61,6 +61,9 @@ def limit_s(length: int = 0) -> float:
 class Client:
     """The connection to one bucket or server, for any thread. Methods raise the errors of ``failures.failure``."""
 
+    has_statuses = False
+    """Whether each error that comes from the store has its HTTP status."""
+
     def __init__(self, root: Url) -> None:
         self.root = root
         self._service = SERVICES.get(root.scheme)
@@ -95,17 +98,19 @@ class Client:
         """Return the result of a call that gets the file system."""
         end_s, tried = time.monotonic() + PATIENCE_S, 0
         while True:
+            fs = None
             try:
-                return call(self._connected())
+                fs = self._connected()
+                return call(fs)
             except ImportError as error:
                 missing = missing_back_end(str(url)) or f"{url.scheme}:// needs a package that is broken: {error}"
                 raise StoreRefusal(errno.EACCES, missing) from None
             except Exception as error:
-                kind = kind_of(error)
+                kind = kind_of(error, may_be_absent=fs is not None and not self.has_statuses)
                 found = failure(kind, error, url)
             # A back end keeps the login that it found first, and some never connect again.
-            is_stale = kind in ("refused", "no login") or (kind in PASSING and not self.is_flat)
-            if is_stale and time.monotonic() > self._made_s + _RENEW_S:
+            is_stale = kind == "refused" or (kind in PASSING and not self.is_flat)
+            if kind == "no login" or (is_stale and time.monotonic() > self._made_s + _RENEW_S):
                 self._fs = None
             tried += 1
             if kind not in PASSING or tried >= (tries or TRIES) or (tried > 1 and time.monotonic() > end_s):

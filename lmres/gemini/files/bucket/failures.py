@@ -69,12 +69,13 @@ def _answer(error: BaseException) -> tuple[int, str, str]:
         if isinstance(status, int) and status >= 300:
             code = getattr(cause, "error_code", None) or ""
             return status, getattr(code, "value", code), str(getattr(cause, "message", cause))
-    if str(error).startswith("Forbidden: "):  # gcsfs: the request, and in the next line the reason
-        return 403, "", str(error).partition("\n")[2]
+        if str(cause).startswith("Forbidden: "):  # gcsfs: the request, and in the next line the reason
+            return 403, "", str(cause).partition("\n")[2]
     return 0, "", str(error)
 
 
-def kind_of(error: BaseException) -> Kind:
+def kind_of(error: BaseException, *, may_be_absent: bool = True) -> Kind:
+    """``may_be_absent``: false if a FileNotFoundError without an answer means a file of this host, such as a token."""
     status, code, _ = _answer(error)
     for kind, codes in _CODES.items():
         if code in codes.split():
@@ -87,7 +88,7 @@ def kind_of(error: BaseException) -> Kind:
     if _NO_ANSWER.search(names):  # also with a FileNotFoundError: a back end may have taken silence for absence
         return "unreachable"
     if isinstance(error, FileNotFoundError):
-        return "absent"
+        return "absent" if may_be_absent else "no login"
     if isinstance(error, PermissionError):
         return "refused"
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):

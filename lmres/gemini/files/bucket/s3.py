@@ -26,6 +26,8 @@ _CONNECTIONS = 64
 
 
 class S3Client(Client):
+    has_statuses = True
+
     def __init__(self, root: Url) -> None:
         super().__init__(root)
         self._room = threading.Semaphore(PARTS_AT_ONCE)

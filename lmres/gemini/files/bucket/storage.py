@@ -33,11 +33,9 @@ _REMEMBERED_FILES = 1 << 15
 
 
 @functools.cache
-def client_of(root: Url) -> Client:
+def client_of(root: Url, pid: int) -> Client:
+    """A forked process gets its own. It keeps that of its parent, since closing it would wait for a thread."""
     return S3Client(root) if SERVICES.get(root.scheme) is SERVICES["s3"] else Client(root)
-
-
-os.register_at_fork(after_in_child=client_of.cache_clear)  # the threads of a client are not forked
 
 
 @functools.lru_cache(_REMEMBERED_FILES)
@@ -49,7 +47,7 @@ class Bucket:
     """``place``: any URL in the bucket."""
 
     def __init__(self, place: Url) -> None:
-        self._client = client_of(place.root)
+        self._client = client_of(place.root, os.getpid())
         self._answers: dict[tuple[str, Url], Any] = {}
         self._failure: OSError | None = None
         self.is_atomic = self._client.is_flat
@@ -63,7 +61,8 @@ class Bucket:
                 self._answers[what, path] = ask(path)
             except OSError as error:
                 self._answers[what, path] = error
-                if not isinstance(error, (FileNotFoundError, PermissionError)):
+                is_one_file = what == "read" and isinstance(error, PermissionError)  # it may be archived
+                if not is_one_file and not isinstance(error, FileNotFoundError):
                     self._failure = error
         answer: T = self._answers[what, path]
         if isinstance(answer, OSError):
