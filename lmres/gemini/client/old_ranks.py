@@ -5,6 +5,7 @@ from __future__ import annotations
 from lmres.gemini.client.source import VaultSource
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import OldGroup, VaultOptions
+from lmres.gemini.reading import FilesSource
 from lmres.system.auth import read_secret
 
 
@@ -16,16 +17,12 @@ def old_ranks(old: OldGroup, key: Key, options: VaultOptions, *, reader: int) ->
         first = reader % max(1, len(holders))  # so that the holders share the load
         return [options.node_id, *holders[first:], *holders[:first]]
 
-    files = None
-    if options.durable_directory is not None:
-        from lmres.gemini.reading import FilesSource
-
-        files = FilesSource(options.durable_directory, options.run_id, key)
+    directory = options.durable_directory
     return VaultSource(
         old.vaults,
         options.run_id,
         key,
         secret=read_secret(options.secret_file),
         likely=likely,
-        fallback=files,
+        fallback=None if directory is None else FilesSource(directory, options.run_id, key),
     )
