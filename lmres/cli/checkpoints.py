@@ -29,6 +29,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     for name, act, text in (
         ("list", _list, "show the steps that are kept"),
         ("verify", _verify, f"read every byte: exit {DAMAGED} if something is damaged, or no step is complete"),
+        ("export", _export, "write one step in a format that torch loads without lmres"),
     ):
         action = actions.add_parser(name, help=text, description=text)
         action.add_argument(

@@ -6,13 +6,11 @@ import re
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from lmres.errors import ConfigError
 from lmres.gemini.protocol.inventory import Copy, Key, newest_first
-
-if TYPE_CHECKING:
-    from lmres.gemini.reading import StepSource
+from lmres.gemini.reading import StepSource
 
 _REPLICA = re.compile(r"(.*)\.\d+")
 """In quorum mode each replica writes as the run ``RUN.GROUP``."""

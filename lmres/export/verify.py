@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import xxhash
 
 from lmres.errors import VaultError
 from lmres.export.steps import Checkpoints, Damage, KeptStep
 from lmres.gemini.protocol.inventory import Copy
-
-if TYPE_CHECKING:
-    from lmres.gemini.reading import StepSource
+from lmres.gemini.reading import StepSource
 
 _READ_BYTES = 16 << 20
 

@@ -21,6 +21,9 @@ NOT_OURS = {
     # files of the user, and files that a run writes
     "train.py",
     "own.pt",
+    "config.json",
+    "generation_config.json",
+    "model.safetensors",
     "durable/",
     "enabled/",
     "lmres-set-aside/",

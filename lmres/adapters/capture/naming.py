@@ -5,6 +5,7 @@ header of every image, so it holds only what is unusual. A prefix is the path of
 
 | key | holds |
 | --- | --- |
+| ``class`` | of the model inside its wrappers |
 | ``wrapped`` | prefixes that end with the ``module.`` of a wrapper such as DDP. A program may use that name too |
 | ``aliases`` | for each module that is registered a second time: that prefix, and the first one |
 | ``transient`` | buffers that are not persistent. None in an image that is too old to know |
@@ -15,6 +16,7 @@ header of every image, so it holds only what is unusual. A prefix is the path of
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -31,16 +33,14 @@ _OWN_STATE = ("state_dict", "_save_to_state_dict", "get_extra_state")
 def describe(root: Module) -> dict[str, Any]:
     """Return the description of a model, as JSON."""
     prefixes = {id(module): (prefix, module) for prefix, module in walk(root)}
-    found: dict[str, Any] = {"wrapped": [], "aliases": [], "transient": [], "shapes": {}, "files": {}, "remarks": []}
+    found: dict[str, Any] = {"class": _inner_class(root), "aliases": list(_aliases(root, "", {}))}
+    found |= {"wrapped": [], "transient": [], "shapes": {}, "files": {}, "remarks": []}
     custom: dict[str, None] = {}
     for prefix, module in prefixes.values():
         if _wraps(module):
             found["wrapped"].append(f"{prefix}module.")
         elif _has_own_state(module) and not any(name in module._modules for name in WRAPPED):
             custom[class_name(module)] = None
-        for name, child in module._modules.items():
-            if child is not None and (first := prefixes.get(id(child), ("",))[0]) not in ("", f"{prefix}{name}."):
-                found["aliases"].append([f"{prefix}{name}.", first])
         found["transient"] += sorted(prefix + name for name in module._non_persistent_buffers_set)
         for name, tensor in (*module._parameters.items(), *module._buffers.items()):
             if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
@@ -52,6 +52,21 @@ def describe(root: Module) -> dict[str, Any]:
     except Exception as error:  # only an export needs them, so the capture goes on
         found["remarks"].append(f"the configuration of the model could not be stored: {error!r:.200}")
     return found
+
+
+def _aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
+    """Yield them in the order of ``walk``, so those inside a module come before a second name of it."""
+    seen[id(module)] = prefix
+    for name, child in module._modules.items():
+        if child is not None and id(child) in seen:
+            yield [f"{prefix}{name}.", seen[id(child)]]
+        elif child is not None:
+            yield from _aliases(child, f"{prefix}{name}.", seen)
+
+
+def _inner_class(module: Module) -> str:
+    name = "module" if _wraps(module) else next(filter(module._modules.__contains__, WRAPPED), None)
+    return _inner_class(module._modules[name]) if name else framework_of(module).class_of(module).__name__
 
 
 def _wraps(module: Module) -> bool:

@@ -193,7 +193,8 @@ def _guessed_state_dict(root: Meta) -> Meta:
     elif root["class"] in ("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"):
         prefix = "module."
     wrapped = [prefix] if prefix and all(name.startswith(prefix) for name in names) else []
-    return {"wrapped": wrapped, "aliases": [], "transient": None, "shapes": {}, "files": {}, "remarks": []}
+    unknown: Meta = {"aliases": [], "transient": None, "shapes": {}, "files": {}, "remarks": []}
+    return {"class": root["class"], "wrapped": wrapped, **unknown}
 
 
 # -- for all steps -----------------------------------------------------------------------------------------------------

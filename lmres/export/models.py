@@ -1,0 +1,198 @@
+"""Find the models in a step, with the names of their ``state_dict``, and choose the one to export.
+
+A model is a root of the capture, or a dictionary of tensors in a state that the program has added. In a pipeline the
+ranks have different roots. Then the model is all that they train, and a name that several stages have must mean the
+same bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from lmres.adapters.capture.naming import WRAPPED
+from lmres.adapters.capture.upgrade import state_dicts
+from lmres.errors import ConfigError
+from lmres.export.stages import Held, Stage, Stages, Whole
+from lmres.export.steps import first_few
+
+ALL = "all"
+_FSDP1 = ("_fsdp_wrapped_module", "_flat_param")
+_OLD_FORMAT = (
+    "a release before 0.5.0 wrote this step. It did not record which buffers are persistent (all are exported), the"
+    " second name of a module that is registered twice, or the config.json of a model of Transformers"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Model:
+    """``name``, ``kind``: what ``--model`` accepts. ``parameters``: the first name of each item that is one.
+    ``files``: see ``naming``. ``refusal``: why its tensors are only pieces. ``optimizers``: the dictionaries of
+    optimizers beside it in an added state."""
+
+    name: str
+    kind: str
+    tensors: Mapping[str, Whole]
+    parameters: Mapping[Held, str] = field(default_factory=dict)
+    files: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    refusal: str = ""
+    optimizers: tuple[Any, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.kind})" if self.kind else self.name
+
+
+def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Model:
+    """Return the model that is meant. Raises ConfigError."""
+    roots = [_roots(stages, stage) for stage in stages.all]
+    trained = {Held(stage, item) for stage in stages.all for item in stage.trained}
+    main = [[root for root in of_stage if root.parameters.keys() & trained] or of_stage for of_stage in roots]
+    if len(stages.all) > 1:
+        note = f"the model is joined from {len(stages.all)} groups of ranks, which hold different parts of it"
+        roots = main = [[_joined(stages, "0", [root for of_stage in main for root in of_stage], note)]]
+    added = list(_added(stages, stages.all[0]))
+    models = [*roots[0], *added]
+    if name == ALL and roots[0]:
+        found = [_joined(stages, ALL, [_moved(root, "", f"{at}.") for at, root in enumerate(roots[0])])]
+    elif name is None:
+        found = main[0] or added
+    else:
+        found = [m for m in models if m.name == name] or [m for m in models if name in (m.kind, m.name.split(".")[-1])]
+    if not models:
+        raise ConfigError("this step holds no model: no module with parameters, and no dictionary of tensors")
+    if len(found) != 1:
+        problem = f"--model {name} fits {len(found)} models" if name is not None else "this step has several models"
+        every = f", or {ALL}" if len(roots[0]) > 1 else ""
+        raise ConfigError(f"{problem}; give --model with one of: {first_few(models)}{every}")
+    model = found[0] if submodule is None else _part(found[0], submodule)
+    if model.refusal:
+        raise ConfigError(f"{model.refusal}, which lmres cannot join: export with the framework's own tools")
+    if name is None and len(models) > 1:
+        others = first_few(each for each in models if each is not found[0])
+        model = replace(model, notes=(*model.notes, f"--model selects another one: {others}"))
+    return model
+
+
+def _roots(stages: Stages, stage: Stage) -> list[Model]:
+    """Return the roots with parameters, but not those that are a part of another one."""
+    roots = stage.meta["roots"]
+    items = [{item for _, item in root["parameters"]} for root in roots]
+    kept = [
+        (root, naming)
+        for at, (root, naming) in enumerate(zip(roots, state_dicts(stage.meta), strict=True))
+        if items[at] and not any(items[at] < other for other in items) and items[at] not in items[:at]
+    ]
+    return [_root(stages, stage, str(at), root, naming) for at, (root, naming) in enumerate(kept)]
+
+
+def _root(stages: Stages, stage: Stage, number: str, root: dict[str, Any], naming: dict[str, Any]) -> Model:
+    wrapped, transient = set(naming["wrapped"]), set(naming["transient"] or ())
+    tensors: dict[str, Whole] = {}
+    parameters: dict[Held, str] = {}
+    for is_parameter, pairs in ((True, root["parameters"]), (False, root["buffers"])):
+        for path, item in pairs:
+            if path not in transient:
+                name, held = _unwrapped(path, wrapped), Held(stage, item)
+                # Replicas keep running statistics of their own. DDP takes those of its first rank, too.
+                tensors[name] = stages.whole((held,), name, is_compared=is_parameter, shape=naming["shapes"].get(path))
+                if is_parameter:
+                    parameters.setdefault(held, name)
+    for paths in naming["aliases"]:
+        alias, first = (_unwrapped(path, wrapped) for path in paths)
+        tensors |= {alias + name.removeprefix(first): t for name, t in tensors.items() if name.startswith(first)}
+    return Model(
+        name=number,
+        kind=naming["class"],
+        tensors=tensors,
+        parameters=parameters,
+        files={_unwrapped(prefix, wrapped): files for prefix, files in naming["files"].items()},
+        notes=(*naming["remarks"], *[_OLD_FORMAT] * (naming["transient"] is None)),
+        refusal=_refusal(root, [tensors[name] for name in parameters.values()]),
+    )
+
+
+def _unwrapped(path: str, wrapped: set[str]) -> str:
+    """Return a name or a prefix without the parts that wrappers have added."""
+    parts = path.split(".")
+    prefixes = (".".join(parts[: at + 1]) + "." for at in range(len(parts)))
+    return ".".join(p for p, prefix in zip(parts, prefixes, strict=True) if p not in WRAPPED and prefix not in wrapped)
+
+
+def _refusal(root: dict[str, Any], parameters: Sequence[Whole]) -> str:
+    """Name the layouts that have lost the shapes. With a single rank, no comparison would show that."""
+    if any(part in _FSDP1 for path, _ in root["parameters"] for part in path.split(".")):
+        return "FSDP1 keeps the parameters as flat pieces"
+    if root["class"] == "DeepSpeedEngine" and all(len(each.shape) == 1 for each in parameters):
+        return "DeepSpeed's ZeRO 3 keeps the parameters as flat pieces"
+    return ""
+
+
+def _added(stages: Stages, stage: Stage) -> Iterator[Model]:
+    for name, encoded in stage.meta.get("states", ()):
+        found = list(_dictionaries(name, stages.decode(stage, encoded, name)))
+        optimizers = tuple(each for _, each in found if _is_optimizer(each))
+        for path, tensors in found:
+            if not _is_optimizer(tensors):
+                names = [_unwrapped(key, set()) for key in tensors]
+                while all(each.startswith("module.") for each in names):
+                    names = [each.removeprefix("module.") for each in names]
+                renamed = dict(zip(names, tensors.values(), strict=True))
+                yield Model(name=path, kind="", tensors=renamed, optimizers=optimizers)
+
+
+def _dictionaries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the parts of a value that look like the ``state_dict`` of a model or an optimizer."""
+    if isinstance(value, dict):
+        if _is_optimizer(value) or (value and all(type(k) is str and type(v) is Whole for k, v in value.items())):
+            yield path, value
+            return
+        for key, part in value.items():
+            yield from _dictionaries(f"{path}.{key}", part)
+    elif isinstance(value, (list, tuple)):
+        for at, part in enumerate(value):
+            yield from _dictionaries(f"{path}.{at}", part)
+
+
+def _is_optimizer(value: dict[Any, Any]) -> bool:
+    return "state" in value and "param_groups" in value
+
+
+def _moved(model: Model, old: str, new: str) -> Model:
+    """Return what is below the prefix ``old``, below ``new``."""
+
+    def moved(by_name: Mapping[str, Any]) -> dict[str, Any]:
+        return {new + name.removeprefix(old): each for name, each in by_name.items() if name.startswith(old)}
+
+    parameters = moved({name: held for held, name in model.parameters.items()})
+    return replace(
+        model,
+        tensors=moved(model.tensors),
+        parameters={held: name for name, held in parameters.items()},
+        files=moved(model.files),
+    )
+
+
+def _part(model: Model, submodule: str) -> Model:
+    part = _moved(model, f"{submodule}.", "")
+    if not part.tensors:
+        children = dict.fromkeys(name.partition(".")[0] for name in model.tensors if "." in name)
+        raise ConfigError(f"--submodule: model {model} has no {submodule!r}; its parts: {first_few(children)}")
+    return replace(part, name=f"{model.name}.{submodule}", kind="")
+
+
+def _joined(stages: Stages, name: str, parts: Sequence[Model], *notes: str) -> Model:
+    by_name: dict[str, list[Whole]] = {}
+    for part in parts:
+        for key, whole in part.tensors.items():
+            by_name.setdefault(key, []).append(whole)
+    return Model(
+        name=name,
+        kind=", ".join(dict.fromkeys(part.kind for part in parts)),
+        tensors={key: stages.same(wholes) for key, wholes in by_name.items()},
+        parameters={held: key for part in reversed(parts) for held, key in part.parameters.items()},
+        files={prefix: files for part in parts for prefix, files in part.files.items()},
+        notes=tuple(dict.fromkeys([*notes, *(note for part in parts for note in part.notes)])),
+        refusal=next((part.refusal for part in parts if part.refusal), ""),
+    )

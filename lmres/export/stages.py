@@ -1,0 +1,145 @@
+"""Turn the items of all ranks into whole tensors, which are read when they are written.
+
+An image says where a shard of DTensor belongs, but any other tensor only looks whole. Megatron's tensor parallelism,
+for one, keeps pieces in plain tensors. So ranks that claim the same part of a tensor must have the same bytes. Equal
+digests of their snapshots prove that without reading.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.capture import values
+from lmres.adapters.capture.stored import Entry, StoredStep
+from lmres.errors import CaptureError, ConfigError
+from lmres.gemini.reading import StepSource
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Stage:
+    """The ranks whose models have the same parameter names: all ranks, except in a pipeline. ``meta``: of the first."""
+
+    ranks: Sequence[int]
+    meta: Any
+
+    @property
+    def trained(self) -> set[str]:
+        """The items that optimizers step."""
+        return {item for optimizer in self.meta["optimizers"] for group in optimizer["groups"] for item in group}
+
+
+class Held(NamedTuple):
+    """An item. Its name means something only within a stage."""
+
+    stage: Stage
+    item: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class Whole:
+    """A tensor that is not read yet. Tied names have the same object. ``held``: by each stage that has it."""
+
+    name: str
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    held: tuple[Held, ...]
+    is_compared: bool
+    reader: Callable[[Whole], torch.Tensor]
+
+    @property
+    def nbytes(self) -> int:
+        return int(math.prod(self.shape) * self.dtype.itemsize)
+
+    def read(self) -> torch.Tensor:
+        """Return a new contiguous tensor. Raises ConfigError if the ranks do not hold one tensor, and VaultError."""
+        return self.reader(self)
+
+    def __repr__(self) -> str:
+        return f"a tensor of {self.dtype} {list(self.shape)}"
+
+
+class Stages:
+    """The ranks of a step. With ``only_rank`` there is only its stage, and only its tensors count unless they are
+    shards."""
+
+    def __init__(self, source: StepSource, *, only_rank: int | None = None) -> None:
+        self.stored = StoredStep(source)
+        self._only_rank = only_rank
+        self._wholes: dict[Any, Whole] = {}
+        ranks = list(self.stored.ranks)
+        if only_rank is not None and only_rank not in ranks:
+            raise ConfigError(f"--rank: found {only_rank}, but the step has the ranks 0 to {len(ranks) - 1}")
+        by_names: dict[Any, list[int]] = {}
+        with self.stored.checked():
+            for rank in sorted(ranks, key=lambda rank: rank != only_rank):
+                roots = self.stored.header(rank).meta["roots"]
+                names = tuple(tuple(map(tuple, root["parameters"])) for root in roots)
+                by_names.setdefault(names, []).append(rank)
+        stages = [Stage(ranks=ranks, meta=self.stored.header(ranks[0]).meta) for ranks in by_names.values()]
+        self.all = stages if only_rank is None else stages[:1]
+
+    def whole(
+        self, held: tuple[Held, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None
+    ) -> Whole:
+        """``name``: for messages. ``shape``: if the tensor repeats what is stored."""
+        entry = self.stored.header(held[0].stage.ranks[0]).entries[held[0].item]
+        size = entry.whole_shape if shape is None else tuple(shape)
+        made = Whole(name=name, dtype=entry.dtype, shape=size, held=held, is_compared=is_compared, reader=self._read)
+        return self._wholes.setdefault((held, size), made)
+
+    def same(self, wholes: Sequence[Whole]) -> Whole:
+        """Return one tensor for several that have the same name."""
+        held, first = tuple(dict.fromkeys(each for whole in wholes for each in whole.held)), wholes[0]
+        return self.whole(held, first.name, is_compared=first.is_compared, shape=first.shape)
+
+    def decode(self, stage: Stage, encoded: Any, name: str, *, is_compared: bool = True) -> Any:
+        """Return a captured value, with a ``Whole`` for each of its tensors."""
+        return values.decode(encoded, lambda item, _: self.whole((Held(stage, item),), name, is_compared=is_compared))
+
+    def differ(self, stage: Stage, part_of: Callable[[Any], Any]) -> bool:
+        """Return whether this part of the meta data differs between the ranks of a stage."""
+        first = part_of(stage.meta)
+        return any(part_of(self.stored.header(rank).meta) != first for rank in stage.ranks)
+
+    def _read(self, whole: Whole) -> torch.Tensor:
+        stage, item = whole.held[0]
+        if whole.is_compared:
+            self._compare(whole)
+        try:
+            return self.stored.read(item, ranks=stage.ranks).expand(whole.shape).contiguous()
+        except CaptureError as error:
+            raise ConfigError(f"{whole.name} cannot be exported: {error}") from error
+
+    def _compare(self, whole: Whole) -> None:
+        first: tuple[int, Entry] | None = None
+        places: dict[Any, dict[Any, tuple[int, str]]] = {}
+        for stage, item in whole.held:
+            for rank in stage.ranks:
+                entry = self.stored.header(rank).entries.get(item)
+                if self._only_rank not in (None, rank) and (entry is None or entry.spec is None):
+                    continue
+                if entry is None or (first is not None and entry.layout != first[1].layout):
+                    raise _differs(whole, whole.held[0].stage.ranks[0], rank)
+                first = first or (rank, entry)
+                # Along a replicated dimension of one mesh, DTensor itself promises the same values.
+                place = places.setdefault(entry.spec and tuple(entry.spec["coordinate"]), {})
+                place.setdefault((self.stored.source.copy(rank).part(entry.part), entry.offset), (rank, item))
+        for place in places.values():
+            (rank, item), *others = place.values()
+            digest = self.stored.digest(rank, item) if others else ""
+            for other, its_item in others:
+                if self.stored.digest(other, its_item) != digest:
+                    raise _differs(whole, rank, other)
+
+
+def _differs(whole: Whole, rank: int, other: int) -> ConfigError:
+    return ConfigError(
+        f"{whole.name} differs between rank {rank} and rank {other}, and nothing says how the two belong together. So"
+        " it is with Megatron's parallelism, ZeRO, and stages of a pipeline that use the same names: export these with"
+        " the framework's own tools. If the ranks hold different whole models, choose one with --rank"
+    )
