@@ -26,7 +26,7 @@ import psutil
 import xxhash
 
 from lmres.errors import VaultError
-from lmres.gemini.client.populate import forget, populate
+from lmres.gemini.client.populate import forget, populate, remove
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.system import cgroups, linux
@@ -132,6 +132,15 @@ class Segment:
                 os.posix_fallocate(self.fd, at, min(_TOUCH_BYTES, end - at))
         except OSError as error:
             raise MemoryRefused(f"the system cannot give {self.capacity} bytes of memory: {error}") from error
+
+    def drop_pages(self) -> None:
+        """Return the pages to the system although there is a reader, in a thread. The bytes become zeros."""
+
+        def drop(view: memoryview) -> None:
+            with view, contextlib.suppress(OSError):
+                remove(view)
+
+        threading.Thread(target=drop, args=(self.view(),), name="free", daemon=True).start()
 
     def view(self, start: int = 0, end: int | None = None) -> memoryview:
         """Return the bytes ``start`` to ``end``, writable. Close the view before the segment (use ``with``)."""

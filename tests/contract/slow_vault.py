@@ -1,7 +1,8 @@
 """A vault that a test can slow down, as a large state would. The test creates and removes files in the vault's folder.
 
 ``link``, ``digest``, ``disk``: this work stands still. ``trickle``: the link brings a chunk every 0.1 s. ``tight``: the
-host has no more memory to give. ``brief``: a restore does not wait long for memory; it counts when the vault starts.
+host has no more memory to give. ``brief``: a restore does not wait long for memory, nor a write for the disk; it counts
+when the vault starts. ``full``: writes fail.
 With ``SLOW_DIGEST_S`` in the environment, each digest of a captured part takes that long.
 """
 
@@ -14,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from lmres.errors import DurableError
+from lmres.gemini.files.write import write_image
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.gemini.vault import fetch, persisting, ranks, restoring, saving
 from lmres.gemini.vault import main as vault
@@ -35,6 +38,8 @@ def main(argv: list[str]) -> None:
         def held(*arguments: Any, **named: Any) -> Any:
             while (folder / gate).exists():
                 (folder / f"{gate}-reached").touch()
+                if "image" in named:
+                    (folder / f"{gate}-reached-by-{named['image'].rank}").touch()
                 time.sleep(0.005)
             if gate == "link" and (folder / "trickle").exists():
                 time.sleep(0.1)
@@ -47,12 +52,18 @@ def main(argv: list[str]) -> None:
             return MemoryRoom(available=0, held=held, fraction=fraction)
         return MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)
 
+    def write(*arguments: Any, **named: Any) -> Any:
+        if (folder / "full").exists():
+            raise DurableError("No space left on device")
+        return write_image(*arguments, **named)
+
     vault.host_room = room
     transfer.CHUNK_BYTES, transfer.STREAMS = CHUNK_BYTES, 1
     transfer._receive = held_by("link", transfer._receive)
     ranks.digest_of = fetch.digest_of = held_by("digest", ranks.digest_of)
     ranks.digest_of = partial(_after, float(os.environ.get("SLOW_DIGEST_S", "0")), ranks.digest_of)
-    persisting.write_image = held_by("disk", persisting.write_image)
+    persisting.write_image = held_by("disk", write)
     restoring._PROGRESS_S, saving.SEAL_S = 0.05, 0.0
+    persisting.HOLD_S, persisting.SILENT_S = (0.2, 0.4) if (folder / "brief").exists() else (600.0, 600.0)
     restoring.MEMORY_S = 0.2 if (folder / "brief").exists() else 600.0
     vault.main(argv)

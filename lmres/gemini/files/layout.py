@@ -460,15 +460,18 @@ def prune(
     *,
     history: int = 0,
     ranks: Collection[int] | None = None,
+    also: Collection[Key] = (),
 ) -> Pruned:
     """Remove steps of this history that are older than the newest of ``keep`` and not in it.
 
-    Newer steps stay, since they may still be written. If ``keep`` is empty, no step is removed. ``history``: 0 for the
+    Newer steps stay, since they may still be written. If ``keep`` is empty, none is older. ``history``: 0 for the
     origin of that newest step. ``ranks``: leave a step to another host if its lowest rank is none of these, so that
-    only one host reads its manifests.
+    only one host reads its manifests. ``also``: more steps, whichever ranks they have.
     """
     newest = max(keep, default=(-1, -1))
-    return _remove_steps(directory, run_id, history or newest[1], lambda key: key < newest and key not in keep, ranks)
+    return _remove_steps(
+        directory, run_id, history or newest[1], lambda key: key < newest and key not in keep, ranks, also
+    )
 
 
 def discard_after(directory: str | Place, run_id: str, image: Copy) -> Pruned:
@@ -501,13 +504,15 @@ def _remove_steps(
     history: int,
     unwanted: Callable[[Key], bool],
     ranks: Collection[int] | None = None,
+    also: Collection[Key] = (),
 ) -> Pruned:
     reader, run = _reader(directory, run_id)
     steps = reader.steps(run)
     problems = [text for text in (reader.unlisted, reader.unreadable) if text]
     removed: list[Key] = []
     for key, folder in steps.items():
-        if unwanted(key) and _may_remove(_Reader(reader.storage, run_id), folder, key, history, ranks):
+        of = None if key in also else ranks
+        if (key in also or unwanted(key)) and _may_remove(_Reader(reader.storage, run_id), folder, key, history, of):
             try:
                 # If this process ends meanwhile, the rest looks like what a dead writer has left. The manifest of the
                 # lowest rank stays longest, since it says which host removes.

@@ -46,17 +46,24 @@ _SYNC_BYTES = 64 << 20  # more unwritten data would slow down other writers on t
 
 
 def write_image(
-    directory: str | Place, *, run_id: str, image: Copy, fds: Mapping[str, int], cancel: threading.Event | None = None
+    directory: str | Place,
+    *,
+    run_id: str,
+    image: Copy,
+    fds: Mapping[str, int],
+    cancel: threading.Event | None = None,
+    moved: Callable[[int], None] = lambda _: None,
 ) -> Place | None:
     """Write the snapshot and its manifest, and return their folder. Return None if ``cancel`` was set.
 
     ``fds``: for each part in ``image.has`` a descriptor of the memory that begins with its bytes. Raises
     ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
+    ``moved`` is told after every few megabytes how many bytes have been read from the memory, the log last.
     """
     folder = step_folder(run_folder(directory, run_id), image.key)
     if isinstance(folder, Url):
-        return _Uploader(image, cancel or threading.Event()).write(folder, run_id, fds)
-    writer = _Writer(folder, image, cancel or threading.Event())
+        return _Uploader(image, cancel or threading.Event(), moved).write(folder, run_id, fds)
+    writer = _Writer(folder, image, cancel or threading.Event(), moved)
     try:
         make_folder(folder)
         writer.check_room()
@@ -101,7 +108,8 @@ class _Cancelled(Exception):
 class _Memory:
     """Reads the bytes of one snapshot for a writer. ``done``: how many of ``total`` it has taken."""
 
-    def __init__(self, image: Copy, cancel: threading.Event) -> None:
+    def __init__(self, image: Copy, cancel: threading.Event, moved: Callable[[int], None]) -> None:
+        self._moved = moved
         self.done = 0
         self.total = sum(part.length for part in image.held())
         self._image = image
@@ -122,6 +130,7 @@ class _Memory:
             yield buffer[:got]
             start += got
             self.done += got
+            self._moved(self.done)
         if state.hexdigest() != part.digest:
             raise DurableError(
                 f"{self._image.key}, rank {self._image.rank} is not written: its memory has changed ({part.length} "
@@ -183,8 +192,8 @@ def _filler(chunks: Iterator[memoryview], length: int) -> Callable[[memoryview],
 class _Writer(_Memory):
     """The unfinished files of one snapshot in a folder."""
 
-    def __init__(self, folder: Path, image: Copy, cancel: threading.Event) -> None:
-        super().__init__(image, cancel)
+    def __init__(self, folder: Path, image: Copy, cancel: threading.Event, moved: Callable[[int], None]) -> None:
+        super().__init__(image, cancel, moved)
         self._folder = folder
         self._unfinished: list[Path] = []
 

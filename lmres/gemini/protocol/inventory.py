@@ -20,7 +20,7 @@ the origin of that start. A run that goes on without its state begins another hi
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
@@ -148,6 +148,10 @@ class Copy:
     def held(self) -> Iterator[StatePart]:
         return (self.part(name) for name in self.has)
 
+    def for_files(self, sharing: Collection[int]) -> Copy:
+        """Return the snapshot with the parts that its files get. ``sharing``: see ``sharing_ranks``."""
+        return replace(self, has=("own", "log") if self.rank in sharing else PART_NAMES)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holdings:
@@ -220,6 +224,16 @@ def group_shape(topology: str) -> GroupShape | None:
 def donor_of(rank: int, old_world_size: int) -> int:
     """Return the rank of a group of another size whose snapshot and log this rank continues from."""
     return rank % old_world_size
+
+
+def sharing_ranks(shared: Mapping[int, Hashable]) -> frozenset[int]:
+    """Return the ranks whose files lack the shared part, since a lower rank has the same. ``shared``: by rank.
+
+    The lowest of all replicas writes it, whichever of them are given. So writers that know different ranks, or write
+    at different times, complete each other. A step whose ranks all have files has all parts.
+    """
+    lowest = {shared[rank]: rank for rank in sorted(shared, reverse=True)}
+    return frozenset(shared.keys() - lowest.values())
 
 
 def newest_first(copies: Iterable[Copy]) -> list[Key]:

@@ -90,7 +90,7 @@ class SlotTable:
         """
         if self.granted is not None:
             return None
-        slots = [slot for slot in range(len(self)) if among is None or slot in among]
+        slots = [slot for slot in range(len(self)) if (among is None or slot in among) and not self._pins[slot]]
         empty = next((slot for slot in slots if self._states[slot] is SlotState.EMPTY), None)
         if empty is not None:
             return empty

@@ -19,6 +19,7 @@ names a step in the near future, the gate, and no vault captures before it. The 
 time this fails and shrinks after successes. There is no gate while captures succeed.
 
 If ranks are replicas of each other, their snapshots are compared before the key becomes safe (``certify``).
+The rules for files are in ``durable``.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
+from lmres.gemini.protocol.durable import FileOrders, Sharing, Writing, is_due
 from lmres.gemini.protocol.inventory import Key
 
 MAX_MARGIN = 4096
@@ -53,6 +55,7 @@ class VaultReport:
     - ``interval``, ``replay_interval``: steps between two captures or replays that the workers ask for, 0 for none.
     - ``safe``: the newest safe key that a hub has named to this vault.
     - ``not_finite``: the first step at which the parameters of one of its ranks were not finite.
+    - ``writing``: None without a directory for files.
     """
 
     node_id: str
@@ -70,6 +73,7 @@ class VaultReport:
     replay_interval: int = 0
     safe: Key | None = None
     not_finite: int | None = None
+    writing: Writing | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +86,9 @@ class GroupVerdict:
       that all ranks use the same steps.
     - ``persist``: the last two keys to write to files; two, because a vault may be that far behind. They stay in memory
       until they are written.
-    - ``delete``: keys whose files are no longer needed.
+    - ``sharing``: which of its ranks write these keys without the shared part. Only this differs between vaults.
+    - ``in_files``: the newest key that all vaults have written. ``is_failing``: a later write has failed.
+    - ``delete``: keys whose files are no longer needed, or will never be complete.
     - ``kept``: keys older than the safe one that must not be overwritten.
     - ``anchor``: the kept key that is certified by replay.
     - ``verified``: the safe, kept and persisted keys whose replicas agree.
@@ -98,6 +104,9 @@ class GroupVerdict:
     interval: int = 0
     replay_interval: int = 0
     persist: tuple[Key, ...] = ()
+    sharing: Sharing = ()
+    in_files: Key | None = None
+    is_failing: bool = False
     delete: tuple[Key, ...] = ()
     kept: tuple[Key, ...] = ()
     anchor: Key | None = None
@@ -134,16 +143,15 @@ class Hub:
     certifier: Certifier | None = None
     held: frozenset[Key] = frozenset()
     held_steps: frozenset[int] = frozenset()
+    files: FileOrders = field(init=False)
     _whole: dict[str, set[Key]] = field(default_factory=dict)
     _digested: dict[str, frozenset[Key]] = field(default_factory=dict)
     _floor: dict[str, int] = field(default_factory=dict)
-    _durable: dict[str, frozenset[Key]] = field(default_factory=dict)
     _intervals: dict[str, tuple[int, int]] = field(default_factory=dict)
     _not_finite: dict[str, int] = field(default_factory=dict)
     _seen: set[Key] = field(default_factory=set)
     _unstored: set[Key] = field(default_factory=set)
     _dead: set[Key] = field(default_factory=set)
-    _persist: tuple[Key, ...] = ()
     _restored: Key | None = None
     _unlike: Key | None = None
     _behind: int = -1
@@ -161,6 +169,7 @@ class Hub:
             raise ValueError(f"hub: durable interval must be at least 1, found {self.durable_interval}")
         if self.keep < 1:
             raise ValueError(f"hub: at least one durable key must be kept, found {self.keep}")
+        self.files = FileOrders(self.keep)
         if self.safe is not None:
             self._restored, self._newest = self.safe, self.safe.step
 
@@ -170,9 +179,8 @@ class Hub:
         Each call looks at every member once, so a large group hands in many reports together.
         """
         valid = [report for report in reports if report.node_id in self.members]
-        oldest = min(self._kept_in_files(), default=Key(-1, -1))
         for report in valid:
-            self._take(report, oldest)
+            self._take(report)
         if valid and self.has_heard_all:
             self._judge()
         return self.verdict()
@@ -192,7 +200,9 @@ class Hub:
             gate=self._gate,
             interval=max((captures for captures, _ in self._intervals.values()), default=0),
             replay_interval=max((replays for _, replays in self._intervals.values()), default=0),
-            persist=self._persist,
+            persist=self.files.persist,
+            in_files=self.files.in_files,
+            is_failing=self.files.is_failing,
             delete=tuple(key for key in self._deletable() if key.step not in self.held_steps),
             kept=self._kept(),
             anchor=self._anchor(),
@@ -204,8 +214,12 @@ class Hub:
             self._last = replace(now, number=now.number + 1)
         return self._last
 
-    def _take(self, report: VaultReport, oldest: Key) -> None:
-        """``oldest``: the oldest key that is kept in files."""
+    def verdict_for(self, node_id: str) -> GroupVerdict:
+        """Return the last verdict, with what concerns only this vault."""
+        sharing = self.files.sharing(node_id)
+        return replace(self._last, sharing=sharing) if sharing else self._last
+
+    def _take(self, report: VaultReport) -> None:
         node_id = report.node_id
         if report.safe is not None and (self.safe is None or report.safe > self.safe):
             self._succeed(report.safe)
@@ -215,8 +229,7 @@ class Hub:
         self._whole.setdefault(node_id, set()).update(known & report.whole)
         self._digested[node_id] = frozenset(filter(self._is_open, report.digested | self._digested.get(node_id, set())))
         self._floor[node_id] = max(self._floor.get(node_id, -1), report.floor)
-        # What is older than the kept files is forgotten once the vault has deleted it. Else it would pile up.
-        self._durable[node_id] = report.durable | {k for k in self._durable.get(node_id, ()) if k >= oldest}
+        self.files.take(node_id, report.durable, report.writing)
         self._intervals[node_id] = report.interval, report.replay_interval
         if report.not_finite is not None:
             self._not_finite[node_id] = report.not_finite
@@ -239,8 +252,7 @@ class Hub:
         if good is not None and good != self.safe:
             self._advance(good)
         self._judge_unstored()
-        if (last := self._last_finite()) is not None and last not in self._persist:
-            self._persist = (*self._persist[-1:], last)
+        self.files.judge(self.members, self.safe, self._last_finite())
         if self.certifier is not None:
             self.certifier.advanced(self.safe)
         lost = {k for k in self._seen if any(self._never(m, k) for m in self.members)}
@@ -287,16 +299,15 @@ class Hub:
     def _verified(self) -> tuple[Key, ...]:
         if self.certifier is None:
             return ()
-        named = {*self._kept(), *self._persist} | ({self.safe} if self.safe is not None else set())
+        named = {*self._kept(), *self.files.persist} | ({self.safe} if self.safe is not None else set())
         return tuple(sorted(named & self.certifier.verified))
 
     def _never(self, member: str, key: Key) -> bool:
         return key.step <= self._floor.get(member, -1) and key not in self._whole.get(member, ())
 
     def _advance(self, key: Key) -> None:
-        every, before = self.durable_interval, self.safe.step if self.safe is not None else 0
-        if every is not None and key.step // every > before // every:
-            self._persist = (*self._persist[-1:], key)
+        if is_due(key, self.safe, self.durable_interval):
+            self.files.make_due(key)
         self._succeed(key)
         self._misses = 0
         self._successes += 1
@@ -327,16 +338,7 @@ class Hub:
         if self._margin:
             self._gate = max(self._gate, self._newest + 1 + self._margin)
 
-    def _kept_in_files(self) -> list[Key]:
-        """Return the ``keep`` newest keys that are in files everywhere. While there are fewer, return none."""
-        everywhere = frozenset.intersection(*(self._durable.get(m, frozenset()) for m in self.members))
-        kept = sorted(everywhere, reverse=True)[: self.keep]
-        return kept if len(kept) == self.keep else []
-
     def _deletable(self) -> tuple[Key, ...]:
-        """Return the keys older than the kept ones that are still in files somewhere."""
         if self._restored is not None and self.safe == self._restored:
             return ()  # it is not known yet whether the program can continue from this state
-        kept = self._kept_in_files()
-        anywhere = frozenset().union(*self._durable.values()) if kept else frozenset()
-        return tuple(sorted(k for k in anywhere if k < kept[-1]))
+        return self.files.deletable()

@@ -133,7 +133,7 @@ class VaultCore:
         def ready() -> bool:
             if any(rank.busy for rank in self.ranks.values()) and time.monotonic() < end_s:
                 return False
-            self._listing.refresh(lambda: answer(self.snapshots()))
+            self._listing.refresh(lambda: answer(self.snapshots()), is_failing=self.persister.is_failing)
             return True
 
         # Wait one round of the loop, so that messages which workers have already sent are read first.
@@ -246,6 +246,7 @@ class VaultCore:
     def _keep_only(self, key: Key) -> None:
         """Drop all snapshots that are not being restored, and free their memory, since the restore lacks some."""
         assert self._restoration is not None
+        self.persister.give_way()
         for rank in self.ranks.values():
             if not rank.restoring:
                 rank.drop_except(lambda other: other == key)
@@ -268,6 +269,8 @@ class VaultCore:
         The safe key goes only if nothing else is left to free, and its backups first.
         """
         held, safe = self._services.memory.held, self.coordinator.safe
+        if is_overdue:
+            self.persister.give_way()
         self.receiver.drop_former(() if self._is_resized else self.ranks.keys())
         self._retired.trim(lambda key: key == safe)
         self.receiver.free_spare()
@@ -442,9 +445,7 @@ class VaultCore:
         if replicas.separate(self.ranks.values(), verdict):
             self.allocator.needs_changed()
         # Before the grants, so that a snapshot which is to be written to files is not overwritten.
-        for key in reversed(verdict.persist):
-            self.persister.persist(key, list(self.ranks.values()))
-        self.persister.keep_for_good(verdict.last_finite)
+        self.persister.follow(verdict, list(self.ranks.values()))
         self.receiver.advance(verdict)
         self._balance()
         for rank in self.ranks.values() if not self._set_aside_jobs else ():
@@ -486,6 +487,7 @@ class VaultCore:
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
             room=comparing and all(rank.has_room for rank in ranks),
             safe=self.coordinator.safe,
+            writing=self.persister.report(ranks, whole, self.coordinator.safe),
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 

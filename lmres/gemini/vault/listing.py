@@ -16,6 +16,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.vault.services import Services
 
 PROMPT_S = 2.0
+_FAILING_S = 0.2
 _AGAIN_S = 1.0
 
 
@@ -37,15 +38,18 @@ class Listing:
         self._is_reading = False
         self._is_outdated = False
 
-    def refresh(self, answer: Callable[[], None] = lambda: None) -> None:
-        """Read the directory. Call ``answer`` when that is done or takes too long; the event ``listed`` follows."""
+    def refresh(self, answer: Callable[[], None] = lambda: None, *, is_failing: bool = False) -> None:
+        """Read the directory. Call ``answer`` when that is done or takes too long; the event ``listed`` follows.
+
+        ``is_failing``: the directory is known to fail, so it gets less time.
+        """
         directory = self._services.options.durable_directory
         if directory is None:
             answer()
             return
         self.found = replace(self.found, unlisted=f"{directory} has not answered yet")
         self._waiting.append(answer)
-        self._services.loop.after(PROMPT_S, partial(self._answer, answer))
+        self._services.loop.after(_FAILING_S if is_failing else PROMPT_S, partial(self._answer, answer))
         self._read(directory)
 
     def restrict(self, ranks: frozenset[int] | None) -> None:

@@ -2,32 +2,41 @@
 
 Rules:
 
-1. Snapshots are first copied to spare memory, so that a slow disk does not block a slot. That memory is kept for the
-   next key. If there is too little, the slot itself is written. Captures into it wait, and the lag shows that.
-2. One key is written at a time, in one thread. A key that becomes due meanwhile is written only if it is still in
-   memory afterwards. A failure is reported once. The failed key is not tried again, but the next one is.
-3. A key is durable in this vault when the files of all local ranks are complete.
-4. Only files of the history that this generation continues are removed.
-5. A shared part that replicas store once is written once. The others' files are written only after it.
+1. The hub says which keys are written, and which ranks write a shared part (``protocol.durable``). One key is written
+   at a time, all its local ranks at once. A failed key is not tried again, but the next one is.
+2. What is to be written is first copied to spare memory, so that a slow store does not block a slot. That memory is
+   kept for the next key. If there is too little, the slot itself is written. Captures into it wait, but only while the
+   store takes bytes.
+3. A restore that lacks memory gets that of the write, which is given up.
+4. A key is durable in this vault when the files of all local ranks are complete.
+5. Only files of the history that this generation continues are removed.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import mark_set_aside, write_image
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key
+from lmres.gemini.protocol.durable import Writing, is_due
+from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
 from lmres.gemini.protocol.messages import Assignment
+from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
 
-_MAX_KEYS = 64
+WRITERS = 8
+"""How many snapshots are written at once: one for each rank of a usual host."""
+HOLD_S = 10.0
+"""A write that makes captures wait is given up when the store has taken nothing for this long."""
+SILENT_S = 60.0
+"""Any other write counts as failed after this long, but goes on."""
+_LOOK_S = 0.5
+_MAX_PROBLEM = 1000
 
 
 class Persister:
@@ -39,38 +48,60 @@ class Persister:
     def __init__(self, services: Services, *, on_change: Callable[[], None]) -> None:
         self._services = services
         self._on_change = on_change
-        self._begun: set[Key] = set()
-        self._left: set[int] = set()  # ranks whose snapshots of the current key are not written yet
-        self._storing: set[int] = set()  # those of them that have the shared part
-        self._later: list[_Job] = []
+        self._begun: Key | None = None  # the newest key of this generation that was begun
+        self._jobs: list[_Job] = []  # those of the current key that have not ended
         self._has_failed = False
+        self._moved_s = 0.0  # when a job has last made progress
         self._deleted: set[Key] = set()
+        self._to_remove: set[Key] = set()
+        self._is_pruning = False
         self._on_disk: dict[Key, dict[int, int]] = {}  # for each rank, its history
         self._world_sizes: dict[Key, int] = {}  # of the keys that were listed
         self._changed: set[Key] = set()  # written or removed since the last listing began
         self._assignment: Assignment | None = None
         self._history = 0
+        self._in_files: Key | None = None  # as a hub has said, also in an earlier generation
+        self._is_announced = False
         self._last_finite: Key | None = None
         self._marked: Key | None = None
         self._is_marking = False
+        self._failed: Key | None = None
         self._problem = ""
-        self._cancel = threading.Event()
         self.durable: set[Key] = set()
         self.aside: set[Key] = set()
 
-    def persist(self, key: Key, ranks: Sequence[LocalRank]) -> None:
-        """Start to write the snapshots of this key, unless that has already started."""
-        if self._services.options.durable_directory is None or self._left or key in self._begun or key in self.durable:
-            return
-        slots = [(rank, index) for rank in ranks for index, sealed in rank.table.sealed() if sealed == key]
-        if not ranks or len(slots) < len(ranks):
-            return
-        self._begun = {*sorted(self._begun)[-_MAX_KEYS:], key}
-        self._left, self._has_failed = {rank.rank for rank in ranks}, False
-        jobs = [_Job(self._services, rank, index, self._cancel, spare=2 * len(slots)) for rank, index in slots]
-        self._storing = {job.copy.rank for job in jobs if "shared" in job.copy.has}
-        for job in jobs:
-            self._services.touching.run(job.copy_aside, partial(self._copied, job))
+    def follow(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
+        """Start to write what the hub has ordered, unless that has already started."""
+        if verdict.number >= 0:
+            self._in_files, self._is_announced = verdict.in_files or self._in_files, verdict.is_failing
+        for key in reversed(verdict.persist):
+            if not self._jobs and key not in self.durable and (self._begun is None or key > self._begun):
+                self._begin(key, ranks, dict(verdict.sharing).get(key, ()))
+        self._keep_for_good(verdict.last_finite)
+
+    def report(self, ranks: Collection[LocalRank], whole: Collection[Key], safe: Key | None) -> Writing | None:
+        """Return what the hub needs to know. Digests are sent only for the few keys that it may order."""
+        options = self._services.options
+        if options.durable_directory is None:
+            return None
+        is_ending = any(rank.not_finite_step is not None for rank in ranks)
+        shared: dict[Key, dict[int, str]] = {
+            key: {} for key in whole if is_ending or is_due(key, safe, options.durable_every)
+        }
+        for copy in (copy for rank in (ranks if shared else ()) for copy in rank.copies()):
+            if copy.key in shared and copy.shared.length:
+                shared[copy.key][copy.rank] = copy.shared.digest
+        return Writing(
+            is_busy=bool(self._jobs),
+            shared=shared,
+            failed=self._failed,
+            problem=self._problem if self._failed is not None else "",
+            is_announced=self._is_announced,
+        )
+
+    @property
+    def is_failing(self) -> bool:
+        return bool(self._problem)
 
     def listing_begins(self) -> None:
         self._changed = set()
@@ -90,6 +121,8 @@ class Persister:
         return frozenset(self._on_disk.get(key, ()))
 
     def assign(self, assignment: Assignment, history: int) -> None:
+        if self._assignment is not None and self._assignment.generation != assignment.generation:
+            self._begun = self._failed = None
         self._assignment, self._history = assignment, history
         self._find_durable()
 
@@ -113,7 +146,7 @@ class Persister:
                 if key.origin == task.generation or (task.safe is not None and key <= task.safe)
             }
 
-    def keep_for_good(self, key: Key | None) -> None:
+    def _keep_for_good(self, key: Key | None) -> None:
         """Mark the files of the last finite state as set aside, as soon as they are written."""
         options = self._services.options
         self._last_finite = key
@@ -130,7 +163,7 @@ class Persister:
 
     @property
     def is_writing_last_finite(self) -> bool:
-        return self._last_finite is not None and (bool(self._left) or self._is_marking)
+        return self._last_finite is not None and (bool(self._jobs) or self._is_marking)
 
     def delete(self, keys: Sequence[Key]) -> None:
         """Remove files that are no longer needed."""
@@ -142,137 +175,237 @@ class Persister:
         self._on_disk = {key: ranks for key, ranks in self._on_disk.items() if key not in fresh}
         self.durable -= fresh
         self._changed |= fresh
-        keep, ranks = set(self.durable), self._assignment.ranks
-        prune = partial(layout.prune, directory, self._services.options.run_id, history=self._history, ranks=ranks)
+        self._to_remove |= fresh
+        self._prune(directory)
+
+    def _prune(self, directory: str) -> None:
+        """Remove in one thread, so that a store that does not answer takes no more."""
+        if self._is_pruning or not self._to_remove or self._assignment is None:
+            return
+        keep, run_id, ranks = set(self.durable), self._services.options.run_id, self._assignment.ranks
+        also = self._to_remove if 0 in ranks else ()  # else every host would read a step that lacks rank 0
+        self._to_remove, self._is_pruning = set(), True
 
         def done(pruned: layout.Pruned | None, error: Exception | None) -> None:
+            self._is_pruning = False
             problems = [str(error)] if error is not None else list(pruned.problems if pruned is not None else ())
             for problem in problems:
                 self._services.log(f"removing old files: {problem}")
+            self._prune(directory)
 
-        self._services.writing.run(partial(prune, keep), done)
+        prune = partial(layout.prune, directory, run_id, keep, history=self._history, ranks=ranks, also=also)
+        self._services.writing.run(prune, done)
 
     def status(self) -> dict[str, Any]:
-        newest = max(self.durable, default=None)
+        """``newest``: the newest key that is complete in files, with the parts that other vaults write."""
+        newest = max(self.durable & {self._in_files, *self.aside}, default=None)
         return {
             "directory": self._services.options.durable_directory,
             "newest": None if newest is None else list(newest),
-            "writing": sorted(self._left),
+            "writing": sorted(job.copy.rank for job in self._jobs),
             "problem": self._problem,
         }
 
+    def give_way(self) -> None:
+        """Give up the current write if it has spare memory, since that is needed for a state."""
+        if any(job.has_spare_memory and job.copy.key != self._last_finite for job in self._jobs):
+            self._services.log(f"{self._jobs[0].copy.key} is not written to files: its memory is needed")
+            self.stop()
+
     def stop(self) -> None:
         """Stop writing and remove incomplete files."""
-        self._cancel.set()
+        for job in self._jobs:
+            job.give_up()
 
-    def _copied(self, job: _Job, aside: bool | None, error: Exception | None) -> None:
+    # -- one key
+
+    def _begin(self, key: Key, ranks: Sequence[LocalRank], sharing: Collection[int]) -> None:
+        slots = [(rank, index) for rank in ranks for index, sealed in rank.table.sealed() if sealed == key]
+        copies = {slot: copy for slot in slots if (copy := slot[0].slots[slot[1]].copy) is not None}
+        keepers = {copy.shared: slot for slot, copy in copies.items() if "shared" in slot[0].slots[slot[1]].segments}
+        is_complete = len(copies) == len(ranks) > 0 and all(copy.shared in keepers for copy in copies.values())
+        if self._services.options.durable_directory is None or not is_complete:
+            return
+        here = sharing_ranks({copy.rank: copy.shared for copy in copies.values() if copy.shared.length})
+        self._begun, self._has_failed = key, False
+        self._moved()
+        for slot, copy in copies.items():
+            image = copy.for_files(here.union(sharing))
+            sources = {"own": slot} | ({"shared": keepers[copy.shared]} if "shared" in image.has else {})
+            job = _Job(self._services, image, sources, self._moved, spare=2 * len(slots))
+            self._jobs.append(job)
+            self._services.touching.run(job.copy_aside, partial(self._copied, job))
+        self._services.loop.call(self._on_change)  # the hub is to know that this vault is busy
+        self._services.loop.after(_LOOK_S, partial(self._watch, self._jobs[0].copy.key))
+
+    def _moved(self) -> None:
+        """Note progress. Any thread."""
+        self._moved_s = self._services.loop.attended_s
+
+    def _copied(self, job: _Job, aside: dict[str, Segment] | None, error: Exception | None) -> None:
+        self._moved()
         if error is not None:
             self._written(job, None, error)
             return
-        if aside:
-            job.unpin()
-        if "shared" in job.copy.has:
-            self._services.writing.run(job.write, partial(self._written, job))
-        else:
-            self._later.append(job)
-            self._write_later()
+        job.use(aside or {})
+        self._services.writing.run(job.write, partial(self._written, job))
 
-    def _write_later(self) -> None:
-        """Write the snapshots without a shared part once all shared parts are in files. Else they are of no use."""
-        while self._later and not self._storing:
-            job = self._later.pop(0)
-            self._services.writing.run((lambda: None) if self._has_failed else job.write, partial(self._written, job))
+    def _watch(self, key: Key) -> None:
+        """Look whether the store still takes bytes. A call into it cannot be interrupted, and may never return."""
+        if not self._jobs or self._jobs[0].copy.key != key:
+            return
+        self._services.loop.after(_LOOK_S, partial(self._watch, key))
+        if any(job.is_copying for job in self._jobs):
+            return
+        silent_s, directory = self._services.loop.attended_s - self._moved_s, self._services.options.durable_directory
+        for job in self._jobs:
+            job.unpin_if_read()
+        if silent_s >= HOLD_S and any(job.holds_slot for job in self._jobs) and key != self._last_finite:
+            why = "captures waited for it, since checkpoint.memory_limit_fraction leaves no memory for a copy"
+            self._fail(key, f"{directory} has taken no data for {HOLD_S:g} s, so step {key.step} is given up: {why}")
+            self.stop()
+        elif silent_s >= SILENT_S and self._failed != key:
+            self._fail(key, f"{directory} has taken no data of step {key.step} for {SILENT_S:g} s")
+        else:
+            return
+        self._on_change()
+
+    def _fail(self, key: Key, problem: str) -> None:
+        """Note the first problem of a key. A recovery may have overwritten the memory of an earlier generation's."""
+        is_current = self._assignment is not None and key.origin == self._assignment.generation
+        if self._failed != key and (is_current or problem != self._problem):
+            self._services.log(problem)
+        if self._failed != key and is_current:
+            self._failed, self._problem = key, problem[:_MAX_PROBLEM]
 
     def _written(self, job: _Job, written: layout.Place | None, error: Exception | None) -> None:
-        job.unpin()
-        job.close()
         key = job.copy.key
-        self._left.discard(job.copy.rank)
-        self._storing.discard(job.copy.rank)
+        self._jobs.remove(job)
+        if error is not None and not job.is_given_up:
+            self._fail(key, str(error))
         if written is None:
             self._has_failed = True
-        else:
+        elif key not in self._deleted:
             self._on_disk.setdefault(key, {})[job.copy.rank] = job.copy.root
             self._changed.add(key)
-        if error is not None:
-            text = str(error)
-            if not self._problem:
-                self._services.emit("problem", {"rank": job.copy.rank, "reason": text})
-            self._problem = text
-            self._services.log(text)
-        self._write_later()
-        if not self._left and not self._has_failed:
-            self._problem = ""
+        if not self._jobs and not self._has_failed:
+            self._failed, self._problem = None, ""
             self._find_durable()
             self._services.emit("durable", {"step": key.step, "origin": key.origin})
+        job.close()
         self._on_change()
 
 
 class _Job:
-    """Writes one snapshot of one rank. Its slot is pinned until the bytes are copied or written.
+    """Writes the snapshot of one rank. ``sources``: the slot of each part, which is pinned until it is not needed.
 
-    ``spare``: how many segments are kept for the next key.
+    ``moved`` is called after every few megabytes. ``spare``: how many segments are kept for the next key.
     """
 
-    def __init__(self, services: Services, rank: LocalRank, index: int, cancel: threading.Event, *, spare: int) -> None:
-        copy = rank.slots[index].copy
-        assert copy is not None  # the slot is sealed
-        rank.table.pin(index)
-        self.copy = replace(copy, has=PART_NAMES if "shared" in rank.slots[index].segments else ("own", "log"))
-        self._spare = spare
+    def __init__(
+        self,
+        services: Services,
+        copy: Copy,
+        sources: Mapping[str, tuple[LocalRank, int]],
+        moved: Callable[[], None],
+        *,
+        spare: int,
+    ) -> None:
+        self.copy = copy
+        self.is_copying = True
         self._services = services
-        self._rank = rank
-        self._index = index
-        self._cancel = cancel
-        self._pinned = True
-        self._aside: dict[str, Segment] = {}
-        self._segments = dict(rank.slots[index].segments)
-        self._log = rank.journal.segment
+        self._moved = moved
+        self._read = 0
+        self._spare = spare
+        self._cancel = threading.Event()
+        self._pinned = list(sources.values())
+        for rank, index in self._pinned:
+            rank.table.pin(index)
+        self._segments = {name: rank.slots[index].segments[name] for name, (rank, index) in sources.items()}
+        self._aside: list[Segment] = []
+        self._log = sources["own"][0].journal.segment
         self._kept = [segment for segment in (*self._segments.values(), self._log) if segment.acquire()]
 
-    def unpin(self) -> None:
-        """Allow the slot to be granted again. Called in the event loop."""
-        if self._pinned:
-            self._pinned = False
-            self._rank.table.unpin(self._index)
-            self._rank.on_change()
+    @property
+    def holds_slot(self) -> bool:
+        return bool(self._pinned)
 
-    def copy_aside(self) -> bool:
-        """Copy the snapshot to spare memory, in a thread. Return False if there is none.
+    @property
+    def has_spare_memory(self) -> bool:
+        return bool(self._aside)
+
+    @property
+    def is_given_up(self) -> bool:
+        return self._cancel.is_set()
+
+    def copy_aside(self) -> dict[str, Segment]:
+        """Copy the parts to spare memory, in a thread. Return nothing if there is too little.
 
         If the bytes change meanwhile, the digest shows it.
         """
-        memory = self._services.memory
+        memory, aside = self._services.memory, {}
         try:
             for name, segment in self._segments.items():  # the size of the slot, since that of a part varies
-                self._aside[name] = memory.take_touched(segment.capacity, "writing to files")
+                aside[name] = memory.take_touched(segment.capacity, "writing to files")
         except MemoryRefused:
-            self._drop_aside()
-            return False
-        for name, segment in self._aside.items():
+            for segment in aside.values():
+                memory.spare(segment, most=self._spare)
+            return {}
+        for name, segment in aside.items():
             length = self.copy.part(name).length
             with segment.view(0, length) as there, self._segments[name].view(0, length) as here:
                 copy_bytes(here, there)
-        return True
+        return aside
+
+    def use(self, aside: dict[str, Segment]) -> None:
+        """Write from these copies, if there are any, and let go of the slots."""
+        self.is_copying = False
+        if aside:
+            self._release([segment for segment in self._kept if segment is not self._log])
+            self._segments, self._aside = aside, list(aside.values())
+            self._kept += [segment for segment in self._aside if segment.acquire()]
+            self._unpin()
 
     def write(self) -> layout.Place | None:
-        """Write the files, in the writing thread."""
-        options = self._services.options
-        assert options.durable_directory is not None
-        sources = {**self._segments, **self._aside}
-        fds = {"log": self._log.fd, **{name: segment.fd for name, segment in sources.items()}}
-        return write_image(
-            options.durable_directory, run_id=options.run_id, image=self.copy, fds=fds, cancel=self._cancel
-        )
+        """Write the files, in a thread."""
+        directory, run_id = self._services.options.durable_directory, self._services.options.run_id
+        assert directory is not None
+        fds = {"log": self._log.fd, **{name: segment.fd for name, segment in self._segments.items()}}
+        return write_image(directory, run_id=run_id, image=self.copy, fds=fds, cancel=self._cancel, moved=self._note)
+
+    def _note(self, read: int) -> None:
+        self._read = read
+        self._moved()
+
+    def unpin_if_read(self) -> None:
+        """Let go of the slots if all their bytes are read. A store may need minutes after that to finish a file."""
+        if self._read >= sum(self.copy.part(name).length for name in self._segments):
+            self._unpin()
+
+    def give_up(self) -> None:
+        """Free slots and memory now. The thread may be stuck; whatever it still reads has a wrong digest."""
+        self._cancel.set()
+        for segment in self._aside:
+            self._services.memory.give_back(segment)
+            segment.drop_pages()
+        self._aside = []
+        self._unpin()
 
     def close(self) -> None:
         """Release the memory, in the event loop, when no thread uses it any more."""
-        for segment in self._kept:
-            segment.release()
-        self._kept.clear()
-        self._drop_aside()
-
-    def _drop_aside(self) -> None:
-        for segment in self._aside.values():
+        self._release(list(self._kept))
+        for segment in self._aside:
             self._services.memory.spare(segment, most=self._spare)
-        self._aside.clear()
+        self._aside = []
+        self._unpin()
+
+    def _release(self, segments: list[Segment]) -> None:
+        for segment in segments:
+            self._kept.remove(segment)
+            segment.release()
+
+    def _unpin(self) -> None:
+        pinned, self._pinned = self._pinned, []
+        for rank, index in pinned:
+            rank.table.unpin(index)
+            self._services.loop.call(rank.on_change)

@@ -18,19 +18,18 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import ban_after, write_image
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key
+from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.vault.persisting import WRITERS
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
 
 SEAL_S = 5.0
 """How long to wait for snapshots to be sealed here, or for copies on other hosts. A round's time is added."""
-_WRITERS = 4
 
 
 class Saver:
@@ -93,8 +92,7 @@ class Saver:
             if missing:
                 self._tell(key, f"this vault has no snapshot of {key} for rank {missing}")
             elif directory is not None:
-                has = {rank: ("own", "log") if rank in sharing else PART_NAMES for rank in images}
-                self._write(directory, key, [replace(copy, has=has[rank]) for rank, copy in images.items()])
+                self._write(directory, key, [copy.for_files(sharing) for copy in images.values()])
             elif all(self._is_held(rank, key) for rank in images):
                 self._tell(key, "")
             elif late:
@@ -119,7 +117,7 @@ class Saver:
     # -- files
 
     def _write(self, directory: str, key: Key, images: list[Copy]) -> None:
-        self._threads = threads = Threads(self._services.loop, "save", _WRITERS)
+        self._threads = threads = Threads(self._services.loop, "save", WRITERS)
         self._has_made_room = None
         left, problems = len(images), list[str]()
 

@@ -15,19 +15,16 @@ import threading
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 
 from lmres.errors import DurableError, VaultError
 from lmres.gemini.files.write import mark_set_aside, write_image
 from lmres.gemini.memory import Segment, copy_bytes
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
+from lmres.gemini.protocol.inventory import Copy, sharing_ranks
 from lmres.gemini.protocol.messages import SetAside
+from lmres.gemini.vault.persisting import WRITERS
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
-
-_WRITERS = 4
-_UNSHARED = ("own", "log")
 
 
 class SetAsideJob:
@@ -59,9 +56,9 @@ class SetAsideJob:
         self.is_over = False
         for copy in copies:
             if copy.key == order.key and copy.rank in self._lacking:
-                self._take(replace(copy, has=PART_NAMES))
+                self._take(copy.for_files(()))
             if copy.key == order.key and copy.rank in self._lacking and copy.rank in order.sharing:
-                self._take(replace(copy, has=_UNSHARED))
+                self._take(copy.for_files(order.sharing))
         self._try()
 
     def cancel(self) -> None:
@@ -101,12 +98,10 @@ class SetAsideJob:
 
     def _shaped(self, *, is_first: bool) -> list[Copy]:
         """Return the snapshots to write, without the shared parts that another rank brings to the same directory."""
-        found, brought = [], set[StatePart]()
-        for rank, (image, _) in sorted(self._images.items()):
-            is_brought = rank in self._order.sharing if is_first else image.shared in brought
-            found.append(replace(image, has=_UNSHARED) if is_brought else image)
-            brought.update(found[-1].held())
-        return found
+        images = [image for _, (image, _) in sorted(self._images.items())]
+        here = sharing_ranks({image.rank: image.shared for image in images if "shared" in image.has})
+        sharing = self._order.sharing if is_first else here
+        return [image.for_files(sharing) if "shared" in image.has else image for image in images]
 
     def _write_to(self, directory: str, images: list[Copy], cancel: threading.Event) -> None:
         """Write the snapshots, in a thread. Raises DurableError."""
@@ -118,7 +113,7 @@ class SetAsideJob:
                 raise DurableError("it was cancelled")
 
         there = self._there(directory)
-        with ThreadPoolExecutor(_WRITERS, "aside") as writers:
+        with ThreadPoolExecutor(WRITERS, "aside") as writers:
             list(writers.map(write, [image for image in images if image.rank not in there]))
         if self._order.for_good and (images or there):
             mark_set_aside(directory, options.run_id, self._order.key)

@@ -62,7 +62,8 @@ def test_a_listing_that_ends_late_does_not_undo_what_was_written_meanwhile(tmp_p
     persister = Persister(SimpleNamespace(emit=lambda *_: None), on_change=lambda: None)
     persister.note_files([copy(0, step=5)])
     persister.listing_begins()
-    persister._written(SimpleNamespace(copy=copy(0), unpin=lambda: None, close=lambda: None), tmp_path, None)
+    persister._jobs = [SimpleNamespace(copy=copy(0), close=lambda: None)]
+    persister._written(persister._jobs[0], tmp_path, None)
     persister.note_files([copy(1), copy(0, step=6)])
     assert [persister.on_disk(Key(step, 1)) for step in (5, 6, 7)] == [set(), {0}, {0, 1}]
     persister.listing_begins()

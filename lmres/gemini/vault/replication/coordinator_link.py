@@ -13,6 +13,7 @@ import msgspec
 
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Certifier
+from lmres.gemini.protocol.durable import FileOrders
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import Assignment, Message
 from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
@@ -200,21 +201,33 @@ class CoordinatorLink:
         for covered in coverage:
             self._services.emit("covered", msgspec.to_builtins(covered))
 
+    def _report_files(self, files: FileOrders) -> None:
+        """Tell this vault's agent, for the whole group, that writes fail or work again."""
+        news, files.news = files.news, []
+        for item in news:
+            newest = "no step is" if item.in_files is None else f"step {item.in_files.step} is"
+            if item.problem:
+                failed = f"checkpoints cannot be written ({item.node_id}: {item.problem})"
+                reason = f"{failed}. Training goes on, {newest} complete in files, and each later checkpoint is tried"
+                self._services.emit("problem", {"reason": reason})
+            else:
+                reason = (
+                    f"checkpoints are written again: {newest} complete in {self._services.options.durable_directory}"
+                )
+                self._services.emit("files_back", {"reason": reason})
+
     def _send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
         """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""
         if self._hub is None or not self._hub.has_heard_all:
             return
         if self._hub.certifier is not None:
             self._report_findings(self._hub.certifier)
-        message = messages.Verdict(self._generation, verdict)
-        if verdict.number == self._sent_number:
-            for channel in to:
-                channel.send(message)
-            return
-        self._sent_number = verdict.number
-        for channel in list(self._listeners):
-            channel.send(message)
-        self._apply(verdict)
+        self._report_files(self._hub.files)
+        is_new, self._sent_number = verdict.number != self._sent_number, verdict.number
+        for channel in list(self._listeners) if is_new else to:
+            channel.send(messages.Verdict(self._generation, self._hub.verdict_for(self._listeners.get(channel, ""))))
+        if is_new:
+            self._apply(self._hub.verdict_for(self._services.options.node_id))
 
     def _receive_verdict(self, message: Message) -> None:
         if isinstance(message, messages.Verdict) and message.generation == self._generation:

@@ -194,7 +194,7 @@ class AgentReporter:
             reason = str(fields.get("reason", fields))
             log.warning("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
-        elif kind == "back":
+        elif kind in ("back", "files_back"):
             log.info("vault: %s", fields["reason"])
             self._events.emit(
                 "protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=fields["reason"]

@@ -1,0 +1,147 @@
+"""The hub's decisions about files: which keys are written, by which ranks, and which are removed. Pure.
+
+1. The first safe key at or after each multiple of the interval is due. It is ordered when no vault writes any more, if
+   it is still the safe key then. Else vaults that differ in speed would write different keys, and complete none.
+2. A shared part is written by the lowest rank that has it (``inventory.sharing_ranks``). Each vault is told only about
+   its own ranks, so a verdict does not grow with the group.
+3. A key is in files when all vaults have written it. Only such keys count for ``keep``.
+4. A key that a vault could not write is removed once it is not the safe key, so that it does not fill the store.
+5. Failures are announced once, and again only after a key has come into files. Vaults tell a new hub of that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from lmres.gemini.protocol.inventory import Key, sharing_ranks
+
+Sharing: TypeAlias = tuple[tuple[Key, tuple[int, ...]], ...]
+"""For each key, the ranks of one vault whose shared part is written by another rank."""
+_MAX_ABANDONED = 4
+
+
+def is_due(key: Key, before: Key | None, interval: int | None) -> bool:
+    """Return whether this key is to be written if it is the next safe one after ``before``."""
+    return interval is not None and key.step // interval > (0 if before is None else before.step) // interval
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Writing:
+    """What a vault that has a directory reports about its writing.
+
+    - ``shared``: for the keys that may be ordered, the digest of each rank's shared part.
+    - ``failed``: the newest key of this generation that it could not write. ``problem``: why.
+    - ``is_announced``: a hub has said that writes fail.
+    """
+
+    is_busy: bool = False
+    shared: Mapping[Key, Mapping[int, str]] = field(default_factory=dict)
+    failed: Key | None = None
+    problem: str = ""
+    is_announced: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FilesNews:
+    """Writes have begun to fail on this node, or work again if there is no ``problem``.
+
+    ``in_files``: the newest key that is complete in files.
+    """
+
+    in_files: Key | None
+    node_id: str = ""
+    problem: str = ""
+
+
+@dataclass(slots=True)
+class FileOrders:
+    """``persist``, ``in_files``, ``is_failing``: see ``watermark.GroupVerdict``. ``news``: not announced yet."""
+
+    keep: int
+    persist: tuple[Key, ...] = ()
+    in_files: Key | None = None
+    is_failing: bool = False
+    news: list[FilesNews] = field(default_factory=list)
+    _durable: dict[str, frozenset[Key]] = field(default_factory=dict)
+    _kept: list[Key] = field(default_factory=list)  # newest first; empty while there are fewer than ``keep``
+    _due: Key | None = None
+    _writers: set[str] = field(default_factory=set)
+    _busy: set[str] = field(default_factory=set)
+    _shared: dict[Key, dict[str, Mapping[int, str]]] = field(default_factory=dict)
+    _sharing: dict[Key, dict[str, tuple[int, ...]]] = field(default_factory=dict)
+    _failed: dict[Key, tuple[str, str]] = field(default_factory=dict)  # with the first node and its problem
+    _abandoned: tuple[Key, ...] = ()
+    _settled: Key = Key(-1, -1)  # noqa: RUF009  # failures up to this key are dealt with
+
+    def take(self, node_id: str, durable: frozenset[Key], writing: Writing | None) -> None:
+        # What is older than the kept files is forgotten once the vault has deleted it. Else it would pile up.
+        oldest = min(self._kept, default=Key(-1, -1))
+        known = self._durable.get(node_id, ())
+        self._durable[node_id] = durable | {key for key in known if key >= oldest and key not in self._abandoned}
+        if writing is None:
+            return
+        if node_id not in self._writers:
+            self._writers.add(node_id)
+            self.is_failing = self.is_failing or writing.is_announced
+        (self._busy.add if writing.is_busy else self._busy.discard)(node_id)
+        for key, digests in writing.shared.items():
+            self._shared.setdefault(key, {})[node_id] = digests
+        if writing.failed is not None and writing.failed > self._settled:
+            self._failed.setdefault(writing.failed, (node_id, writing.problem))
+
+    def make_due(self, key: Key) -> None:
+        self._due = key
+
+    def judge(self, members: Collection[str], safe: Key | None, last_finite: Key | None) -> None:
+        """Decide, after all members have reported. ``last_finite`` is ordered at once."""
+        everywhere = frozenset.intersection(*(self._durable.get(member, frozenset()) for member in members))
+        newest = sorted(everywhere, reverse=True)[: self.keep]
+        self._kept = newest if len(newest) == self.keep else []
+        self.in_files = newest[0] if newest and self._writers else None
+        self._announce(everywhere)
+        if safe is None:
+            return
+        if self._busy.isdisjoint(members):
+            self._abandon([key for key in self._failed if key < safe])
+            if self._due == safe:
+                self._order(safe)
+        if last_finite is not None:
+            self._order(last_finite)
+        self._shared = {key: digests for key, digests in self._shared.items() if key >= safe}
+
+    def sharing(self, node_id: str) -> Sharing:
+        return tuple((key, ranks[node_id]) for key, ranks in self._sharing.items() if ranks.get(node_id))
+
+    def deletable(self) -> tuple[Key, ...]:
+        """Return the keys older than the kept ones that are still in files somewhere, and those that have failed."""
+        anywhere = frozenset().union(*self._durable.values()) if self._kept else frozenset()
+        return tuple(sorted({key for key in anywhere if key < self._kept[-1]} | {*self._abandoned} - {*self._kept}))
+
+    def _order(self, key: Key) -> None:
+        if key in self.persist:
+            return
+        self.persist = (*self.persist[-1:], key)
+        by_node = self._shared.get(key, {})
+        sharing = sharing_ranks({rank: digest for digests in by_node.values() for rank, digest in digests.items()})
+        self._sharing = {other: ranks for other, ranks in self._sharing.items() if other in self.persist}
+        self._sharing[key] = {node_id: tuple(sorted(sharing.intersection(ranks))) for node_id, ranks in by_node.items()}
+
+    def _announce(self, everywhere: frozenset[Key]) -> None:
+        written = max(everywhere.intersection(self.persist), default=None)
+        self._failed = {key: why for key, why in self._failed.items() if key not in everywhere}
+        failed = max((key for key in self._failed if written is None or key > written), default=None)
+        if failed is not None and not self.is_failing:
+            node_id, problem = self._failed[failed]
+            self.is_failing = True
+            self.news.append(FilesNews(in_files=self.in_files, node_id=node_id, problem=problem))
+        elif failed is None and self.is_failing and written is not None and written > self._settled:
+            self.is_failing = False
+            self.news.append(FilesNews(in_files=written))
+
+    def _abandon(self, keys: list[Key]) -> None:
+        self._abandoned = (*self._abandoned, *sorted(keys))[-_MAX_ABANDONED:]
+        self._settled = max([self._settled, *keys])
+        for key in keys:
+            del self._failed[key]

@@ -1,0 +1,142 @@
+"""Real vaults write files in the background: each shared part once, and whatever the store does."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import Key
+from tests.contract.test_large_state import OWN, SIZE, connect, gate, limit_of, reached, stack, started, train
+from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
+
+__all__ = ["stack"]
+SMALL = 1 << 16
+
+
+class Replicas:
+    """Hosts with two ranks each, which all have the same shared part. The last host has rank 0."""
+
+    def __init__(self, stack: ExitStack, folder: Path, hosts: int, **options: Any) -> None:
+        self.files = folder / "files"
+        self.options = {"durable_directory": str(self.files), "durable_every": 2, "durable_keep": 1, **options}
+        self.group = Group(folder, hosts, copies=1, **self.options)
+        stack.callback(self.group.close)
+        self.hub, self.writer = self.group.nodes[0], self.group.nodes[-1]
+        ranks = {n: (2 * (hosts - 1 - n), 2 * (hosts - 1 - n) + 1) for n in range(hosts)}
+        self.group.assign(1, ranks_of=ranks, world_size=2 * hosts)
+        self.workers: list[WorkerVault] = []
+        for n, node in enumerate(self.group.nodes):
+            for rank in ranks[n]:
+                self.workers.append(node.connect(rank, 1))
+                stack.callback(self.workers[-1].close)
+                self.workers[-1].reserve(shared_bytes=SMALL, own_bytes=4096)
+
+    def train(self, *steps: int) -> None:
+        for step in steps:
+            for worker in self.workers:
+                capture(worker, step, size=SMALL, alike=True)
+            self.group.until_safe(step)
+
+    def in_files(self) -> list[int | None]:
+        return [(node.status()["durable"]["newest"] or [None])[0] for node in self.group.nodes]
+
+    def until_in_files(self, step: int) -> None:
+        until(lambda: set(self.in_files()) == {step}, f"step {step} is in files")
+
+    def written(self) -> dict[int, list[int]]:
+        found: dict[int, list[int]] = {}
+        for copy in layout.scan(self.files, RUN).images:
+            found.setdefault(copy.step, []).append(copy.rank)
+        return found
+
+
+def test_a_step_has_its_shared_part_once_and_counts_only_with_it(stack: ExitStack, tmp_path: Path) -> None:
+    run = Replicas(stack, tmp_path, 2)
+    run.train(1, 2)
+    run.until_in_files(2)
+    assert [path.name for path in run.files.rglob("*.safetensors")] == ["rank-000000.safetensors"]
+    with gate(run.writer, "disk"):
+        run.train(3, 4)
+        for rank in (0, 1):  # both at the same time
+            until((run.writer.folder / f"disk-reached-by-{rank}").exists, f"rank {rank} is being written")
+        until(lambda: len(run.hub.told("durable")) == 2, "the other host has written its ranks")
+        run.train(5, 6, 7)
+        assert run.in_files() == [2, 2]
+        os.kill(run.writer.vault.pid, signal.SIGKILL)
+    assert run.written() == {4: [2, 3], 2: [0, 1, 2, 3]}
+
+    new = Node(tmp_path, "new", **run.options)
+    stack.callback(new.close)
+    restore(new, 2, (), (2, 1), (3,))
+    worker = new.connect(3, 2)
+    stack.callback(worker.close)
+    check_whole(worker.await_restore(BOUND_S), 3, worker.log, alike=True)
+
+
+def test_failures_give_one_message_and_leave_only_the_last_complete_step(stack: ExitStack, tmp_path: Path) -> None:
+    run = Replicas(stack, tmp_path, 3)
+    run.train(1, 2)
+    run.until_in_files(2)
+    with gate(run.writer, "full"), gate(run.group.nodes[1], "full"):
+        for step in (4, 6, 8):
+            run.train(step)
+            until(lambda step=step: run.hub.told("durable")[-1]["step"] == step, f"one host has written {step}")
+            run.train(step + 1)
+            until(lambda: list(run.written()) == [2], f"what is left of step {step} is removed")
+        assert run.in_files() == [2, 2, 2]
+    run.train(10)
+    run.until_in_files(10)
+    until(lambda: run.hub.told("files_back") and list(run.written()) == [10], "only the new step is left")
+    for kind in ("problem", "files_back"):
+        assert [len(node.told(kind)) for node in run.group.nodes] == [1, 0, 0]
+    assert "No space left" in run.hub.told("problem")[0]["reason"]
+
+
+@pytest.mark.parametrize("buffers", [2.5, 100], ids=["no room to spare", "plenty"])
+def test_a_store_that_never_answers_stops_no_capture_and_no_recovery(
+    stack: ExitStack, tmp_path: Path, buffers: float
+) -> None:
+    (tmp_path / "n0").mkdir()
+    (tmp_path / "n0" / "brief").touch()
+    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 2}
+    group, worker = started(stack, tmp_path, standbys=0, memory_limit_fraction=limit_of(buffers), **files)
+    (node,) = group.nodes
+    with gate(node, "disk"):
+        train(group, worker, 1, 2)
+        reached(node, "disk")
+        train(group, worker, 3, 4, 5, 6, 7)
+        until(lambda: node.told("problem"), "the silence is reported")
+        worker.close()
+        restore(node, 2, node.vault.freeze(1), (7, 1), (0,))
+        worker = connect(stack, node, 2)
+        check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+        worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
+        train(group, worker, 8, 9, 10)
+    until(lambda: node.told("files_back"), "files are written again")
+    assert len(node.told("problem")) == 1
+    keys = [copy.key for copy in layout.scan(tmp_path / "files", RUN).images]
+    assert keys == ([Key(10, 2)] if buffers < 3 else [Key(10, 2), Key(2, 1)])
+
+
+def test_a_slot_that_is_being_written_is_not_granted_after_a_restart(stack: ExitStack, tmp_path: Path) -> None:
+    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 2}
+    group, worker = started(stack, tmp_path, standbys=0, memory_limit_fraction=limit_of(2.5), **files)
+    (node,) = group.nodes
+    with gate(node, "disk"):
+        train(group, worker, 1, 2)
+        reached(node, "disk")
+        worker.close()
+        node.vault.freeze(1)
+        group.assign(2)
+        worker = connect(stack, node, 2)
+        worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
+        train(group, worker, 1)
+    train(group, worker, 2, 3)
+    assert not node.told("problem")

@@ -1,0 +1,85 @@
+"""The hub's decisions about files."""
+
+from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.durable import Writing
+from lmres.gemini.protocol.watermark import Hub
+from tests.unit.gemini.test_watermark import has, hub, key, keys
+
+
+def tell(group: Hub, step: int, durable=(), **by_node: Writing):
+    reports = (
+        has(name, step, floor=step, durable=keys(*durable), writing=by_node.get(name, Writing()))
+        for name in sorted(group.members)
+    )
+    return group.report(*reports)
+
+
+def failed(step: int, **more) -> Writing:
+    return Writing(failed=key(step), problem="full", **more)
+
+
+def test_the_lowest_replica_writes_a_shared_part():
+    group = hub("a", "b", "c", durable_interval=1)
+    digests = {"a": {4: "x", 5: "z"}, "b": {0: "x", 1: "y"}, "c": {2: "y", 3: "z"}}
+    tell(group, 1, **{name: Writing(shared={key(1): of_node}) for name, of_node in digests.items()})
+    assert [group.verdict_for(name).sharing for name in "abc"] == [((key(1), (4, 5)),), (), ((key(1), (2,)),)]
+
+
+def test_a_verdict_does_not_grow_with_the_group():
+    def size(hosts: int) -> int:
+        group = hub(*(f"n{n}" for n in range(hosts)), durable_interval=1)
+        pairs = {f"n{n}": {rank: str(rank // 2) for rank in range(8 * n, 8 * n + 8)} for n in range(hosts)}
+        tell(group, 1, **{name: Writing(shared={key(1): digests}) for name, digests in pairs.items()})
+        assert group.verdict_for("n1").sharing == ((key(1), (9, 11, 13, 15)),)
+        return len(messages.encode(messages.Verdict(1, group.verdict_for("n1"))))
+
+    assert size(2) == size(2000)
+
+
+def test_no_key_is_ordered_while_a_vault_writes():
+    group = hub(durable_interval=10)
+    assert tell(group, 10).persist == (key(10),)
+    assert tell(group, 20, a=Writing(is_busy=True)).persist == (key(10),)
+    assert tell(group, 21).persist == (key(10),)
+    assert tell(group, 30, b=Writing(is_busy=True)).persist == (key(10),)
+    assert tell(group, 30).persist == (key(10), key(30))
+
+
+def test_a_key_counts_only_when_all_vaults_have_written_it():
+    group = hub(durable_interval=10, keep=1)
+    tell(group, 20, [10])
+    verdict = group.report(has("b", 20, floor=20, durable=keys(10, 20), writing=Writing()))
+    assert (verdict.in_files, verdict.delete) == (key(10), ())
+    verdict = tell(group, 20, [10, 20])
+    assert (verdict.in_files, verdict.delete) == (key(20), (key(10),))
+
+
+def test_failures_are_announced_once_and_their_keys_are_removed():
+    group = hub(durable_interval=10, keep=1)
+    tell(group, 10)
+    for step in range(20, 200, 10):
+        tell(group, step, [10])
+        assert key(step) not in tell(group, step, [10], a=failed(step), b=failed(step)).delete  # a stop may complete it
+        verdict = tell(group, step + 1, [10], a=failed(step))
+        assert key(step) in verdict.delete and key(10) not in verdict.delete and len(verdict.delete) < 5
+    assert [(news.node_id, news.problem, news.in_files) for news in group.files.news] == [("a", "full", key(10))]
+    tell(group, 200, [10])
+    assert not tell(group, 200, [10, 200]).is_failing
+    assert [(news.problem, news.in_files) for news in group.files.news[1:]] == [("", key(200))]
+
+
+def test_a_new_hub_does_not_announce_the_same_failure_again():
+    group = hub(durable_interval=10)
+    tell(group, 10, b=Writing(is_announced=True))
+    assert tell(group, 10, a=failed(10)).is_failing and not group.files.news
+    tell(group, 20)
+    tell(group, 20, [20], b=Writing(is_announced=True))
+    assert [news.problem for news in group.files.news] == [""]
+
+
+def test_a_slow_write_that_ends_is_kept():
+    group = hub(durable_interval=10)
+    tell(group, 10)
+    assert tell(group, 15, a=failed(10, is_busy=True)).delete == ()
+    verdict = tell(group, 16, [10])
+    assert (verdict.in_files, verdict.delete, verdict.is_failing) == (key(10), (), False)
