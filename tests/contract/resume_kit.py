@@ -270,6 +270,7 @@ def _import_all() -> None:
     import numpy  # noqa: F401
     import torch._dynamo
     import torch.distributed.algorithms.join
+    import torch.distributed.fsdp
     import torch.distributed.tensor
     import torch.nn.parallel
     import torch.optim.swa_utils
@@ -375,6 +376,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     from lmres.adapters.resume.settings import ResumeSettings
     from lmres.adapters.resume.variables import frames
     from lmres.adapters.runtime import agent_link as worker
+    from lmres.errors import LmresError
 
     frames._users[__file__] = False
     notes = (Path(job["folder"]) / f"notes{rank}").open("a", buffering=1)
@@ -384,9 +386,10 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
     vault = FileVault(rank, job["keep"], Path(job["images"]), note("at"))
     resumes = job["mode"] == "resume"
-    restored = vault.restored(job["step"], job["later"]) if resumes else None
+    restored = vault.restored(job["step"], job["later"], job["ranks"]) if resumes else None
     report = SimpleNamespace(
         loaded=lambda size: None,
+        alive=lambda: None,
         captured=note("captured"),
         restored=note("restored"),
         returned=note("returned"),
@@ -418,7 +421,10 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     watched = os.environ.pop("KIT_WATCHED", "")
     if watched == "first":
         _watch(note("watch"))
-    attachment = build(settings, vault, restored, report, lambda step: None, on_failure=fail)
+    try:
+        attachment = build(settings, vault, restored, report, lambda step: None, on_failure=fail)
+    except LmresError as error:
+        fail(error)
     if watched == "second":
         _watch(note("watch"))
 
@@ -500,10 +506,9 @@ class FileVault:
     def replayed(self, **_: Any) -> None:
         """Ignore the results. The test only checks that replays do not change the program."""
 
-    def restored(self, step: int, later: int) -> Any:
-        shared, own, log = (
-            (self._images / f"{step}-{name}{self._rank}").read_bytes() for name in ("shared", "own", "log")
-        )
+    def restored(self, step: int, later: int, ranks: int) -> Any:
+        saved = SavedStep(self._images, step)
+        shared, own, log = (saved.part(self._rank % saved.ranks, name) for name in ("shared", "own", "log"))
         whole = (self._images / f"{later}-log{self._rank}").read_bytes() if later else log
         self.log[: len(whole)] = whole
         return SimpleNamespace(
@@ -513,7 +518,35 @@ class FileVault:
             own=memoryview(own),
             log_length=len(log),
             bytes=len(shared) + len(own),
+            other=saved if saved.ranks != ranks else None,
         )
+
+
+class SavedStep:
+    """A ``StepSource`` for what ``FileVault`` has saved. A file with ``.damaged`` behind its name is read instead."""
+
+    def __init__(self, images: Path, step: int) -> None:
+        from lmres.gemini.protocol.inventory import Key
+
+        self.key = Key(step, 1)
+        self.ranks = len(list(images.glob(f"{step}-log*")))
+        self._images = images
+
+    def part(self, rank: int, name: str, ending: str = "") -> bytes:
+        path = self._images / f"{self.key.step}-{name}{rank}"
+        return (path.with_suffix(ending) if path.with_suffix(ending).exists() else path).read_bytes()
+
+    def copy(self, rank: int) -> Any:
+        from lmres.gemini.memory import digest_of
+        from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
+
+        found = {name: memoryview(self.part(rank, name)) for name in PART_NAMES}
+        parts = {name: StatePart(digest=digest_of(part), length=len(part)) for name, part in found.items()}
+        place = {"place": "durable", "finite": True, "trust": "unverified", "topology": f"{self.ranks} ranks"}
+        return Copy(rank=rank, step=self.key.step, origin=1, has=PART_NAMES, **parts, **place)
+
+    def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        into.cast("B")[:] = self.part(rank, part, ".damaged")[offset : offset + into.nbytes]
 
 
 if __name__ == "__main__":

@@ -33,7 +33,7 @@ from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.spi.engine import Position
-from lmres.errors import ResumeError
+from lmres.errors import ResumeError, StateError
 
 PROGRESS_EVERY_S = 5.0
 LIMIT_S = 30.0
@@ -66,12 +66,13 @@ def build(
     report: Reporter,
     on_step: Callable[[int], None],
     *,
-    on_failure: Callable[[ResumeError], None],
+    on_failure: Callable[[ResumeError | StateError], None],
     on_aside: Callable[[], None] | None = None,
     is_replica: bool = False,
 ) -> Attachment:
     """Install everything. ``vault`` is a ``WorkerVault``; ``restored`` is the state it gave for this worker start.
-    ``ResumeEngine`` describes the callbacks. Raises StateError when the state cannot be read."""
+    ``ResumeEngine`` describes the callbacks. Raises StateError when the state cannot be read, and
+    ReshardRefused."""
     builtin.register()
     findings, inner_step = Findings(), steps.InnerStep()
     resume = "auto" if settings.resume == "hop" else settings.resume

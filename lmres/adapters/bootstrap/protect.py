@@ -51,7 +51,7 @@ def attach(text: str, session: WorkerSession, counter: StepCounter) -> None:
 
 def _error_name(error: BaseException) -> str:
     name = type(error).__name__
-    return name if name in ("ResumeError", "StateError") else "VaultError"
+    return name if name in ("ResumeError", "StateError", "ReshardRefused") else "VaultError"
 
 
 def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter: Reporter) -> None:

@@ -25,6 +25,7 @@ from lmres.adapters.capture.collect import SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous
 from lmres.adapters.capture.image import Loaded, read
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk
+from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, local, quiet, spec_of, without_replica
@@ -45,23 +46,29 @@ class Misfit(CaptureError):
     """The state does not fit the program. Nothing was changed."""
 
 
-def apply(state: State, loaded: Loaded, left_out: list[str] | None = None) -> tuple[str, ...]:
+def apply(
+    state: State, loaded: Loaded, left_out: list[str] | None = None, resharding: Resharding | None = None
+) -> tuple[str, ...]:
     """Replace this program's state by the loaded one. Return notes about what could not be restored exactly.
 
     Raises Misfit with the first differences. Raises CaptureError if an object of the program rejects its own state;
     then the program must not continue. With ``left_out`` only the parameters must fit: any other part that does not is
     left as it is, and a sentence about it is added to that list.
+
+    With ``resharding``, another number of ranks has captured the state. Then the optimizers must fit too, and the error
+    is ReshardRefused. Reading the shards raises StateError or another VaultError, before anything is changed.
     """
     with quiet():
-        work = _Restore(state, loaded, left_out)
+        work = _Restore(state, loaded, left_out, resharding)
         work.prepare()
         if work.differences:
             more = len(work.differences) - MAX_DIFFERENCES
-            raise Misfit(
-                "the captured state does not fit this program: "
-                + "; ".join(work.differences[:MAX_DIFFERENCES])
-                + (f"; and {more} more" if more > 0 else "")
-            )
+            found = "; ".join(work.differences[:MAX_DIFFERENCES]) + (f"; and {more} more" if more > 0 else "")
+            if resharding is not None:
+                raise resharding.refusal(found)
+            raise Misfit(f"the captured state does not fit this program: {found}")
+        if resharding is not None:
+            resharding.finish()
         work.copy()
     # These are methods of the program and of torch, so they do not run in ``quiet``.
     for act in (*work.then, work.set_rng, work.wait_for_devices):
@@ -88,10 +95,13 @@ def with_code(state: Any, current: Any) -> Any:
 
 
 class _Restore:
-    def __init__(self, state: State, loaded: Loaded, left_out: list[str] | None) -> None:
+    def __init__(self, state: State, loaded: Loaded, left_out: list[str] | None, resharding: Resharding | None) -> None:
+        self._resharding = resharding
+        self._fitted: set[str] = set()
+        self._newly_sharded: set[int] = set()
         self._left_out = left_out
         self._state = state
-        self._loaded = loaded
+        self._tensors = dict(loaded.tensors)
         self._meta = loaded.meta
         self._notes_of: dict[str, dict[str, Any]] = loaded.meta["items"] | loaded.meta["changing_items"]
         self._into: list[torch.Tensor] = []
@@ -127,7 +137,7 @@ class _Restore:
             holds_more = any(
                 item not in self._parameters for group in meta["optimizers"][index]["groups"] for item in group
             )
-            with contextlib.nullcontext() if holds_more else self._optional():
+            with contextlib.nullcontext() if holds_more or self._resharding else self._optional():
                 self._optimizer(index, optimizer)
         self._gradients()
         for index, scaler in enumerate(state.scalers):
@@ -180,7 +190,7 @@ class _Restore:
 
     def set_rng(self) -> None:
         """Restore the random generators of the process."""
-        tensors, captured = self._loaded.tensors, self._meta["rng"]
+        tensors, captured = self._tensors, self._meta["rng"]
         set_rng(unpack(as_bytes(tensors[captured["cpu"]])))
         for index, item in self._cuda_generators():
             torch.cuda.init()  # the generators do not exist before
@@ -195,9 +205,28 @@ class _Restore:
         placements = ", ".join(spec["placements"])
         return f"{text} of {spec['shape']} as ({placements}) on mesh {spec['mesh']} at {spec['coordinate']}"
 
+    def _fit(self, item: str, into: object, near: torch.Tensor | None = None) -> None:
+        """Replace an item of another number of ranks by the part that this rank holds now. ``into``: the tensor in its
+        place. ``near``: its parameter. If neither shows that part, the item stays, and does not fit later."""
+        if self._resharding is None or item in self._fitted:
+            return
+        note = self._notes_of.get(item, {})
+        like = into if isinstance(into, torch.Tensor) else near
+        if like is None or not (like is into or "shard" in note or id(like) in self._newly_sharded):
+            return
+        fitted = self._resharding.part_for(item, like, is_near=like is not into)
+        if fitted is not None:
+            self._fitted.add(item)
+            self._tensors[item], shard = fitted
+            self._notes_of[item] = {key: note[key] for key in note.keys() & {"device"}}
+            if shard is not None:
+                self._notes_of[item]["shard"] = shard
+                self._newly_sharded.update(() if "shard" in note else (id(like),))
+
     def _pair(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan to copy an item into an existing tensor, or note how they differ."""
-        source, spec = self._loaded.tensors[item], self._notes_of.get(item, {}).get("shard")
+        self._fit(item, tensor)
+        source, spec = self._tensors[item], self._notes_of.get(item, {}).get("shard")
         try:
             into = core(local(tensor, where))
         except CaptureError as problem:
@@ -219,7 +248,7 @@ class _Restore:
         if known != item:
             self.differences.append(f"{where} shares its memory with '{known}' here, but was a separate tensor before")
         self._into.append(into)
-        self._from.append(self._loaded.tensors[item])
+        self._from.append(self._tensors[item])
 
     def _match(self, plural: str, what: str, captured: Mapping[str, str], here: Mapping[str, torch.Tensor]) -> None:
         """Pair captured items with the tensors of the same name, and note names that only one side has."""
@@ -237,7 +266,7 @@ class _Restore:
 
     def _make(self, item: str, near: torch.Tensor | None) -> torch.Tensor:
         """Return a new tensor with an item's values and strides, on the device of ``near`` if it came from one."""
-        source, note = self._loaded.tensors[item], self._notes_of.get(item, {})
+        source, note = self._tensors[item], self._notes_of.get(item, {})
         device = torch.device("cpu")
         if "device" in note:
             device = near.device if near is not None else torch.device("cuda", torch.cuda.current_device())
@@ -278,7 +307,8 @@ class _Restore:
 
     def _getter(self, near: torch.Tensor | None, *, in_place: bool = True) -> Callable[[str, object], torch.Tensor]:
         def get(item: str, into: object) -> torch.Tensor:
-            source, shard = self._loaded.tensors[item], self._notes_of.get(item, {}).get("shard")
+            self._fit(item, into, near)
+            source, shard = self._tensors[item], self._notes_of.get(item, {}).get("shard")
             if in_place and isinstance(into, torch.Tensor) and without_replica(spec_of(into)) == without_replica(shard):
                 part = core(local(into, f"'{item}'"))
                 if part.shape == source.shape and part.dtype == source.dtype:
@@ -309,7 +339,8 @@ class _Restore:
                 if tensor is not None:
                     buffers[prefix + key] = tensor
         items, buffer_items = dict(captured["parameters"]), dict(captured["buffers"])
-        if self._left_out is not None and items.keys() != parameters.keys():  # the model may be wrapped in another way
+        is_tolerant = self._left_out is not None or self._resharding is not None
+        if is_tolerant and items.keys() != parameters.keys():  # the model may be wrapped in another way
             items, buffer_items = _renamed(items, parameters), _renamed(buffer_items, buffers)
         self._match(f"parameters of root {index}", "parameter", items, parameters)
         self._match(f"buffers of root {index}", "buffer", buffer_items, buffers)
@@ -421,7 +452,7 @@ class _Restore:
             )
             return
         try:
-            torch.Generator(generator.device).set_state(source := self._loaded.tensors[item].clone())
+            torch.Generator(generator.device).set_state(source := self._tensors[item].clone())
         except RuntimeError as problem:
             self.differences.append(f"generator {index} has no valid state: {problem}")
             return

@@ -11,16 +11,18 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.spi.engine import Loop
+from lmres.adapters.spi.engine import OWN_CHECKPOINTS, Loop
 
-_SAVED = "checkpoints of the framework"
 _KEPT = 4
 
 
 def saved(engine: Loop, path: Any) -> None:
     """Note that the framework has saved a complete checkpoint here. The last few are known after a restart."""
     name = str(Path(path).absolute())
-    engine.learned[_SAVED] = [*(each for each in engine.learned.get(_SAVED, ()) if each != name), name][-_KEPT:]
+    engine.learned[OWN_CHECKPOINTS] = [
+        *(each for each in engine.learned.get(OWN_CHECKPOINTS, ()) if each != name),
+        name,
+    ][-_KEPT:]
 
 
 def to_begin_with(engine: Loop) -> str | None:
@@ -31,7 +33,9 @@ def to_begin_with(engine: Loop) -> str | None:
     """
     if not (engine.begins_late and engine.resume_step and engine.phase == "setup"):
         return None
-    usable = [path for path in engine.learned.get(_SAVED, ()) if Path(path).exists() and not engine.is_lost(path)]
+    usable = [
+        path for path in engine.learned.get(OWN_CHECKPOINTS, ()) if Path(path).exists() and not engine.is_lost(path)
+    ]
     everywhere = [usable]
     if torch.distributed.is_initialized():
         everywhere *= torch.distributed.get_world_size()

@@ -20,13 +20,12 @@ import torch
 from lmres.adapters.resume.patches.wrap import shield
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.engine import TITAN_POSITION, Engine, Forwards
 from lmres.adapters.spi.fit import Fit
 from lmres.adapters.spi.framework import Framework
 
 POSITION_EVERY = 16
 """Steps between two notes. A data loader may need milliseconds to give its state."""
-_POSITION = "position of TorchTitan's trainer"
 
 
 class TorchTitan(Framework):
@@ -104,7 +103,7 @@ def _keep_position(engine: Engine, fit: Fit, kind: Any) -> None:
         loop = _loop_of(trainer)
         if loop.step % POSITION_EVERY == 0:
             position = engine.guarded(lambda: pickle.dumps([part.state_dict() for part in loop.parts]))
-            engine.learned[_POSITION] = [engine.steps, loop.step, position.hex()]
+            engine.learned[TITAN_POSITION] = [engine.steps, loop.step, position.hex()]
             engine.leaves_out(engine.steps - (engine.started_at or 0))
 
     @functools.wraps(should_continue)
@@ -114,7 +113,7 @@ def _keep_position(engine: Engine, fit: Fit, kind: Any) -> None:
                 keep(self)
             except Exception as error:
                 pass_on(error)
-                fit.note("jump", f"the {_POSITION} cannot be saved: {error!r}")
+                fit.note("jump", f"the {TITAN_POSITION} cannot be saved: {error!r}")
         return should_continue(self, *args, **kwargs)
 
     @functools.wraps(train)
@@ -144,7 +143,7 @@ def _jump(engine: Engine, loop: _Loop) -> None:
     """Set the trainer to the position that all ranks have captured, unless its own checkpoint is as new."""
     if engine.phase != "setup" or engine.checkpointer is None or not engine.resume_step:
         return
-    step, trainers_step, position = engine.learned.get(_POSITION, (0, 0, ""))
+    step, trainers_step, position = engine.learned.get(TITAN_POSITION, (0, 0, ""))
     steps = [0 if engine.checkpointer.has_new_settings() else trainers_step] * torch.distributed.get_world_size()
     with engine.ours:
         torch.distributed.all_gather_object(steps, steps[0])

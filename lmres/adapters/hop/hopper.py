@@ -32,6 +32,7 @@ from lmres.adapters.resume.patches.loaders import Loaders, SkippedIterator
 from lmres.adapters.resume.variables import frames
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
+from lmres.adapters.spi.engine import HOP_NOTES
 from lmres.errors import ResumeError
 from lmres.system.torch_names import describe
 
@@ -40,7 +41,6 @@ FIRST_STEP = 32
 EVERY_STEPS = 128
 MAX_DOUBTS = 8
 """After so many notes in a row have failed, this process takes no more."""
-_HISTORY = "notes for hops, version 1"
 _KEY = "lmres/hops"
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
@@ -50,7 +50,7 @@ class Hopper:
 
     def __init__(self, engine: HopEngine, loaders: Loaders, findings: Findings, *, has_failed: bool) -> None:
         self._engine, self._loaders, self._findings, self._has_failed = engine, loaders, findings, has_failed
-        self._history: History = engine.learned.setdefault(_HISTORY, History(notes=[], changes={}, problem=""))
+        self._history: History = engine.learned.setdefault(HOP_NOTES, History(notes=[], changes={}, problem=""))
         self._life = uuid.uuid4().hex
         self._began_s = time.monotonic()
         self._process: torch_views.Process | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -23,6 +24,7 @@ from lmres.adapters.resume.contents import (
 )
 from lmres.adapters.resume.journal import Extent, JournalReader, put_newest
 from lmres.adapters.resume.position import Counted
+from lmres.adapters.resume.resizing import RESIZED, Resize, ResizedReader
 from lmres.adapters.resume.variables.verify import Values
 
 
@@ -63,13 +65,15 @@ class Captured:
 
     def open_log(self, memory: memoryview, length: int) -> JournalReader:
         """Return a reader of this state's log, of which the vault has loaded ``length`` bytes. Raises JournalError."""
+        resize = self.notes["learned"].get(RESIZED)
+        reader = JournalReader if resize is None else functools.partial(ResizedReader, Resize(*resize))
         if self.notes.get("log") is None:  # formats 1 and 2
-            return JournalReader(memory, length)
+            return reader(memory, length)
         extent = Extent(*self.notes["log"])
         if not extent.fixed:
-            return JournalReader(memory, length, extent.start)
+            return reader(memory, length, extent.start)
         put_newest(memory, extent, self._note(NEWEST_NOTES))
-        return JournalReader(memory, *extent)
+        return reader(memory, *extent)
 
     def tensor(self, path: str) -> torch.Tensor:
         return self.loaded.tensors[self.items[path]]

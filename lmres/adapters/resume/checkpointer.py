@@ -163,15 +163,16 @@ class Checkpointer:
         self._player, self._replay_every = player, 0
 
     def prepare(self) -> None:
-        """Prepare before any code of the program runs. Raises StateError."""
+        """Prepare before any code of the program runs. Raises StateError and ReshardRefused."""
         if self._restored is None:
             self._engine.record_in(ResumeJournal(self._vault.log))
         else:
             self._report.loaded(self._restored.bytes)
-            self._restorer.prepare(self._restored, self._vault.log)
+            self._restorer.prepare(self._restored, self._vault.log, self._report)
             assert self._engine.reader is not None
             self._kept_log = self._engine.reader.extent
-            self._verdict.expect(self._vault.log, self._log_of(self._restored).length, self._restored.step)
+            if not self._engine.other_ranks:
+                self._verdict.expect(self._vault.log, self._log_of(self._restored).length, self._restored.step)
 
     def _log_of(self, restored: Any) -> Extent:
         """Return the parts of the log that belongs to this state."""
@@ -671,7 +672,7 @@ class Checkpointer:
         restored, self._restored = self._restored, None
         self._engine.record_in(ResumeJournal(self._vault.log, *self._log_of(restored)))
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
-            if not self._lacks_tensors:  # early, so that the next step can be captured
+            if not self._lacks_tensors and not self._engine.other_ranks:  # early, so that the next step is captured
                 self._reserve(len(restored.shared), len(restored.own), "restored")
         self._report.restored(step, restored.source, restored.bytes, (time.perf_counter() - began) * 1000)
         self._findings.differences += misfits(self._engine.roots, "exactness", "position")

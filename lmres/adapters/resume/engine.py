@@ -30,7 +30,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries, ForwardUse
 from lmres.adapters.resume.interfaces import ARRAYS_END, LOOP_BEGAN, SharedState
@@ -44,7 +44,7 @@ from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.steps import Rounds
 from lmres.adapters.spi.engine import Hooks, Phase
 from lmres.adapters.spi.registry import managed
-from lmres.errors import ResumeError, StateMismatch
+from lmres.errors import ReshardRefused, ResumeError, StateError, StateMismatch
 from lmres.system.file_times import dividing_time
 from lmres.system.torch_names import describe
 
@@ -54,6 +54,7 @@ NEAR_STEPS = 3
 ASIDE = 1 << 30  # more than any depth of calls
 _NO_LINE = 0
 _OWN = -1
+_Failure = TypeVar("_Failure", bound=ResumeError | StateError)
 
 
 class Checkpoints(SharedState, Protocol):
@@ -132,7 +133,7 @@ class ResumeEngine:
         on_step: Callable[[int], None],
         on_problem: Callable[[str], None],
         resume: Resume = "fast_forward",
-        on_failure: Callable[[ResumeError], None] | None = None,
+        on_failure: Callable[[ResumeError | StateError], None] | None = None,
         on_aside: Callable[[], None] | None = None,
         limit: AbstractContextManager[None] | None = None,
         has_failed: bool = False,
@@ -166,6 +167,8 @@ class ResumeEngine:
         self.has_read_step = False
         """It has asked for the step to return to."""
         self.is_followed = is_replica
+        self.other_ranks = 0
+        """The number of ranks that have captured the state to restore, if it is not the present one."""
         self.left_out = 0
         """How many steps a jump or a hop would leave out of the way back to the present step."""
         self.hooks = Hooks()
@@ -197,7 +200,7 @@ class ResumeEngine:
         self._real_since = 0
         self._returning = self._is_jump_guessed = False
         self._refused: str | None = None
-        self._error: ResumeError | None = None
+        self._error: ResumeError | StateError | None = None
 
     # -- called by the checkpointer and the assembly -------------------------------------------------------------------
 
@@ -214,6 +217,9 @@ class ResumeEngine:
     def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
         """Take what the earlier processes knew, before any code of the program runs."""
         self.learned, self.lost_times = learned, lost_times
+
+    def expect_other_ranks(self, count: int) -> None:
+        self.other_ranks = count
 
     def recall_iterators(self, count: int) -> None:
         """Number the next iterators of data loaders as the process did whose state is restored."""
@@ -625,8 +631,9 @@ class ResumeEngine:
             self.checkpointer.note_difference(self._refused)
         try:
             self._unlimited(self.checkpointer.put_loaders_back)
-            self.guarded(self.checkpointer.restore, self.steps, arguments)
-        except ResumeError as error:
+            restore = functools.partial(self.checkpointer.restore, self.steps, arguments)
+            (self._unlimited if self.other_ranks else self.guarded)(restore)  # shards come from other hosts or files
+        except (ResumeError, StateError) as error:
             raise self.fail(error) from error.__cause__
         except Exception as error:
             raise self._fail(f"the state of step {self.steps} could not be restored: {describe(error)}") from error
@@ -667,7 +674,7 @@ class ResumeEngine:
     def _fail(self, message: str) -> ResumeError:
         return self.fail(ResumeError(message))
 
-    def fail(self, error: ResumeError) -> ResumeError:
+    def fail(self, error: _Failure) -> _Failure:
         """End fast-forward with an error. ``on_failure`` usually ends the process. If not, each later forward raises
         the error again, in case the program catches it."""
         self.end_return()
@@ -679,7 +686,14 @@ class ResumeEngine:
     def ended(self) -> None:
         """Handle the end of the program. If it ends during fast-forward, its results are not valid."""
         self.roots.on_drop = self.optimizers.on_drop = None  # from now on Python drops everything
-        if self._returning:
+        if self._returning and self.other_ranks:
+            self.fail(
+                ReshardRefused(
+                    f"on this number of ranks the program ends after step {self.steps}, but {self.resume_step} steps"
+                    f" are done. Give it more epochs, or start it with {self.other_ranks} ranks"
+                )
+            )
+        elif self._returning:
             with self.ours:  # a new job with fewer epochs is refused; without its loop it would train them once more
                 kind = (
                     StateMismatch

@@ -1,4 +1,4 @@
-"""Which random generators a new replica keeps when it gets the state of another one.
+"""Which random generators a new replica or a new rank keeps when it gets the state of another one.
 
 Many programs seed their generators differently on each rank, so that the ranks draw different data and noise. A replica
 that took over the generators of another one would repeat its numbers from then on. Other programs seed all ranks alike,
@@ -20,6 +20,8 @@ import xxhash
 from lmres.adapters.capture.rng import set_state_of, state_of
 from lmres.adapters.capture.tensors import as_bytes
 
+_CUDA = "cuda "
+
 States: TypeAlias = dict[str, tuple[Any, Callable[[], object]]]
 """For each generator its state, and what sets it to this state again."""
 
@@ -35,7 +37,7 @@ def states(named: Mapping[str, Any]) -> States:
     add("python", random.getstate(), random.setstate)
     if torch.cuda.is_initialized():
         for index, generator in enumerate(torch.cuda.default_generators):
-            add(f"cuda {index}", generator.get_state(), generator.set_state)
+            add(f"{_CUDA}{index}", generator.get_state(), generator.set_state)
     numpy = sys.modules.get("numpy")
     if numpy is not None:
         add("numpy", numpy.random.get_state(), numpy.random.set_state)
@@ -50,6 +52,15 @@ def states(named: Mapping[str, Any]) -> States:
 def digests(found: States) -> dict[str, str]:
     """Return a text for each generator that is equal for equal states."""
     return {name: _digest(state) for name, (state, _) in found.items()}
+
+
+def began_alike(name: str, mine: Mapping[str, str], others: Mapping[str, str]) -> bool:
+    """Return whether a generator had the same state in two processes, given their ``digests`` at the loop's beginning.
+    They may use different devices, so those count together."""
+    if not name.startswith(_CUDA):
+        return mine.get(name) == others.get(name)
+    here, there = ({text for key, text in each.items() if key.startswith(_CUDA)} for each in (mine, others))
+    return here == there
 
 
 def _digest(state: Any) -> str:

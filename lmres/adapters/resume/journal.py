@@ -357,6 +357,11 @@ class JournalReader:
         """Whether this step was logged in format 1. Then a read that format 1 did not log must not ask for a value."""
         return IN_ORDER in self._unused
 
+    @property
+    def is_of_other_ranks(self) -> bool:
+        """Whether another number of ranks has made this step (``resizing``)."""
+        return False
+
     def choose_start(self, found: Mark | None) -> Mark | None:
         """Return the mark where the program begins, given the one with its parameters. None: that is not known."""
         return found

@@ -39,7 +39,7 @@ from lmres.adapters.resume.variables import frames
 from lmres.adapters.resume.variables.changes import ObjectNumbers, Survey, foreign_hooks
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
-from lmres.adapters.spi.engine import Loop, Memory
+from lmres.adapters.spi.engine import LOOP_POSITION, Loop, Memory
 
 FIRST_STEPS = (8, 16, 32, 64, 128)
 EVERY_STEPS = 256
@@ -48,7 +48,6 @@ MAX_BYTES = 4 << 20
 MAX_HISTORY = 300_000
 """Entries of a framework's logs. Each capture copies them. Their count is the same on all ranks and their packed size
 is not, so the count decides which position is the last one."""
-_POSITION = "position of the framework's loop"
 _PROBLEM = "why the framework's loop cannot jump"
 _ANYWAY = "Set workers.resume: framework to jump all the same"
 _SAMPLERS = {
@@ -135,9 +134,9 @@ class LoopJump(ABC):
             return None
         step = self._step = engine.steps
         if self._noted is not None:
-            engine.learned[_POSITION], self._noted = self._noted, None
-            engine.leaves_out(self._left_out(engine.learned[_POSITION]))
-        if not self._since or (engine.is_returning and step == engine.learned.get(_POSITION, {}).get("from")):
+            engine.learned[LOOP_POSITION], self._noted = self._noted, None
+            engine.leaves_out(self._left_out(engine.learned[LOOP_POSITION]))
+        if not self._since or (engine.is_returning and step == engine.learned.get(LOOP_POSITION, {}).get("from")):
             self._since = step
             self._values = self._tried(lambda: self._survey().values) or {}
         if engine.phase == "live" and (step in FIRST_STEPS or step % self.every_steps == 0):
@@ -151,14 +150,14 @@ class LoopJump(ABC):
 
     def stored(self) -> tuple[Any, Any] | None:
         """Return the position that was captured with the state to restore and its evidence, None if there is none."""
-        noted = self.engine.learned.get(_POSITION)
+        noted = self.engine.learned.get(LOOP_POSITION)
         found = self._tried(lambda: self._unpacked(noted)) if noted is not None else None
         return (found[0], noted.get("evidence")) if found is not None and noted is not None else None
 
     @contextlib.contextmanager
     def moving(self) -> Iterator[None]:
         """Let the caller make the epoch's iterator and skip its batches. Then move the engine to the position too."""
-        engine, noted = self.engine, self.engine.learned[_POSITION]
+        engine, noted = self.engine, self.engine.learned[LOOP_POSITION]
         self.iterators = noted["iterators before"]
         with engine.moving_loop(self.iterators):
             yield
@@ -179,7 +178,7 @@ class LoopJump(ABC):
         self._step = engine.steps
 
     def _forget(self) -> None:
-        self.engine.learned.pop(_POSITION, None)
+        self.engine.learned.pop(LOOP_POSITION, None)
 
     def _tried(self, call: Any) -> Any:
         """Return the result of the call, None if it fails. That costs only the jump."""
@@ -204,7 +203,7 @@ class LoopJump(ABC):
             engine.learned[_PROBLEM] = problem
             return
         noted: dict[str, Any] = {"step": engine.steps, "from": self._since}
-        if _POSITION in engine.learned and self._left_out(noted) < self._left_out(engine.learned[_POSITION]):
+        if LOOP_POSITION in engine.learned and self._left_out(noted) < self._left_out(engine.learned[LOOP_POSITION]):
             return  # the position from before a change of the values still saves more
         schedules = [without_code(scheduler.state_dict()) for scheduler in engine.schedulers]
         groups = [{k: v for k, v in group.items() if k not in ("params", "param_names")} for group in self._groups()]
@@ -227,7 +226,7 @@ class LoopJump(ABC):
     def _plan(self) -> int:
         """Return the step after which all ranks try to jump, 0 if they do not."""
         engine = self.engine
-        noted = engine.learned.get(_POSITION, {})
+        noted = engine.learned.get(LOOP_POSITION, {})
         if engine.checkpointer is not None and engine.checkpointer.has_new_settings():
             noted, engine.learned[_PROBLEM] = {}, "its position has the old settings"
         if noted and engine.has_failed and not engine.begins_late:  # after this attempt the loop's place is given up
@@ -240,7 +239,7 @@ class LoopJump(ABC):
         return 0
 
     def _decide(self) -> Any:
-        engine, noted = self.engine, self.engine.learned[_POSITION]
+        engine, noted = self.engine, self.engine.learned[LOOP_POSITION]
         found = self._tried(lambda: self.problem() or self._doubt() or self._opened(noted))
         problem = engine.learned[_PROBLEM] if found is None else found if isinstance(found, str) else ""
         if not problem and self._needs_proof() and not noted.get("is proven"):
@@ -333,20 +332,20 @@ def is_first_loop(engine: Loop) -> bool:
 
 def agreed_step(engine: Loop, ranks: int) -> int:
     """Return the step of the position that all ranks have, 0 if there is none. All ranks must call this together."""
-    steps = of_all_ranks(engine, ranks, engine.learned.get(_POSITION, {}).get("step", 0))
+    steps = of_all_ranks(engine, ranks, engine.learned.get(LOOP_POSITION, {}).get("step", 0))
     return int(steps[0]) if len(set(steps)) == 1 else 0
 
 
 def lent_position(engine: Memory) -> dict[str, Any] | None:
     """Return the position that another replica may borrow, None if there is none."""
-    noted = engine.learned.get(_POSITION, {})
+    noted = engine.learned.get(LOOP_POSITION, {})
     return noted if noted.get("is lent") else None
 
 
 def borrow_position(engine: Memory, noted: dict[str, Any] | None) -> None:
     """Use the position of another replica, if it is later than this one's own."""
-    if noted is not None and noted["step"] > engine.learned.get(_POSITION, {}).get("step", 0):
-        engine.learned[_POSITION] = noted | {"is borrowed": True}
+    if noted is not None and noted["step"] > engine.learned.get(LOOP_POSITION, {}).get("step", 0):
+        engine.learned[LOOP_POSITION] = noted | {"is borrowed": True}
 
 
 def of_all_ranks(engine: Loop, ranks: int, value: Any) -> list[Any]:

@@ -17,9 +17,10 @@ import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture import restore, rng
+from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import as_bytes, local
-from lmres.adapters.resume import generators, ranks, tuning
+from lmres.adapters.resume import generators, ranks, resizing, tuning
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.comparison import Comparison
 from lmres.adapters.resume.contents import ARGUMENT, ProgramContents, command_numbers, is_usable, offset_of, tensors_of
@@ -35,7 +36,8 @@ from lmres.adapters.resume.variables.verify import MISSING, Difference, one_of_e
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
-from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.errors import CaptureError, ReshardRefused, ResumeError, StateError, StateMismatch
 from lmres.policy.messages import listed
 from lmres.system.torch_names import describe
 
@@ -58,14 +60,17 @@ class Restorer:
         self._engine, self._contents, self._loaders, self._verdict = engine, contents, loaders, verdict
         self._findings = verdict.findings
         self._is_new_job, self._is_direct = settings.is_new_job, settings.direct
+        self._exact_only = settings.exact_only
         self._is_others = self._has_own_iterators = False
+        self._resharding: Resharding | None = None
         self._older: dict[str, torch.Tensor] = {}
         self._older_step = 0
         self._own: Captured | None = None
         self._equal_storages: frozenset[int] = frozenset()
 
-    def prepare(self, restored: Any, log: memoryview) -> None:
-        """Set the random generators as at the first start, before any code of the program runs. Raises StateError."""
+    def prepare(self, restored: Any, log: memoryview, report: Reporter) -> None:
+        """Set the random generators as at the first start, before any code of the program runs. Raises StateError and
+        ReshardRefused."""
         engine, contents = self._engine, self._contents
         try:
             captured = self.captured = Captured(restored, {})
@@ -75,16 +80,36 @@ class Restorer:
         engine.read_from(JournalReader(log, 0))
         with self._part("the program's variables"):
             captured.read_notes()
+        resharding = None if restored.other is None else self._resize(restored.other, report)
         with self._part("the log of tensor reads"):
             engine.read_from(captured.open_log(log, restored.log_length))
         now = time.time()
         lost_times = [*captured.notes["lost_times"], (captured.notes.get("time", now), now)]
         engine.recall(captured.notes["learned"], lost_times)
+        if resharding is not None and resharding.shares_donor:  # it would draw the numbers of another rank
+            return
         with self._part("the data order"):
             initial, notes = captured.generators_and_loaders()
             rng.set_rng(rng.unpack(initial))
             contents.initial_rng = initial
-            self._loaders.want(notes)
+            if resharding is None:
+                self._loaders.want(notes)
+
+    def _resize(self, source: Any, report: Reporter) -> Resharding:
+        """Prepare for the state of another number of ranks (``resizing``). Raises StateError and ReshardRefused."""
+        captured, (rank, count) = self.captured, resizing.place_in_group()
+        resharding = self._resharding = Resharding(source, captured.loaded, rank, count, on_progress=report.alive)
+        if self._exact_only:
+            raise ReshardRefused(
+                f"{resharding.change}, so the run would not continue exactly. Set workers.resume: auto, or start it"
+                f" with {resharding.old_count} ranks"
+            )
+        captured.loaded = resharding.loaded
+        captured.items = dict(captured.loaded.meta["extra_tensors"])
+        resize = resizing.Resize(captured.step, resharding.old_count, count)
+        captured.notes["learned"] = resizing.inherited(captured.notes["learned"], resize, rank)
+        self._engine.expect_other_ranks(resize.old)
+        return resharding
 
     @contextlib.contextmanager
     def _part(self, what: str) -> Iterator[None]:
@@ -129,6 +154,8 @@ class Restorer:
         captured, engine = self.captured, self._engine
         if not self._is_new_job or engine.has_loaded or captured.first_shapes in ("", self._contents.shapes()):
             return
+        if self._resharding is not None:  # the donor may have shards only
+            return
         items = dict(captured.loaded.meta["roots"][0]["parameters"])
         for name, parameter in next(iter(engine.roots)).named_parameters():
             if name in items and type(parameter) is torch.nn.Parameter:
@@ -141,7 +168,7 @@ class Restorer:
         engine = self._engine
         self._findings.had_stand_ins = self._loaders.followers.has_goals and not self._is_others
         self._loaders.followers.arrive()
-        if self._is_others or engine.jump:
+        if self._is_others or engine.jump or self._resharding is not None:
             return
         self._verdict.doubts += self._loaders.doubts
         with self._part("the data order"):
@@ -151,6 +178,14 @@ class Restorer:
 
     def put(self, arguments: tuple[Any, Any]) -> None:
         """Restore the state. Raises StateMismatch if its parameters are not the program's."""
+        if self._resharding is not None:
+            self._put_resharded(self._resharding, arguments)
+        else:
+            self._put(arguments)
+        self._own = self._resharding = None
+        del self.captured  # the state of another replica lies in this process's memory
+
+    def _put(self, arguments: tuple[Any, Any]) -> None:
         engine, contents, notes = self._engine, self._contents, self.captured.notes
         is_compared = not self._is_others and (self._is_direct or not engine.jump)
         held, differing, places = frames.FrameContents(), [], {}
@@ -169,6 +204,41 @@ class Restorer:
         if self._is_others:
             self._restore_unshared(held)
         self._apply(held, places)
+        self._complete(held, places, afterwards)
+        if not self._has_own_iterators and "iterators" in notes:
+            engine.recall_iterators(int(notes["iterators"]))
+
+    def _put_resharded(self, resharding: Resharding, arguments: tuple[Any, Any]) -> None:
+        """Restore the state of another number of ranks, by the rules in ``resizing``."""
+        engine, captured, differences = self._engine, self.captured, self._findings.differences
+        differences.insert(0, f"{resharding.change}, so the global batch and the data order may differ")
+        held, places = frames.FrameContents(), {}
+        with self._part("the program's variables"):
+            comparison = Comparison(captured, self._contents, has_own_start=bool(engine.started_at))
+            comparison.write_back(is_compared=self._is_direct)
+            held = comparison.held
+            arrays = {path: torch.from_numpy(array) for path, array in held.arrays.items() if is_usable(array)}
+            tensors = {p: t for p, t in (held.tensors | arrays).items() if not self._is_set_up(p, t, held)}
+            chooser = resizing.Places(resharding, list(engine.roots), list(tensors_of(arguments).values()))
+            places = chooser.choose(captured.items, tensors)
+            differences += chooser.problems()
+        afterwards, built = self._own_generators(held), self._new_settings()
+        if built or self._is_direct:
+            afterwards.append(tuning.keep(engine, built, follows_loop=self._is_direct))
+        self._apply(held, places)
+        self._complete(held, places, afterwards)
+        if ranks.decides():
+            say(f"lmres: {resharding.meaning(resizing.rate_remark(built))}")
+
+    def _is_set_up(self, path: str, tensor: torch.Tensor, held: frames.FrameContents) -> bool:
+        """Return whether the set-up has made these values for the present ranks, and the loop only reads them."""
+        return self._contents.is_constant(tensor._base) or (path in self.captured.items and self._is_table(path, held))
+
+    def _complete(
+        self, held: frames.FrameContents, places: Mapping[str, torch.Tensor], afterwards: Sequence[Callable[[], object]]
+    ) -> None:
+        """Restore the parts of the program's variables that are not written as tensors."""
+        notes = self.captured.notes
         with self._part("the program's variables"):
             for path in held.bundled.keys() & places.keys():
                 unbundle(held.tensors[path], held.bundled[path])
@@ -176,17 +246,17 @@ class Restorer:
                 rng.set_state_of(held.generators[path], notes["python_generators"][path])
             for put_back in afterwards:
                 put_back()
-        if not self._has_own_iterators and "iterators" in notes:
-            engine.recall_iterators(int(notes["iterators"]))
-        self._own = None
-        del self.captured  # the state of another replica lies in this process's memory
+
+    def _new_settings(self) -> list[Difference]:
+        """Return the settings with which the optimizers and schedulers are built now, and were not before."""
+        if self._is_others or (self._engine.started_at and not self._is_new_job):  # they may depend on the first step
+            return []
+        return tuning.changes(self.captured.built, self._contents.built)
 
     def _weigh(self, differing: Sequence[Difference]) -> Callable[[], None] | None:
         """Hand the differences to the verdict. Return what lets new settings take effect after the restore, if any."""
         engine, verdict = self._engine, self._verdict
-        built = tuning.changes(self.captured.built, self._contents.built)
-        if self._is_others or (engine.started_at and not self._is_new_job):  # they may depend on the first step
-            built = []
+        built = self._new_settings()
         names = [each for each in differing if each.kind == "name"]
         settings = [each for each in differing if each.kind == "setting"]
         if not settings and not built and self._is_new_job and not self._is_others:  # only a library holds them
@@ -224,7 +294,7 @@ class Restorer:
         state = State(**objects, generators=generators, extra_tensors=places, states=dict(self._contents.added))
         left_out = None if self._is_others else self._findings.differences
         try:
-            restore.apply(state, replace(loaded, meta=meta), left_out)
+            restore.apply(state, replace(loaded, meta=meta), left_out, self._resharding)
         except restore.Misfit as error:
             raise StateMismatch(str(error)) from error
 
@@ -260,7 +330,7 @@ class Restorer:
         """Return what sets those random generators to their present state that this process must keep."""
         first, others = self._contents.first_generators, self.captured.notes["first_generators"]
         now = generators.states(held.generators)
-        return [put_back for name, (_, put_back) in now.items() if first.get(name) != others.get(name)]
+        return [put_back for name, (_, put_back) in now.items() if not generators.began_alike(name, first, others)]
 
     def _places(self, held: frames.FrameContents, arguments: tuple[Any, Any]) -> dict[str, torch.Tensor]:
         """Return the program's tensors that receive captured values. One that has another shape, or shows other rows of

@@ -13,6 +13,13 @@ from typing import Any, Literal, Protocol
 
 Phase = Literal["setup", "real", "skip", "live"]
 
+LOOP_POSITION = "position of the framework's loop"
+TITAN_POSITION = "position of TorchTitan's trainer"
+OWN_CHECKPOINTS = "checkpoints of the framework"
+HOP_NOTES = "notes for hops, version 1"
+OF_ONE_SIZE = (LOOP_POSITION, TITAN_POSITION, OWN_CHECKPOINTS, HOP_NOTES)
+"""The keys of ``learned`` that are dropped when the number of ranks changes."""
+
 
 @dataclass(frozen=True, slots=True)
 class Hooks:

@@ -52,7 +52,7 @@ class LoggingLoop(jump.LoopJump):
             engine.steps += 1
             self.log.append({"step": engine.steps})
             self.between_steps()
-        noted = engine.learned.get(jump._POSITION, {})
+        noted = engine.learned.get(jump.LOOP_POSITION, {})
         return noted.get("from", 0), noted.get("step", 0)
 
 
@@ -79,7 +79,7 @@ def test_a_long_history_is_packed_once_and_keeps_the_position_recent(monkeypatch
     assert sum(packed) == 19_968
     loop.log[5]["step"] = 0
     loop.run_to(20_225)
-    parts = loop.engine.learned[jump._POSITION]["histories"]["log"]
+    parts = loop.engine.learned[jump.LOOP_POSITION]["histories"]["log"]
     assert packing.History().load(parts, is_plain=True) == loop.log[:20_224]
 
 

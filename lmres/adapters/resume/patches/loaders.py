@@ -213,6 +213,14 @@ class Loaders:
                 " process's random generators: give it one of its own"
             )
 
+    def may_last(self, loader: Any, known: dict[str, Any] | None) -> bool:
+        """Return whether a new iterator may still be in use at the wanted step. ``known``: its captured notes."""
+        engine = self._engine
+        if not engine.other_ranks:
+            return known is not None
+        batches = _length(loader)  # no notes tell, but a step takes one batch at least
+        return bool(loader.persistent_workers or not batches or engine.steps + batches >= engine.resume_step)
+
     def skippable(self, iterator: Any) -> int:
         """Return how many batches of an iterator without workers over a map-style dataset need not be fetched."""
         engine, (number, known, loader) = self._engine, iterator._lmres
@@ -524,7 +532,7 @@ def install(engine: LoaderEngine) -> Loaders:
         with engine.ours:
             if (
                 engine.skipping
-                and known is None
+                and not loaders.may_last(self, known)
                 and not (kept or loaders.fetches_all)
                 and self.num_workers
                 and self._dataset_kind != iterable

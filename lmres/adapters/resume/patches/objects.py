@@ -2,7 +2,8 @@
 
 The log has limited room, and each rank has its own. No rank may leave out a collective that another one runs. So these
 collectives are left out only if the logs of all ranks have all results, which the ranks tell each other through torch's
-store. Otherwise they all run. A call that the program did not make before the restart runs too.
+store. Otherwise they all run. A call that the program did not make before the restart runs too, and so do the calls in
+steps that another number of ranks has made.
 
 A replica that joins others (``engine.is_followed``) repeats their steps alone, with the log of one of them. It decides
 for each call, and only results that are the same on all ranks are logged.
@@ -93,7 +94,7 @@ class _Logs:
         if not engine.logging or engine.is_followed:
             return engine.logging and name in SAME_EVERYWHERE
         if engine.reader is not None and engine.is_returning:
-            return not engine.reader.is_in_order
+            return not (engine.reader.is_in_order or engine.reader.is_of_other_ranks)
         return bool(engine.learned.get(_COMPLETE))
 
     def entry(self, values: list[Any]) -> bytes | None:

@@ -44,7 +44,7 @@ MAX_FOLDERS = 16
 """Folders are captured for so many places in the source, their first steps, and each of these steps."""
 MIN_NAME = 4
 """A shorter text that differs is not looked for inside of names."""
-_MADE = "folders that the program has created"
+MADE = "folders that the program has created"
 _NOT_OUTPUT = ("tempfile", "wandb", "mlflow")
 """Modules that need each of their folders as they have made it."""
 
@@ -57,8 +57,8 @@ class Outputs:
         self._findings = findings
         self._home = Path.cwd()
         self._since_s: float = engine.learned.get(LOOP_BEGAN, 0.0)
-        self._then: dict[str, dict[str, list[str]]] = engine.learned.pop(_MADE, {})
-        self._now: dict[str, dict[str, list[str]]] = engine.learned.setdefault(_MADE, {})
+        self._then: dict[str, dict[str, list[str]]] = engine.learned.pop(MADE, {})
+        self._now: dict[str, dict[str, list[str]]] = engine.learned.setdefault(MADE, {})
         self._made: set[str] = set()
         self._older: dict[str, str] = {}
         """For each new folder, the one that it replaces."""

@@ -1,0 +1,67 @@
+"""Run the lives of one job on changing numbers of ranks, without agents (``resume_kit``)."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from pathlib import Path
+from typing import Any
+
+from tests.contract.resume_kit import COMMON, Life, Nursery
+from tests.messages import mentions
+
+
+class Job:
+    """The lives of one job. Each continues from a step that an earlier one has kept."""
+
+    def __init__(self, nursery: Nursery, folder: Path, program: Path = COMMON / "resized.py", **env: str) -> None:
+        self.images = folder / "images"
+        self._nursery, self._folder, self._program, self._numbers = nursery, folder, program, itertools.count(1)
+        self._env = {"LIFE_S": "120", **env}
+
+    def life(self, ranks: int, *arguments: str, step: int = 0, keep: int = 0, **given: Any) -> Life:
+        number = next(self._numbers)
+        return self._nursery.life(
+            "resume" if step else "record",
+            self._program,
+            arguments,
+            self._folder / str(number),
+            ranks=ranks,
+            keep=[keep] if keep else [],
+            step=step,
+            images=self.images,
+            env={"LMRES_GENERATION": str(number), **self._env},
+            **given,
+        )
+
+    def trained(self, ranks: int, *arguments: str, **given: Any) -> Life:
+        life = self.life(ranks, *arguments, **given)
+        assert life.codes == [0] * ranks, (life.noted("failure"), life.err)
+        assert not life.noted("off")
+        return life
+
+    def resized(self, before: Life, ranks: int, *arguments: str, step: int, **given: Any) -> Life:
+        """Continue on these ranks, and check the state, the level and the messages."""
+        life = self.trained(ranks, *arguments, step=step, **given)
+        assert next(iter(lines(life, "STATE").items())) == (step, lines(before, "STATE")[step])
+        level, reason = life.level
+        assert level == "state" and mentions(reason, str(len(before.codes)), str(ranks)), reason
+        assert [sum("global batch" in line for line in err.splitlines()) for err in life.err] == [1] + [0] * (ranks - 1)
+        return life
+
+    def refused(self, ranks: int, *arguments: str, **given: Any) -> list[str]:
+        """Return the reasons of all ranks, none of which has trained."""
+        life = self.life(ranks, *arguments, **given)
+        assert life.codes == [1] * ranks and not life.noted("restored"), life.err
+        assert [note[2] for note in life.noted("failure")] == ["ReshardRefused"] * ranks, life.noted("failure")
+        return [note[1] for note in life.noted("failure")]
+
+
+def lines(life: Life, kind: str, rank: int = 0) -> dict[int, str]:
+    return {int(step): rest for step, rest in re.findall(rf"^{kind} (\d+) (.*)$", life.out[rank], re.MULTILINE)}
+
+
+def draws(life: Life, step: int) -> tuple[set[str], set[str]]:
+    """Return the different batches and the different random numbers of the ranks."""
+    found = [lines(life, "BATCH", rank)[step].split() for rank in range(len(life.codes))]
+    return {each[1] for each in found}, {each[2] for each in found}
