@@ -29,7 +29,7 @@ def enable(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     directory: str | os.PathLike[str],
 ) -> Session:
-    """Restore the newest state in ``directory``, and save the state there while the program trains.
+    """Restore the newest state in ``directory``, a folder or a URL, and save the state there while the program trains.
 
     For programs that are started without an agent. Call it on all ranks, when model and optimizer exist, and begin the
     loop at the session's ``resume_step``. With several optimizers, name them in the order in which they step: the last

@@ -59,38 +59,56 @@ class S3Server:
         self.port = free_port()
         self.environment = environment(self.port)
         self.log = folder / "log"
-        login = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
-        (folder / "s3.json").write_text(json.dumps({"identities": [login]}))
-        ports = ["master.port", "volume.port", "filer.port"]
+        named = ["master.port", "volume.port", "filer.port"]
+        ports = {name: free_port() for name in (*named, *(f"{name}.grpc" for name in (*named, "s3.port")))}
+        self._ports = [self.port, *ports.values()]
         self._command = [
             *(program, "server", "-s3", f"-dir={folder}", f"-s3.config={folder}/s3.json", f"-s3.port={self.port}"),
             *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-s3.port.iceberg=0"),
             *("-master.electionTimeout=1s", "-volume.max=1000", "-volume.minFreeSpace=0"),
-            *(f"-{name}={free_port()}" for name in (*ports, *(f"{name}.grpc" for name in (*ports, "s3.port")))),
+            *(f"-{name}={port}" for name, port in ports.items()),
             *options,
         ]
         self._process: subprocess.Popen[bytes] | None = None
         self._client: Any = None
 
-    def start(self) -> None:
-        """Return when an object can be written."""
-        with self.log.open("ab") as log:
-            self._process = subprocess.Popen(self._command, stdout=log, stderr=log, cwd=self.log.parent)
+    def start(self, *, is_full: bool = False, secret: str = SECRET) -> None:
+        """Kill the server if it runs, start it, and return when it is ready.
 
-        def takes_objects() -> bool:
+        ``is_full``: it finds too little room on its disk. ``secret``: the only secret key that it accepts.
+        """
+        from botocore.exceptions import ClientError
+
+        self.kill()
+        login = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": secret}], "actions": ["Admin"]}
+        self.log.with_name("s3.json").write_text(json.dumps({"identities": [login]}))
+        command = [*self._command, *["-volume.minFreeSpace=1000TiB"] * is_full]
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.log.parent)
+
+        def is_ready() -> bool:
             assert self._process is not None and self._process.poll() is None, self.log.read_text()[-2000:]
             with contextlib.suppress(Exception):  # whatever a server answers while it starts
-                if not self.client.list_buckets()["Buckets"]:
+                try:
+                    buckets = self.client.list_buckets()["Buckets"]
+                except ClientError as error:
+                    return secret != SECRET and error.response["Error"]["Code"] == "SignatureDoesNotMatch"
+                if is_full:
+                    return bool(self.client.get_object(Bucket="bucket", Key="ready")["Body"].read())
+                if not buckets:
                     self.client.create_bucket(Bucket="bucket")
                 return bool(self.client.put_object(Bucket="bucket", Key="ready", Body=bytes(5000)))
             return False
 
-        wait_until("the S3 server", takes_objects, 120)
+        wait_until("the S3 server", is_ready, 120)
 
     def kill(self) -> None:
         if self._process is not None:
             self._process.kill()
             self._process.wait(30)
+            for port in self._ports:  # it has a socket for each of them there, whatever TMPDIR is
+                for left in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
+                    left.unlink(missing_ok=True)
 
     @property
     def client(self) -> Any:

@@ -1,4 +1,4 @@
-"""The saved states of a run, in a directory that all its ranks share.
+"""The saved states of a run, in a directory that all its ranks share: a folder or a URL.
 
 Rules:
 
@@ -10,6 +10,8 @@ Rules:
 4. No rank waits for another one while it trains. So a rank decides alone how often it saves. Its interval is a power of
    two, and so the ranks have steps in common, even if their disks differ.
 5. Files that cannot be read are never taken for absent. The program does not start then.
+6. A store that is slow or absent does not hold up the training. A step that finds it so is not saved.
+7. A URL cannot be locked. The program that starts last owns it, and an earlier one then removes no more steps.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ import torch.distributed as dist
 from lmres.adapters.capture.image import Loaded, read
 from lmres.errors import ConfigError, DurableError, LmresError
 from lmres.gemini.files import layout, mount
+from lmres.gemini.files.place import Place, Url
+from lmres.gemini.files.storage import storage_of
 from lmres.gemini.files.write import write_image
 from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
@@ -55,6 +59,11 @@ MOST_INCOMPLETE = 16
 """Newer steps that some ranks have saved and others have not."""
 WRITING_SHARE = 0.1
 """The most of the time that a rank may spend on writing."""
+TURN_S = 5.0
+TURN_BYTES_PER_S = 10 << 20
+"""A store counts as slow if a state takes longer than ``TURN_S``, and its size at this rate."""
+_FAILED_WRITE_S = 1.0
+_NO_MATTER_OF_ROOM = (errno.EACCES, errno.EAGAIN, errno.EHOSTUNREACH)
 MEMORY_FRACTION = 0.5
 """Of the host's free memory."""
 RESERVE_ROOM = 1.25
@@ -86,7 +95,7 @@ def interval(*, write_s: float, step_s: float) -> int:
     return 1 << max(0, math.ceil(math.log2(max(write_s, 1e-6) / (WRITING_SHARE * max(step_s, 1e-6)))))
 
 
-def _in_time(directory: Path, work: Callable[[], T]) -> T:
+def _in_time(directory: Place, work: Callable[[], T]) -> T:
     """Return the result of work in a directory that may never answer. Raises TimeoutError then."""
     result: Future[T] = Future()
 
@@ -102,6 +111,28 @@ def _in_time(directory: Path, work: Callable[[], T]) -> T:
     if not wait([result], max(ANSWER_S - _SLOW_S, 0)).done:
         raise TimeoutError(errno.ETIMEDOUT, f"it has not answered within {ANSWER_S:g} s")
     return result.result()
+
+
+def _patiently(directory: Url, work: Callable[[], T]) -> T:
+    """Return the result of work in a store. After a failure that may pass, repeat it for ``ANSWER_S`` at most."""
+    end_s, failures = time.monotonic() + ANSWER_S, list[OSError]()
+
+    def repeat() -> T:
+        while True:
+            try:
+                return work()
+            except OSError as error:
+                if isinstance(error, (PermissionError, FileNotFoundError)) or time.monotonic() > end_s:
+                    raise
+                if not failures:
+                    say(f"{directory} may hold a state, so the program waits for it: {error}")
+                failures.append(error)
+            time.sleep(_AGAIN_S)
+
+    try:
+        return _in_time(directory, repeat)
+    except TimeoutError as error:
+        raise (failures[-1] if failures else error) from None
 
 
 class Ranks:
@@ -141,10 +172,10 @@ class Ranks:
 class StateFiles:
     """Reads and writes the states of this rank."""
 
-    def __init__(self, directory: Path, ranks: Ranks) -> None:
+    def __init__(self, directory: Place, ranks: Ranks) -> None:
         """Raises ConfigError if the directory cannot be used, or has the states of another number of ranks."""
         self.write_s = 0.0
-        """How long the last state took."""
+        """How long a state takes: the shorter of the last two, so that one bad moment does not stretch the interval."""
         self.starts = 0
         """How often the run has continued from a saved step."""
         self.ranks = ranks
@@ -155,65 +186,98 @@ class StateFiles:
         self._lengths: dict[str, int] = {}
         self._thread = ThreadPoolExecutor(1, "lmres-files", initializer=lower_priority)
         self._writing: Future[None] | None = None
-        self._problem = ""
+        self._problem = self._mark = ""
+        self._last_written = -1
+        self._took_s = math.inf
+        self._turn_ends_s = 0.0
+        self._asked_s = -math.inf
         self._topology = "1 rank" if ranks.count == 1 else f"{ranks.count} ranks"
         self._check_directory()
+        if isinstance(directory, Url):
+            # The back ends need thread pools, and Python closes those before it waits for the last state. Only this
+            # hook runs earlier.
+            pid = os.getpid()
+            threading._register_atexit(lambda: os.getpid() == pid and self.wait())  # type: ignore[attr-defined]
 
     def _check_directory(self) -> None:
         """Check that no other program saves its state here, and that all ranks see the same directory."""
         problem = mark = ""
         if self.ranks.rank == 0:
             try:
-                mark = _in_time(self._directory, self._claim)
+                mark = self._claim()
             except BlockingIOError:
                 problem = f"another program saves its state in {self._directory}: give each program its own directory"
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # a full disk does not keep a program from training
-                    problem = f"no state can be saved in {self._directory}: {error.strerror}"
+                    problem = f"no state can be saved in {self._directory}: {error.strerror or error}"
         self.ranks.agree(problem)
-        mark = self.ranks.first(lambda: mark)
-        if mark and self.ranks.rank and not self._has(mark):
-            problem = f"{self._directory} is not the directory of rank 0: all ranks must share it"
+        self._mark = self.ranks.first(lambda: mark)
+        if self._mark and self.ranks.rank:
+            folder = self._folder
+            try:
+                if (
+                    _patiently(folder, self._read_mark) if isinstance(folder, Url) else self._read_mark()
+                ) != self._mark:
+                    problem = f"{self._directory} is not the directory of rank 0: all ranks must share it"
+            except OSError as error:
+                problem = f"{self._directory} cannot be read, and all ranks must share it: {error.strerror or error}"
         self.ranks.agree(problem)
 
     def _claim(self) -> str:
         """Lock the directory until this process ends, and return a mark that is in the lock's file. Raises OSError."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        mark = secrets.token_hex(16)
+        folder, mark = self._folder, secrets.token_hex(16)
+        if isinstance(folder, Url):
+            return self._claim_url(folder, mark)
+        return _in_time(self._directory, lambda: self._claim_folder(folder, mark))
+
+    def _claim_url(self, folder: Url, mark: str) -> str:
+        """Return no mark if the store can be read but takes no file at present. A full one may not say so."""
+        _patiently(folder, lambda: storage_of(folder).list(folder))  # first: a write may create a mistyped bucket
         try:
-            if not mount.probe(self._folder).renames:
-                self._claim_bucket(mark)
+            storage_of(folder).put(folder / LOCK_NAME, mark.encode())
+        except PermissionError:
+            raise
+        except OSError as error:
+            self._report(error)
+            return ""
+        return mark
+
+    def _claim_folder(self, folder: Path, mark: str) -> str:
+        folder.mkdir(parents=True, exist_ok=True)
+        try:
+            if not mount.probe(folder).renames:
+                self._claim_bucket(folder, mark)
             else:
-                self._claim_file(mark)
+                self._claim_file(folder, mark)
         except OSError as error:
             if error.errno not in mount.NOT_OFFERED:
                 raise
-            self._claim_bucket(mark)
+            self._claim_bucket(folder, mark)
         return mark
 
-    def _claim_file(self, mark: str) -> None:
-        self._lock = (self._folder / LOCK_NAME).open("a")
+    def _claim_file(self, folder: Path, mark: str) -> None:
+        self._lock = (folder / LOCK_NAME).open("a")
         self._wait_for(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
         self._lock.truncate(0)
         self._lock.write(mark)
         self._lock.flush()
         mount.sync(self._lock.fileno())
 
-    def _claim_bucket(self, mark: str) -> None:
+    def _claim_bucket(self, folder: Path, mark: str) -> None:
         """A file in a bucket cannot be changed, and others see it only when it is closed. So the lock is on the folder,
         and holds only on this host."""
-        folder = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         held = contextlib.ExitStack()
-        held.callback(os.close, folder)
+        held.callback(os.close, opened)
         os.register_at_fork(after_in_child=held.close)  # a loader's process that outlives this one must not keep it
         try:
-            self._wait_for(lambda: fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            self._wait_for(lambda: fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB))
         except OSError as error:
             if error.errno not in mount.NOT_OFFERED:
                 raise
         say(f"{self._directory} cannot be locked for all hosts: take care that no other program saves its state there")
-        (self._folder / LOCK_NAME).unlink(missing_ok=True)
-        mount.create(self._folder / LOCK_NAME, mark.encode())
+        (folder / LOCK_NAME).unlink(missing_ok=True)
+        mount.create(folder / LOCK_NAME, mark.encode())
 
     def _wait_for(self, lock: Callable[[], None]) -> None:
         end_s = time.monotonic() + LOCK_S
@@ -226,11 +290,12 @@ class StateFiles:
                 say(f"another program saves its state in {self._directory}: waiting up to {LOCK_S:g} s for its end")
                 time.sleep(0.1)
 
-    def _has(self, mark: str) -> bool:
+    def _read_mark(self) -> str:
+        """Return the mark in the lock's file, or nothing if there is no such file. Raises OSError."""
         try:
-            return (self._folder / LOCK_NAME).read_text(errors="replace") == mark
-        except OSError:
-            return False
+            return storage_of(self._folder).read_small(self._folder / LOCK_NAME).decode(errors="replace")
+        except FileNotFoundError:
+            return ""
 
     # -- restoring
 
@@ -312,6 +377,35 @@ class StateFiles:
         if self._writing is not None:
             self._writing.result()
 
+    def takes_request(self) -> bool:
+        """Return whether a step that the program asks for can be saved.
+
+        If it asks more often than a slow store writes, each rank would save other steps. Then the interval decides.
+        """
+        before_s, self._asked_s = self._asked_s, time.monotonic()
+        if isinstance(self._directory, Url) and self.write_s > max(self._turn_s, self._asked_s - before_s):
+            self._say_slow()
+            return False
+        return True
+
+    def wait_for_turn(self) -> bool:
+        """Wait until the last state is written. Return False instead if a store is slow or has failed."""
+        if isinstance(self._directory, Url) and self._writing is not None:
+            left_s = 0 if self._problem else max(self._turn_ends_s - time.monotonic(), 0)
+            if not wait([self._writing], left_s).done:
+                self._say_slow()
+                return False
+        self.wait()
+        return True
+
+    @property
+    def _turn_s(self) -> float:
+        return TURN_S + sum(self._lengths.values()) / TURN_BYTES_PER_S
+
+    def _say_slow(self) -> None:
+        if not self._problem:
+            say(f"{self._directory} is too slow to save each step that checkpoint() asks for; training continues")
+
     def fits(self, **lengths: int) -> bool:
         """Return whether the memory is large enough."""
         return all(name in self._memory and self._memory[name].capacity >= size for name, size in lengths.items())
@@ -333,6 +427,7 @@ class StateFiles:
 
     def write(self, step: int) -> None:
         """Write the state that is in the memory, in the background."""
+        self._turn_ends_s = time.monotonic() + self._turn_s
         self._writing = self._thread.submit(self._write, step)
 
     def _write(self, step: int) -> None:
@@ -355,20 +450,39 @@ class StateFiles:
                 history=self._history,
             )
             fds = {name: segment.fd for name, segment in segments.items()}
+            if isinstance(self._folder, Url) and step == self._last_written:  # again, after an outer loop's round
+                manifest = layout.step_folder(self._folder, copy.key) / layout.manifest_name(copy.rank)
+                storage_of(manifest).remove(manifest)  # it must not stand beside other bytes
+            self._last_written = step
             try:
                 write_image(self._directory, run_id=RUN, image=copy, fds=fds)
-            except DurableError:
-                if not self._make_room():
+            except DurableError as error:
+                if getattr(error.__cause__, "errno", 0) in _NO_MATTER_OF_ROOM or not self._make_room():
                     raise
                 write_image(self._directory, run_id=RUN, image=copy, fds=fds)
             if self.ranks.rank == 0:
                 self._prune(kept)
-            self._problem = ""
         except Exception as error:
-            if not self._problem:
-                say(f"the state cannot be saved, and training continues: {error}")
-            self._problem = str(error)
-        self.write_s = time.monotonic() - began_s
+            self._report(error)
+            # The time until a store is given up says nothing about a write, and the next try must not wait for it.
+            self.write_s = max(self.write_s, min(time.monotonic() - began_s, _FAILED_WRITE_S))
+            return
+        if self._problem:
+            say(f"the state is saved again, from step {step} on")
+        before_s, self._took_s = self._took_s, time.monotonic() - began_s
+        self.write_s, self._problem = min(before_s, self._took_s), ""
+
+    def _report(self, error: Exception) -> None:
+        if not self._problem:
+            say(f"the state cannot be saved, and training continues: {error}")
+        self._problem = str(error)
+
+    def _is_displaced(self) -> bool:
+        """Return whether another program has claimed the URL since this one."""
+        if isinstance(self._folder, Url) and self._mark:
+            with contextlib.suppress(OSError):  # a store that cannot be read loses no step either
+                return self._read_mark() not in ("", self._mark)
+        return False
 
     def _make_room(self) -> bool:
         """Remove all steps before the newest complete one. Return whether there were any."""
@@ -376,6 +490,9 @@ class StateFiles:
 
     def _prune(self, keep: Callable[[Sequence[Copy], int], list[Key]]) -> bool:
         """Remove the older steps of this history that ``keep`` does not choose. Return whether there were any."""
+        if self._is_displaced():
+            say(f"another program now saves its state in {self._directory} too: give each program its own directory")
+            return False
         found = layout.scan(self._directory, RUN)
         copies = [copy for copy in found.images if copy.root == self._history and not found.unlisted]
         return bool(layout.prune(self._directory, RUN, keep(copies, self.ranks.count), history=self._history).removed)

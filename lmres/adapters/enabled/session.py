@@ -10,7 +10,6 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -28,7 +27,8 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.session import Session, check_addable
 from lmres.errors import CaptureError
-from lmres.policy.paths import local_path
+from lmres.gemini.files.place import place_of
+from lmres.policy import paths
 
 T = TypeVar("T")
 _KINDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
@@ -48,7 +48,7 @@ def enable(
         return Session(worker)
     if Session.enabled is not None:
         raise ValueError("lmres.enable was already called: name all models and optimizers in one call")
-    place = Path(local_path(directory, what="lmres.enable: directory")).absolute()
+    place = place_of(paths.directory(directory, what="lmres.enable: directory"))
     builtin.register()
     parameter = next((p for each in models for p in each.parameters()), torch.empty(0))
     Session.enabled = session = EnabledSession(models, optimizers, StateFiles(place, Ranks(parameter.device)))
@@ -200,6 +200,7 @@ class EnabledSession(Session):
         self._guarded(self._watch_if_due)
 
     def _watch_if_due(self) -> None:
+        self._capture_now = self._capture_now and self._files.takes_request()
         if self._capture_now or (self._pending is None and not self._files.is_writing and self._is_due()):
             self._has_ended = False
             self._rounds.watch()
@@ -216,7 +217,9 @@ class EnabledSession(Session):
         if self._pending is not None:
             self._pending.finish()
             self._pending = None
-        self._files.wait()
+        if not self._files.wait_for_turn():
+            self._capture_now = False
+            return
         snapshot = self._collector.collect(replace(self._state, states=self._added))
         layout = plan_layout(snapshot)
         lengths = {"shared": layout.shared_bytes, "own": layout.own_bytes}
