@@ -42,6 +42,8 @@ NEEDS = {
     "e2e/test_etcd.py::test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced": "namespaces",
     "e2e/test_etcd.py::test_any_host_may_be_lost_and_then_another": "namespaces",
     "e2e/test_etcd.py::test_half_of_the_hosts_are_cut_off": "namespaces",
+    "e2e/test_export.py::test_a_layout_of_a_framework_is_exported_whole_or_refused": "frameworks",
+    "e2e/test_export.py::test_from_pretrained_loads_the_export_of_a_trainer": "frameworks",
     "e2e/test_frameworks.py": "frameworks",
     "e2e/test_hosts.py": "namespaces",
     "e2e/test_install.py": "install",

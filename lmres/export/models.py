@@ -69,6 +69,8 @@ def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Mod
     model = found[0] if submodule is None else _part(found[0], submodule)
     if model.refusal:
         raise ConfigError(f"{model.refusal}, which lmres cannot join: export with the framework's own tools")
+    if stages.has_others:
+        model = replace(model, notes=(*model.notes, "other ranks have other parameters, which are left out"))
     if name is None and len(models) > 1:
         others = first_few(each for each in models if each is not found[0])
         model = replace(model, notes=(*model.notes, f"--model selects another one: {others}"))

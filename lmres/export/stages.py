@@ -82,6 +82,7 @@ class Stages:
                 by_names.setdefault(names, []).append(rank)
         stages = [Stage(ranks=ranks, meta=self.stored.header(ranks[0]).meta) for ranks in by_names.values()]
         self.all = stages if only_rank is None else stages[:1]
+        self.has_others = len(stages) > len(self.all)
 
     def whole(
         self, held: tuple[Held, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None

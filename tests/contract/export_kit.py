@@ -59,9 +59,11 @@ def trained(model: nn.Module, optimizer: Any = None, data: torch.Tensor | None =
 
 
 def save(directory: Path, state: State, *, rank: int = 0, ranks: int = 1, run: str = "run", **fields: Any) -> Path:
-    """Write one rank's snapshot, and return the folder of the step. ``fields``: of its ``Copy``."""
+    """Write one rank's snapshot, and return the folder of the step. ``fields``: of its ``Copy``; or ``specs``, which
+    makes shards of items without a group of processes."""
     builtin.register()
     snapshot = collect(state)
+    snapshot.meta["items"].update({item: {"shard": spec} for item, spec in fields.pop("specs", {}).items()})
     own, shared = (b"".join(map(as_bytes, part)) for part in in_pieces(snapshot, plan_layout(snapshot)))
     data = {"own": own, "shared": shared, "log": b"a log"}
     parts = {name: StatePart(digest=digest_of(memoryview(each)), length=len(each)) for name, each in data.items()}

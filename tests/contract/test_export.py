@@ -176,7 +176,8 @@ def test_a_piece_is_never_taken_for_the_whole(export, tmp_path, make):
     states = make()
     assert "weight" in export(states, code=64)["error"]
     assert not (tmp_path / "out").exists()
-    export(states, "--rank", 1)
+    is_pipeline = states[0].roots[0].state_dict().keys() != states[1].roots[0].state_dict().keys()
+    assert len(export(states, "--rank", 1)["notes"]) == is_pipeline
     assert kit.of_safetensors(tmp_path / "out") == as_bits(dict(states[1].roots[0].state_dict()))
     export(states, "--rank", 2, to="no", code=64)
 
