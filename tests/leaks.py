@@ -27,8 +27,8 @@ GRACE_S = 10.0
 """How long a thread or process may need to end after it was told to."""
 SHARED_PROGRAMS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver", "torch_shm_manager")
 """Python and torch start these once, and they end with this process."""
-SHARED_THREADS = ("lmres-limits", "fsspecIO")
-"""Started once in a process: together with a signal handler, and for the event loop of fsspec."""
+SHARED_THREADS = ("lmres-limits", "fsspecIO", "gcsfs-deferred-close")
+"""Started once in a process: together with a signal handler, and by fsspec and its back ends."""
 
 Owners = dict[int, str]
 """The test that has started a thread or process, by its id."""

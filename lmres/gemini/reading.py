@@ -17,6 +17,8 @@ from lmres.gemini.files.place import Place
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart
 
 _LEAST_BUFFER, _MOST_BUFFER = 1 << 20, 64 << 20
+_RANKS_ONE_BY_ONE = 4
+"""A reader that wants more gets all manifests at once, since each scan of a bucket takes several round trips."""
 
 
 class StepSource(Protocol):
@@ -43,7 +45,7 @@ class FilesSource:
 
     def copy(self, rank: int) -> Copy:
         if rank not in self._copies:
-            self._scan(rank)
+            self._scan(rank if len(self._copies) < _RANKS_ONE_BY_ONE else None)
         if rank not in self._copies:
             raise StateError(f"{self._directory} has no state of rank {rank} at {self.key}")
         return self._copies[rank]

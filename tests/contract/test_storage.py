@@ -27,6 +27,7 @@ from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Place, place_of
 from lmres.gemini.files.storage import probe, storage_of
 from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.reading import FilesSource
 from tests.contract import vault_kit
 from tests.contract.durable_kit import RUN, check_whole, make
 from tests.contract.test_saving import saved, training
@@ -228,6 +229,18 @@ def test_a_step_of_more_files_than_a_page_of_a_listing(server: S3Server, sent: l
     removed = [url for method, url in sent if method == "delete_object"]
     assert all(url.endswith(".json") for url in removed[:340]) and removed[339].endswith("rank-000000.json")
     assert not server.client.list_objects_v2(Bucket="bucket", Prefix=directory.rpartition("/")[2]).get("Contents")
+
+
+def test_a_reader_of_many_ranks_does_not_ask_for_each(server: S3Server, sent: list[tuple[str, str]]) -> None:
+    directory, made = server.directory(), [make(rank=rank, length=8) for rank in range(12)]
+    for each in made:
+        each.write(directory)
+    source = FilesSource(directory, RUN, Key(10, 1))
+    for rank, each in enumerate(made):
+        into = bytearray(4)
+        source.read(rank, "own", 8, memoryview(into))
+        assert into == each.own[8:12] and source.copy(rank) == each.image
+    assert not [url for method, url in sent if method == "list_objects_v2" and "rank-000011" in url]
 
 
 def test_parts_go_up_at_the_same_time_in_bounded_memory(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
