@@ -15,7 +15,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 GUARANTEES = TESTS.parent / "docs" / "guarantees.md"
-QUICK_SEEDS = {"sim/test_seeds.py": 100, "sim/quorum/test_seeds.py": 24}
+QUICK_SEEDS = {"sim/test_seeds.py": 100, "sim/quorum/test_seeds.py": 24, "sim/test_resizing.py": 12}
 
 PARTS = {
     "quick": "unit, golden and property tests, and the first seeds of the simulator",

@@ -203,6 +203,10 @@ class Recovery(Section):
     on_no_standby: Literal["wait", "shrink", "fail"] = setting(
         "wait", "What to do when a node is lost and there is no standby."
     )
+    grow: bool = setting(True, "Whether a group that has shrunk takes standbys again, without a lost step.")
+    grow_after_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
+        60.0, "How long a standby waits before the group grows; standbys that join meanwhile come with it."
+    )
     quarantined: Literal["park", "exit"] = setting("park", "What the agent of a quarantined node does: wait, or exit.")
     leave_within_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         25.0, "Time from a signal to the end of the agent, state saved; less than the scheduler's grace period."

@@ -23,6 +23,7 @@ from lmres.rendezvous.protocol.records import (
     Finished,
     Formed,
     Gone,
+    GrowthDeclined,
     Hold,
     HostHealth,
     Keys,
@@ -465,8 +466,8 @@ class Story:
     def waits(self, **observed: Any) -> Wait:
         decision = self.decides(**observed)
         assert isinstance(decision, Wait), decision
-        if decision.declined is not None:
-            self.put(self.keys.of_record(decision.declined), decision.declined)
+        if (record := decision.declined or decision.growth) is not None:
+            self.put(self.keys.of_record(record), record)
         return decision
 
     def transcript(self) -> str:
@@ -515,6 +516,13 @@ def told(decision: Decision) -> list[str]:
         case Wait():
             lines = [f"=> wait{' for a standby' if decision.for_standby else ''}: {decision.reason}"]
             lines += [f"   pauses at step: {decision.pause_at}"] if decision.pause_at else []
+            if decision.growth is not None:
+                return [
+                    *lines,
+                    f"   asks to grow: {' '.join(f'{n.slot}={n.incarnation}' for n in decision.growth.nodes)}",
+                ]
+            if isinstance(decision.declined, GrowthDeclined):
+                return [*lines, f"   no growth: {decision.declined.reason}"]
             return lines + ([f"   no rehearsal: {decision.declined.reason}"] if decision.declined else [])
         case Finish():
             record = decision.record

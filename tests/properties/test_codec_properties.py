@@ -31,6 +31,8 @@ SIMPLE: tuple[type, ...] = (
     records.PreemptionNotice,
     records.Saved,
     records.Ready,
+    records.GrowthDeclined,
+    records.Growth,
     records.Formed,
     records.Done,
     records.Recovered,

@@ -723,6 +723,26 @@ def _schedule_state_faults(world: World) -> None:
         world.after(rehearsals.randint(4_000, 15_000), lambda: operator_rehearse(world))
 
 
+def _schedule_resizing(world: World) -> None:
+    """Hosts are lost, one or two at a time, and others come. A newcomer may die at any moment of its way in."""
+    chance, at_ms = random.Random(f"resizing of {world.seed}"), 5_000
+
+    def lose(names: list[str]) -> None:
+        living = world.living()
+        for process in [p for p in living if p.node_id in names] if names else chance.sample(living, len(living) > 1):
+            process.kill()
+
+    for turn in range(chance.choice((1, 2))):
+        at_ms += chance.randint(1_000, 8_000)
+        for number in range(chance.choice((1, 1, 2))):
+            name, back_ms = chance.choice((f"new{number}", f"new{turn}-{number}")), at_ms + chance.randint(5_000, 9_000)
+            world.after(at_ms, lambda: lose([]))
+            world.after(back_ms, lambda n=name: _launch(world, n))  # type: ignore[misc]
+            if chance.random() < 0.3:
+                world.after(back_ms + chance.randint(500, 6_000), lambda n=name: lose([n]))  # type: ignore[misc]
+        at_ms += 10_000
+
+
 def schedule(world: World) -> None:
     """Draws the faults of the safety phase."""
     s = world.scenario
@@ -737,6 +757,8 @@ def schedule(world: World) -> None:
             _schedule_own(world, world.looks.chance, LOOK_FAULTS)
         if world.doubts.on:
             _schedule_own(world, world.doubts.chance, DOUBT_FAULTS)
+    if s.theme == "resizing":
+        _schedule_resizing(world)
     if s.theme == "success":
         stop_at_the_end(world)
     if s.theme == "large":

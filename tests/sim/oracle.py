@@ -144,6 +144,7 @@ class Oracle:
         self.failed_ms: dict[tuple[int, int], int] = {}
         self.finished: list[records.Finished] = []
         self.gone: list[records.Gone] = []
+        self.declined_growths = 0
         self.beat_ms: dict[str, int] = {}
         self.beats: dict[str, int] = {}
         self.noted_ms: dict[str, int] = {}
@@ -281,6 +282,8 @@ class Oracle:
                 self.finished.append(record)
             case records.Gone():
                 self.gone.append(record)
+            case records.GrowthDeclined():
+                self.declined_growths += 1
             case records.Formed():
                 self.formed_ms.setdefault((self.epoch, record.generation), now_ms)
             case records.Hold() if record.kind == "readmit":

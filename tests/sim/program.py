@@ -16,6 +16,7 @@ STEP_MS = 250
 Group: TypeAlias = tuple[int, int]
 """The epoch of the records and the generation."""
 FLAWS = ("fails", "fails at first", "works only directly", "does not fit", "hurts the end")
+RESIZINGS = ("works", "is refused", "is refused when larger", "fails when larger")
 _BROKEN = (
     ("torch.distributed.DistBackendError", "[1] Connection closed by peer [10.0.0.{n}]:{port}"),
     ("RuntimeError", "Broken pipe while writing to 10.0.0.{n}:{port}"),
@@ -34,7 +35,7 @@ class Program:
         chance = random.Random(f"way back of {world.seed}")
         self.flaw = chance.choice(FLAWS) if chance.random() <= 0.1 else ""
         """What is wrong with its way back."""
-        self.can_reshard = chance.random() < 0.7
+        self.resizing = chance.choices(RESIZINGS, weights=(5, 2, 1, 1))[0]
         self._tried: set[tuple[int, int]] = set()
         self._standing: set[Group] = set()
 
@@ -81,8 +82,11 @@ class Program:
     def _way_back_failure(self, plan: Plan) -> tuple[str, str] | None:
         key = (plan.recovery_step, plan.recovery_origin)
         is_first, self._tried = key not in self._tried, self._tried | {key}
-        if not self.can_reshard and self.world.states.sizes[plan.recovery_origin] != len(plan.active):
+        more = len(plan.active) - self.world.states.sizes[plan.recovery_origin]
+        if (more and self.resizing == "is refused") or (more > 0 and self.resizing == "is refused when larger"):
             return REFUSED, "the optimizer's state is split by rank"
+        if plan.newcomers and self.resizing == "fails when larger":
+            return "FileNotFoundError", "/data is not mounted"
         if self.flaw == "does not fit":
             return MISMATCH, "a parameter has another shape"
         fails = {"fails": True, "fails at first": is_first, "works only directly": not plan.fallback.direct}

@@ -11,7 +11,7 @@ from unittest import mock
 
 from lmres.rendezvous.protocol import records, store_cache
 from tests.sim import faults
-from tests.sim.scenario import Scenario, large_scenario_of
+from tests.sim.scenario import Scenario, large_scenario_of, resizing_scenario_of
 from tests.sim.world import World
 
 REST_MS = 25_000
@@ -51,6 +51,11 @@ def play(world: World, schedule: Callable[[Any], None]) -> None:
 def run_large(seed: int, *, trace: bool = False) -> World:
     """A run with more members than all of whom are observers; those are killed at once."""
     return run_seed(seed, scenario=large_scenario_of(random.Random(seed)), trace=trace)
+
+
+def run_resizing(seed: int, *, trace: bool = False) -> World:
+    """A run that keeps states, shrinks when it loses hosts, and grows when they return."""
+    return run_seed(seed, scenario=resizing_scenario_of(random.Random(seed)), trace=trace)
 
 
 def run_as_large(seed: int, *, trace: bool = False) -> World:

@@ -65,6 +65,7 @@ def scenario_of(rng: random.Random) -> Scenario:
         on_no_standby=rng.choices(("wait", "shrink", "fail"), weights=(4, 1, 1))[0],
         quarantined=rng.choices(("park", "exit"), weights=(4, 1))[0],
         evidence_window_s=rng.choice((0.2, 0.5)),
+        grow_after_s=interval_ms / 500,
     )
     return Scenario(
         agents=agents,
@@ -87,6 +88,22 @@ def scenario_of(rng: random.Random) -> Scenario:
         slow_stops=rng.choice((0.0, 0.0, 0.2)),
         theme=theme,
         poison_step=rng.choice((None, None, None, None, None, 12)),
+    )
+
+
+def resizing_scenario_of(rng: random.Random) -> Scenario:
+    """No standby at first, hosts that go and come, and a program that is long enough for both."""
+    drawn = scenario_of(rng)
+    return replace(
+        drawn,
+        agents=drawn.min_nodes,
+        max_nodes=drawn.min_nodes + rng.choice((0, 2, 4)),
+        recovery=replace(drawn.recovery, on_no_standby="shrink"),
+        total_steps=drawn.total_steps + 40,
+        safety_ms=drawn.safety_ms + 10_000,
+        faults=rng.choice((0, 1, 3)),
+        theme="resizing",
+        poison_step=drawn.poison_step and rng.randint(30, 60),
     )
 
 

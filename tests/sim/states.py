@@ -239,6 +239,7 @@ class States:
     def of(world: World) -> States:
         chance = random.Random(f"states of {world.seed}")
         on = chance.random() < 0.5 and world.scenario.theme != "large"  # there more are killed than two copies survive
+        on = on or world.scenario.theme == "resizing"
         interval = chance.choice((None, None, 10, 25))
         disk = random.Random(f"disk of {world.seed}")
         return States(

@@ -45,6 +45,7 @@ from lmres.rendezvous.protocol.records import (
     Formed,
     GroupBanned,
     GroupFormed,
+    GrowthDeclined,
     Keys,
     Member,
     Paused,
@@ -445,9 +446,8 @@ class Agent:
             case Wait():
                 if decision.abandoned:
                     timing.note_abandoned(decision.abandoned, now_ms)
-                if decision.declined is not None:
-                    key = self.keys.of_record(decision.declined)
-                    yield from self.cache.create(key, encode(decision.declined), unless_changed=next_plan)
+                if (record := decision.declined or decision.growth) is not None:
+                    yield from self.cache.create(self.keys.of_record(record), encode(record), unless_changed=next_plan)
                 if decision.leave is not None and (epoch := self.view.get(Epoch)) is not None:
                     asked = asked_to_leave(epoch, decision.leave.group)
                     yield from self.cache.replace(asked, decision.leave, unless_changed=next_plan)
@@ -457,6 +457,7 @@ class Agent:
                 if self._schedule_commit(timing, decision, now_ms):
                     key = self.keys.of_record(decision.plan)
                     over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
+                    over += tuple(self.keys.of(GrowthDeclined, self.view.generation, n) for n in decision.growths)
                     yield from self.cache.create(key, self.cache.text(decision.plan), unless_changed=over)
             case Finish():
                 key = self.keys.of_record(decision.record)

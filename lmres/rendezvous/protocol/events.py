@@ -101,6 +101,7 @@ def plan_note(plan: Plan) -> Note:
             "recovery_source": plan.recovery_source,
             "steps_made": plan.steps_made,
             "rehearsal": plan.rehearsal,
+            "newcomers": list(plan.newcomers),
             "trust": plan.trust,
             "charged": list(plan.charged),
             "dismissed": plan.dismissed,

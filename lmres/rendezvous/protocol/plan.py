@@ -158,6 +158,7 @@ class Plan:
       ``recovery_source``.
     - ``recovery_topology``: the shape of the group that has captured this state, if this plan's is another.
     - ``reshard_refused``: the workers of this run have reported that their state fits only its own number of ranks.
+      ``growth_refused``: they have done so in a group that had grown. Fewer ranks may still work.
     - ``origin``: marks the states that are captured from now on. It rises with each generation. It is higher if states
       of an earlier run with this id were found, so that the two can never be confused.
     - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
@@ -165,6 +166,7 @@ class Plan:
     - ``set_aside``: a state (step, origin) that every vault writes to files, because it would be lost otherwise.
     - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
     - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
+    - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank.
     - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore. If
@@ -177,7 +179,7 @@ class Plan:
     - ``generations``: for each group of the run, the newest plan that concerns it.
     """
 
-    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused")
+    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused", "growth_refused", "newcomers")
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
     plan_id: str
@@ -217,6 +219,8 @@ class Plan:
     starts: int | None = None
     recovery_topology: str | None = None
     reshard_refused: bool | None = None
+    growth_refused: bool | None = None
+    newcomers: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         slots = [s.slot for s in self.active]

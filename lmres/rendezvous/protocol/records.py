@@ -22,7 +22,7 @@ from functools import lru_cache
 from typing import Literal, TypeVar
 
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.scout.hangs.report import HangReport, RankPace
 from lmres.store.api import ROOT
 
@@ -646,6 +646,26 @@ class Paused:
     reach: int
     step: int | None = None
     problem: str = ""
+
+
+@stored("reg/growth/{generation}/{number}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Growth:
+    """The workers must pause, so that these standbys get slots (``planner/growth.py``). ``number`` counts from 1."""
+
+    generation: int
+    number: int
+    nodes: tuple[ActiveNode, ...]
+
+
+@stored("reg/no-growth/{generation}/{number}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GrowthDeclined:
+    """The growth with this number does not take place, and why."""
+
+    generation: int
+    number: int
+    reason: str
 
 
 # -- states -----------------------------------------------------------------------------------------------------------

@@ -11,10 +11,12 @@ from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import allowed_ms
+from lmres.rendezvous.protocol.planner import growth
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS, is_wanted, unseen
 from lmres.rendezvous.protocol.planner.preemption import Phase
 from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
+from lmres.rendezvous.protocol.planner.vacancies import candidates
 from lmres.rendezvous.protocol.records import Done, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.protocol.store_cache import StoreCache
@@ -40,6 +42,7 @@ class Timing:
     - ``_files_ms``: when the decision first waited for a state in this generation. No other wait resets it.
     - ``_holdings_awaited_ms``: by node id and incarnation, since when the agent waits for the report of its vault.
     - ``_reports_awaited_ms``: by node id, since when the agent waits for a report on its workers.
+    - ``_standbys_seen_ms``: by incarnation and last declined growth, since when a standby is healthy.
     """
 
     settings: AgentSettings
@@ -58,6 +61,7 @@ class Timing:
     _abandoned: tuple[str, int] = ("", 0)
     _holdings_awaited_ms: dict[tuple[str, str], int] = field(default_factory=dict)
     _reports_awaited_ms: dict[str, int] = field(default_factory=dict)
+    _standbys_seen_ms: dict[tuple[str, int], int] = field(default_factory=dict)
 
     @property
     def view(self) -> View:
@@ -120,7 +124,17 @@ class Timing:
             files_overdue=self._files_ms is not None and attended_ms - self._files_ms >= settings.files_timeout_ms,
             healthy_overdue=self._is_healthy_overdue(attended_ms),
             awaits_order=self._awaits_order(attended_ms),
+            standby_ms=self._standby_ms(attended_ms),
         )
+
+    def _standby_ms(self, attended_ms: int) -> dict[str, int]:
+        """Return how long each standby of a group that has shrunk has waited. A declined growth starts that anew."""
+        view, head, seen = self.view, self.view.head(), self._standbys_seen_ms
+        keys = {}
+        if head is not None and growth.lacking(view, head):
+            keys = {m.node_id: (m.incarnation, growth.declined(view, head)) for m in candidates(view)}
+        self._standbys_seen_ms = {key: seen.get(key, attended_ms) for key in keys.values()}
+        return {node_id: attended_ms - self._standbys_seen_ms[key] for node_id, key in keys.items()}
 
     def _is_state_overdue(self, attended_ms: int) -> bool:
         """Return whether the run has waited too long to learn whether there is a state.

@@ -7,6 +7,7 @@ from tests.sim.invariants.committed_first import CommittedFirst
 from tests.sim.invariants.doubts_cost_nothing import DoubtsCostNothing
 from tests.sim.invariants.evidence_before_blame import EvidenceBeforeBlame
 from tests.sim.invariants.exit_codes import ExitCodes
+from tests.sim.invariants.grows_without_loss import GrowsWithoutLoss
 from tests.sim.invariants.honest_success import HonestSuccess
 from tests.sim.invariants.leaves_files import LeavesFiles
 from tests.sim.invariants.liveness import Liveness
@@ -64,6 +65,7 @@ ALL: tuple[type[Invariant], ...] = (
     NoStepLost,
     WayBackEndsNothing,
     NothingDropped,
+    GrowsWithoutLoss,
     OtherHistoriesStay,
     LeavesFiles,
     StoreEndsLast,

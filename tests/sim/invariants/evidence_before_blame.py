@@ -3,7 +3,7 @@ than an exit that may be a consequence, blame waits until all other active nodes
 
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Evidence, Hold
-from tests.sim.invariants.truth import one_of_two, seen_at_fault
+from tests.sim.invariants.truth import given_back, one_of_two, seen_at_fault
 from tests.sim.oracle import Invariant
 
 
@@ -26,7 +26,7 @@ class EvidenceBeforeBlame(Invariant):
         for old in previous.active:
             gone = old.incarnation in stay | read.vacated | read.leaving
             late = f"{old.node_id} is unfit" in plan.reason
-            if not gone and not late and old.node_id not in named | drained | unclear:
+            if not gone and not late and old.node_id not in named | drained | unclear | given_back(plan, previous):
                 self.fail(f"{plan.plan_id} takes slot {old.slot} from {old.node_id} without a witness against it")
         self._check_heard(plan, previous, [e for e in witnesses if e.reaction == "recover"])
         held = {q.node_id for q in previous.quarantined}

@@ -1,6 +1,6 @@
 """A plan needs a reason: evidence that asks for one, an alarm, a loss, a drain, a node unfit, late or told to end,
 a stop, a request to rehearse. A standby's presence is none, nor is what is only reported, nor a doubt about nobody that
-does not ask for recovery."""
+does not ask for recovery. Only a group that has shrunk may restart for a standby."""
 
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Declined, Evidence, Hold, Rehearsal, StopRequest
@@ -14,6 +14,8 @@ class QuietStandbys(Invariant):
             if plan.action != "start":
                 self.fail(f"{plan.plan_id} is the first plan, but its action is {plan.action}")
             return
+        if plan.newcomers:
+            return  # judged by ``grows_without_loss``
         if plan.rehearsal:
             declined = {d.number for d in oracle.of_kind(Declined)}
             if not any(

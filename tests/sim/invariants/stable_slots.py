@@ -1,9 +1,10 @@
 """Slots are stable: from one plan to the next a slot changes hands only if its node was vacated (gone, drained,
 quarantined, dismissed, told to end, or one of two of which one is wrong), the others keep theirs, and no node holds
-two. A plan that shrinks the group drops such slots, and the others keep their order."""
+two. A plan that shrinks the group drops such slots, and the others keep their order. One that grows it adds
+slots at the end, and may be undone by the next."""
 
 from lmres.rendezvous.protocol.plan import Plan
-from tests.sim.invariants.truth import one_of_two
+from tests.sim.invariants.truth import given_back, one_of_two
 from tests.sim.oracle import Invariant
 
 
@@ -12,12 +13,12 @@ class StableSlots(Invariant):
         if previous is None:
             return
         shrinks, slots, before = plan.action == "shrink", len(plan.active), len(previous.active)
-        if (slots >= before) if shrinks else (slots != before):
+        if (slots >= before) if shrinks else (slots != before + len(plan.newcomers)):
             self.fail(f"{plan.plan_id} ({plan.action}) has {slots} slots, the one before {before}")
         if shrinks and self.world.scenario.recovery.on_no_standby != "shrink":
             self.fail(f"{plan.plan_id} shrinks the group against the policy")
         read = self.oracle.read(plan)
-        aside = {q.node_id for q in plan.quarantined} | one_of_two(read.evidence)
+        aside = {q.node_id for q in plan.quarantined} | one_of_two(read.evidence) | given_back(plan, previous)
         stay = {n.incarnation: n.slot for n in plan.active}
         for old in previous.active:
             if old.incarnation in stay:

@@ -33,3 +33,9 @@ def vaults_of(world: World, nodes: Iterable[str]) -> list[Vault]:
     view_of = {p.node_id: p for p in world.living() if p.agent.cache.registered}
     found = [world.states.vaults.get((view_of[n].host.name, n)) for n in nodes if n in view_of]
     return [v for v in found if v is not None and v.alive]
+
+
+def given_back(plan: Plan, previous: Plan) -> set[str]:
+    """The nodes without which a group that has failed to grow returns to the size of its state."""
+    returns = plan.action == "shrink" and plan.recovery_step and previous.recovery_topology
+    return {n.node_id for n in previous.active[len(plan.active) :] if returns and not plan.recovery_topology}

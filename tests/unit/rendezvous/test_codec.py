@@ -85,6 +85,8 @@ RECORDS: tuple[Any, ...] = (
     records.Declined(number=1, reason="not protected"),
     records.PreemptionNotice(node_id="a", incarnation="a.1", reason="SIGTERM", within_ms=30_000),
     records.Saved(generation=2, node_id="a", incarnation="a.1", step=5, origin=2, problem="no space"),
+    records.Growth(generation=2, number=1, nodes=(ActiveNode(slot=2, node_id="c", incarnation="c.1"),)),
+    records.GrowthDeclined(generation=2, number=1, reason="not protected"),
     records.Refused(node_id="e", host="host-e", reason="another policy"),
     records.LastOutput(generation=2, node_id="a", incarnation="a.1", lines=("step 7", "loss 0.5")),
     records.Evidence(

@@ -22,6 +22,8 @@ KEYS = {
     "Gone": "reg/gone/{node_id}",
     "GroupBanned": "reg/group-banned/{group}/{step}/{origin}",
     "GroupFormed": "ctl/group/{generation}/{group}",
+    "Growth": "reg/growth/{generation}/{number}",
+    "GrowthDeclined": "reg/no-growth/{generation}/{number}",
     "Hold": "reg/hold/{node_id}",
     "Holdings": "reg/holdings/{node_id}",
     "HostHealth": "reg/health/{node_id}",

@@ -9,6 +9,7 @@
 It checks in this order: Is the run over? Has every slot succeeded? Which slots are vacant (``vacancies.py``)? What was
 the first cause (``blame.py``)? Which state can be restored (``resume.py``)? Does the same failure keep coming back?
 Which standbys take the vacant slots? If nothing is wrong: Is a rehearsal due (``rehearsal.py``)?
+Can a group that has shrunk grow again (``growth.py``)?
 
 A node is blamed only on primary evidence, or on ambiguous evidence after every other active node has sent a heartbeat.
 A broken connection alone blames no node.
@@ -18,7 +19,7 @@ These are the rules for one group of workers. In ``mode: quorum`` they apply to 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
@@ -33,7 +34,7 @@ from lmres.rendezvous.protocol.plan import (
     Streak,
     some_names,
 )
-from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, ordering, preemption, rehearsal
+from lmres.rendezvous.protocol.planner import blame, fallback, growth, hang_reports, ordering, preemption, rehearsal
 from lmres.rendezvous.protocol.planner.planning import (
     Case,
     Settle,
@@ -69,7 +70,17 @@ from lmres.rendezvous.protocol.planner.vacancies import (
     struck,
     without_cleared,
 )
-from lmres.rendezvous.protocol.records import Declined, Done, Finished, LeaveRequest, Member, Rehearsal, RunConfig
+from lmres.rendezvous.protocol.records import (
+    Declined,
+    Done,
+    Finished,
+    Growth,
+    GrowthDeclined,
+    LeaveRequest,
+    Member,
+    Rehearsal,
+    RunConfig,
+)
 from lmres.rendezvous.protocol.view import View
 
 _OFF = Checkpointing()
@@ -99,6 +110,7 @@ class Observed:
     - ``leaving``: the part of leaving that there is still time for, where nodes were told to end.
     - ``healthy_overdue``: healthy nodes did not join in time for the first generation.
     - ``awaits_order``: the first generation may still wait for nodes that come first in the scheduler's order.
+    - ``standby_ms``: in a group that has shrunk, how long each standby has been healthy.
     """
 
     unconfirmed: frozenset[str] = frozenset()
@@ -117,6 +129,7 @@ class Observed:
     leaving: preemption.Phase = "gather"
     healthy_overdue: bool = False
     awaits_order: bool = False
+    standby_ms: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,7 +141,7 @@ class Wait:
     - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
     - ``unseen``: nodes that have not reported what their workers are doing.
     - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
-    - ``declined``: a rehearsal can not take place; this record is to be written.
+    - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. Both are to be written.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
     - ``going``: nodes that were told to end, and may end now.
     - ``takes``: the nodes without a slot that this group will get. ``leave``: this record is to be written.
@@ -143,7 +156,8 @@ class Wait:
     unseen: tuple[str, ...] = ()
     pause: bool = False
     pause_at: int | None = None
-    declined: Declined | None = None
+    declined: Declined | GrowthDeclined | None = None
+    growth: Growth | None = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
     takes: tuple[str, ...] = ()
@@ -159,6 +173,7 @@ class Commit:
     settle: Settle
     pause: bool = False
     rehearsals: tuple[int, ...] = ()
+    growths: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -486,38 +501,73 @@ def _run_on(rules: Rules, head: Plan) -> Decision:
     request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
     if request is not None:
         return _rehearse(rules, head, request)
-    can_pause = rules.checkpointing.enabled
-    view, reason = rules.view, f"generation {head.generation} is running"
+    view, seen, reason = rules.view, rules.observed, f"generation {head.generation} is running"
+    is_small = growth.lacking(view, head) > 0
+    if is_small and (attempt := growth.requested(view, head)) is not None:
+        return _grow(rules, head, attempt)
+    may_grow = is_small and candidates(view) and not growth.obstacle(view, head, rules.policy, rules.checkpointing)
+    has_stepped = view.formed(head.generation) is not None and seen.step > head.recovery_step
+    attempt = growth.due(view, head, rules.policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
     is_open = view.formed(head.generation) is None or at_step is not None or rehearsal.requested(view) is not None
-    is_steady = not (is_open or view.problems or preemption.told_to_leave(view, head))
-    return Wait(reason=reason, pause_at=at_step if can_pause else None, is_steady=is_steady)
+    is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, head))
+    pause_at = at_step if rules.checkpointing.enabled else None
+    return Wait(reason=reason, pause_at=pause_at, growth=attempt, is_steady=is_steady)
+
+
+def _grow(rules: Rules, head: Plan, attempt: Growth) -> Decision:
+    """Start the larger group at the step at which all workers are paused, or decline."""
+    view, seen = rules.view, rules.observed
+    active = growth.larger_group(view, head, attempt, seen.silent | seen.holdings_overdue)
+    newcomers = tuple(n.node_id for n in active[len(head.active) :])
+    why = f"the group grows from {len(head.active)} to {len(active)} nodes, with {some_names(newcomers)}"
+    obstacle = growth.obstacle(view, head, rules.policy, rules.checkpointing)
+    if not newcomers:
+        obstacle = f"{some_names([n.node_id for n in attempt.nodes]) or 'the standby'} can not take a slot any more"
+    found = obstacle or _paused_state(rules, head, active, why)
+    if isinstance(found, str):
+        return _decline(rules, head, GrowthDeclined(generation=head.generation, number=attempt.number, reason=found))
+    if isinstance(found, Wait):
+        return found
+    plan = replace(_calm_plan(rules, head, active, found), reason=why, newcomers=newcomers)
+    return Commit(plan=named(resumed(plan, found)), settle="now", pause=True, growths=(attempt.number,))
 
 
 def _rehearse(rules: Rules, head: Plan, request: Rehearsal) -> Decision:
     """Restart the workers at the step at which all of them are paused, or decline."""
-    view, why = rules.view, f"a rehearsal of the way back ({request.reason})"
+    why = f"a rehearsal of the way back ({request.reason})"
+    found = rehearsal.obstacle(rules.view, head, rules.checkpointing) or _paused_state(rules, head, head.active, why)
+    if isinstance(found, str):
+        return _decline(rules, head, Declined(number=request.number, reason=found))
+    if isinstance(found, Wait):
+        return found
+    plan = replace(_calm_plan(rules, head, head.active, found), reason=why, rehearsal=True)
+    return Commit(plan=named(resumed(plan, found)), settle="now", pause=True, rehearsals=(request.number,))
 
-    def decline(reason: str) -> Wait:
-        # Paused workers go on only after the record is written, because another agent may commit the plan first.
-        declined = Declined(number=request.number, reason=reason)
-        is_paused = pausing.reach(view, head) > 0
-        return Wait(reason=f"generation {head.generation} is running", pause=is_paused, declined=declined)
 
-    if obstacle := rehearsal.obstacle(view, head, rules.checkpointing):
-        return decline(obstacle)
-    if moving := pausing.moving(view, head):
+def _paused_state(rules: Rules, head: Plan, active: tuple[ActiveNode, ...], why: str) -> Resume | Wait | str:
+    """Return the state of the step at which all workers are paused, a ``Wait`` for it, or why it will not come."""
+    if moving := pausing.moving(rules.view, head):
         late = f"the workers of {some_names(moving)} did not stop at a step with their state saved in time"
-        return rules.wait_for_pause(head, why) or decline(late)
+        return rules.wait_for_pause(head, why) or late
     waits = rules.wait_for_holdings(head, rules.observed.silent - {n.node_id for n in head.active})
     if waits is not None:
         return replace(waits, pause=True)
-    step, state = pausing.target(view, head), rules.resume(head, head.active)
+    step, state = pausing.target(rules.view, head), rules.resume(head, active)
     if state is None or state.step != step:
-        return decline(f"the state is not protected: step {step} could not be restored by all ranks")
+        return f"the state is not protected: step {step} could not be restored by all ranks"
+    return state
+
+
+def _calm_plan(rules: Rules, head: Plan, active: tuple[ActiveNode, ...], state: Resume) -> Plan:
     case = calm_case(head, rules.observed.generation_ms, state, [])
-    plan = recovery_plan(view, head, case, head.active, assign(view, head, (), ()))
-    plan = replace(plan, reason=why, rehearsal=True, steps_made=step)
-    return Commit(plan=named(resumed(plan, state)), settle="now", pause=True, rehearsals=(request.number,))
+    plan = recovery_plan(rules.view, head, case, active, assign(rules.view, head, (), ()))
+    return replace(plan, steps_made=state.step)
+
+
+def _decline(rules: Rules, head: Plan, record: Declined | GrowthDeclined) -> Wait:
+    """Paused workers go on only after the record is written, because another agent may commit the plan first."""
+    is_paused = pausing.reach(rules.view, head) > 0
+    return Wait(reason=f"generation {head.generation} is running", pause=is_paused, declined=record)
 
 
 def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
@@ -559,7 +609,8 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
     clear = blame.is_clear(first, found)
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
     head = without_cleared(head, first.cause, streak) if first is not None else head
-    choice = _next_fallback(rules, head, first, streak, state)
+    undone = growth.undone(head, policy, first, state, vacancies)
+    choice = fallback.uncounted(head) if undone else _next_fallback(rules, head, first, streak, state)
     if (
         first is not None
         and choice.is_counted
@@ -588,6 +639,7 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
             vacancies=vacancies,
             state=state,
             fallback=choice.fallback,
+            undone=undone,
         ),
     )
 
@@ -625,7 +677,7 @@ def _look(rules: Rules, head: Plan, done: frozenset[str], *, is_vague: bool) -> 
 
 def _fill(rules: Rules, head: Plan, case: Case) -> Decision:
     view, observed = rules.view, rules.observed
-    slots = assign(view, head, case.vacancies, observed.silent)
+    slots = replace(assign(view, head, () if case.undone else case.vacancies, observed.silent), undone=case.undone)
     made = rules.made(head, case.first)
     pause = False
     if case.first is None:

@@ -13,7 +13,17 @@ from typing import Literal
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.groups import group_view
-from lmres.rendezvous.protocol.plan import Action, ActiveNode, Cause, Fallback, Plan, Quarantined, Streak, Strike
+from lmres.rendezvous.protocol.plan import (
+    Action,
+    ActiveNode,
+    Cause,
+    Fallback,
+    Plan,
+    Quarantined,
+    Streak,
+    Strike,
+    some_names,
+)
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.planner.fallback import is_refusal
 from lmres.rendezvous.protocol.planner.resume import Resume
@@ -29,7 +39,7 @@ class Case:
     """The facts of one recovery.
 
     ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
-    restore. ``fallback``: what the next generation gives up.
+    restore. ``fallback``: what the next generation gives up. ``undone``: as in ``SlotChanges``.
     """
 
     first: FaultWitness | None
@@ -42,6 +52,7 @@ class Case:
     vacancies: list[Vacancy]
     state: Resume | None
     fallback: Fallback
+    undone: tuple[Vacancy, ...] = ()
 
 
 def calm_case(head: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
@@ -69,7 +80,7 @@ def recovery_plan(
 ) -> Plan:
     """Return the plan for these active nodes. The run continues without the slots that stay empty."""
     generation = head.generation + 1
-    emptied = (*slots.filled, *slots.empty)
+    emptied = (*slots.filled, *slots.empty, *slots.undone)
     quarantined = [q for q in head.quarantined if _still_held(view, q)]
     quarantined += [
         Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason) for v in emptied if v.quarantine
@@ -94,7 +105,8 @@ def recovery_plan(
     first, charged = case.first, case.charged
     is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
     is_told = case.fallback.reason and first is not None and first.cause.headline() in case.fallback.reason
-    action: Action = "shrink" if slots.empty else "replace" if slots.filled else "restart"
+    is_refused = first is not None and is_refusal(first.cause)
+    action: Action = "shrink" if slots.empty or slots.undone else "replace" if slots.filled else "restart"
     wish = emptied[0] if emptied else None  # without a failure and without this, it is a rehearsal
     return Plan(
         plan_id="",
@@ -116,7 +128,8 @@ def recovery_plan(
         run_ms=case.run_ms,
         origin=head.origin + 1,
         fallback=case.fallback,
-        reshard_refused=head.reshard_refused or (first is not None and is_refusal(first.cause)) or None,
+        reshard_refused=head.reshard_refused or (is_refused and not slots.undone) or None,
+        growth_refused=head.growth_refused or (is_refused and bool(slots.undone)) or None,
     )
 
 
@@ -130,6 +143,9 @@ def _reason(first: FaultWitness | None, slots: SlotChanges, first_slot: int) -> 
         parts.append(f"{v.node.node_id} keeps slot {first_slot + v.node.slot} because there is no standby: {v.reason}")
     for v in slots.empty:
         parts.append(f"the others go on without {v.node.node_id}, because there is no standby: {v.reason}")
+    if slots.undone:
+        names = some_names([v.node.node_id for v in slots.undone])
+        parts.append(f"the larger group has failed, so the others go on without {names}")
     return "; ".join(dict.fromkeys(parts))
 
 

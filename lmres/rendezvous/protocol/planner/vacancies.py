@@ -39,13 +39,14 @@ class SlotChanges:
     """What happens to the vacant slots.
 
     Those in ``filled`` go to the standbys in ``chosen``. There is no standby for the others: in ``kept`` the old node
-    stays, and in ``empty`` it can not.
+    stays, and in ``empty`` it can not. Those in ``undone`` are given back by a group that has failed to grow.
     """
 
     chosen: dict[int, Member]
     filled: tuple[Vacancy, ...]
     kept: tuple[Vacancy, ...]
     empty: tuple[Vacancy, ...]
+    undone: tuple[Vacancy, ...] = ()
 
     @property
     def is_wanted(self) -> bool:
@@ -59,7 +60,7 @@ class SlotChanges:
 
     def nodes_after(self, head: Plan) -> tuple[ActiveNode, ...]:
         """Return the active nodes of the next plan. If a slot stays empty, only a replica keeps its numbers."""
-        empty = {v.node.slot for v in self.empty}
+        empty = {v.node.slot for v in (*self.empty, *self.undone)}
         nodes = [empty_slot(n.slot) if n.slot in empty else n for n in head.active]
         nodes = [n for n in nodes if n.slot not in empty or head.group is not None]
         nodes = [active_node(n.slot, self.chosen[n.slot]) if n.slot in self.chosen else n for n in nodes]

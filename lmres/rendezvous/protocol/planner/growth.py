@@ -1,0 +1,120 @@
+"""Let a group that has shrunk grow again, up to MIN of ``--nnodes``, without a lost step.
+
+1. A healthy standby has waited for ``recovery.grow_after_s``. The first agent whose clock says so writes ``Growth``,
+   with all standbys that have come meanwhile. From here on the records decide.
+2. All workers pause at one step (``pausing``). One plan restores exactly that step, with the newcomers in new last
+   slots. If that is not possible, an agent writes ``GrowthDeclined``, and the workers continue. The plan and that
+   record exclude each other.
+3. If the larger group fails before it has a state of its own, the next plan returns to the old size and the same state.
+   That failure is not counted: the workers may be unable to reshard, or a newcomer may lack what the program needs.
+
+A node's wait doubles with each attempt that was declined or did not last, so a flapping host causes few restarts.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+
+from lmres.gemini.protocol.inventory import group_shape
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.planner import rehearsal
+from lmres.rendezvous.protocol.planner.blame import FaultWitness
+from lmres.rendezvous.protocol.planner.fallback import DIRECT_AFTER
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
+from lmres.rendezvous.protocol.planner.vacancies import Vacancy, active_node, assign, candidates, empty_slot
+from lmres.rendezvous.protocol.records import Growth, GrowthDeclined, Unprotected
+from lmres.rendezvous.protocol.view import View
+
+
+def lacking(view: View, head: Plan) -> int:
+    """Return how many nodes the group has less than at the start. Replicas keep their slots, also empty ones."""
+    config = view.config
+    return 0 if config is None or head.group is not None else max(0, config.min_nodes - len(head.active))
+
+
+def obstacle(view: View, head: Plan, policy: Recovery, kept: Checkpointing) -> str:
+    """Return why this group does not grow even if standbys are there, or ""."""
+    if not policy.grow:
+        return "recovery.grow is false"
+    if head.reshard_refused or head.growth_refused or kept.exact:
+        return "the state can not be resharded"
+    if head.fallback.failures >= DIRECT_AFTER:
+        return "the way back has failed, so a restart might lose the state"
+    exposed = (r.reason for r in view.by_node(Unprotected, head.generation).values() if r.reason)
+    return rehearsal.obstacle(view, head, kept) or next((f"the state is not protected: {r}" for r in exposed), "")
+
+
+def declined(view: View, head: Plan) -> int:
+    """Return the number of the last attempt of this generation that was declined, 0 for none."""
+    number = 0
+    while view.revision_of(GrowthDeclined, head.generation, number + 1):
+        number += 1
+    return number
+
+
+def requested(view: View, head: Plan) -> Growth | None:
+    """Return the attempt that is under way, or None. One that can not be read has no nodes, and so is declined."""
+    number = declined(view, head) + 1
+    if not view.revision_of(Growth, head.generation, number):
+        return None
+    return view.get(Growth, head.generation, number) or Growth(generation=head.generation, number=number, nodes=())
+
+
+def due(
+    view: View, head: Plan, policy: Recovery, waited_ms: Mapping[str, int], silent: Collection[str]
+) -> Growth | None:
+    """Return the attempt that begins now, or None. ``waited_ms``: how long each standby has been healthy."""
+    after_ms = round(policy.grow_after_s * 1000)
+    attempts = view.derived("growth attempts", lambda: _attempts(view, head, policy))
+    left_ms = {m.node_id: (after_ms << attempts[m.node_id]) - waited_ms.get(m.node_id, 0) for m in candidates(view)}
+    later = {node_id for node_id, ms in left_ms.items() if ms > after_ms or node_id in silent}
+    if all(ms > 0 or node_id in later for node_id, ms in left_ms.items()):
+        return None
+    slots = range(len(head.active), len(head.active) + lacking(view, head))
+    vacancies = [Vacancy(node=empty_slot(slot), reason="", hard=True) for slot in slots]
+    chosen = assign(view, head, vacancies, silent, later).chosen
+    nodes = tuple(active_node(slot, member) for slot, member in sorted(chosen.items()))
+    return Growth(generation=head.generation, number=declined(view, head) + 1, nodes=nodes)
+
+
+def _attempts(view: View, head: Plan, policy: Recovery) -> Counter[str]:
+    """Return for each node the attempts that have failed since it last kept a new slot for ``strikes_window_s``."""
+    attempts, since_ms = Counter[str](), dict[str, int]()
+    for plan in view.plans_after(0):
+        for node_id in since_ms.keys() - {n.node_id for n in plan.active}:
+            has_lasted = plan.run_ms - since_ms.pop(node_id) >= policy.strikes_window_s * 1000
+            attempts[node_id] = 0 if has_lasted else attempts[node_id] + 1
+        since_ms |= dict.fromkeys(plan.newcomers, plan.run_ms)
+    attempts.update(n.node_id for _, request in view.under(Growth, head.generation) for n in request.nodes)
+    return attempts
+
+
+def larger_group(view: View, head: Plan, request: Growth, but: Collection[str]) -> tuple[ActiveNode, ...]:
+    """Return the active nodes, and after them those of the request that are still healthy and not in ``but``."""
+    fit = {(m.node_id, m.incarnation): m for m in candidates(view) if m.node_id not in but}
+    found = [member for n in request.nodes if (member := fit.pop((n.node_id, n.incarnation), None)) is not None]
+    new = enumerate(found[: lacking(view, head)], start=len(head.active))
+    return (*head.active, *(active_node(slot, member) for slot, member in new))
+
+
+def undone(
+    head: Plan, policy: Recovery, first: FaultWitness | None, state: Resume | None, vacancies: Sequence[Vacancy]
+) -> tuple[Vacancy, ...]:
+    """Return the slots that a group gives back, because it has failed before it had a state of its new size.
+
+    A lost node says nothing about that size, so the usual rules apply to it.
+    """
+    if first is None or first.slot is not None or state is None or head.is_new_job:
+        return ()
+    old, is_same = group_shape(state.topology), state.topology == head.recovery_topology
+    if old is None or not is_same or not (policy.grow and policy.on_no_standby == "shrink"):
+        return ()
+    vacant = {v.node.slot: v for v in vacancies}
+    able = [n for n in head.active if n.slot not in vacant or not vacant[n.slot].hard]
+    if old.nodes > len(able) or old.nodes >= len(head.active):
+        return ()
+    staying = {n.slot for n in sorted(able, key=lambda n: n.slot in vacant)[: old.nodes]}
+    going = (n for n in head.active if n.slot not in staying)
+    return tuple(vacant.get(n.slot) or Vacancy(node=n, reason="", hard=False) for n in going)
