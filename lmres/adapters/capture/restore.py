@@ -315,7 +315,7 @@ class _Restore:
                     self._copy_later(item, part, f"'{item}'")
                     return into
             if not in_place:
-                return self._make(item, near)
+                return self._make(item, into if near is None and isinstance(into, torch.Tensor) and shard else near)
             # References to one tensor stay references to one tensor.
             key = (item, None if near is None else near.device)
             if key not in self._made:
@@ -475,7 +475,12 @@ class _Restore:
             # In place, as its ``load_state_dict`` works: the device may have no room for a second copy.
             self.then.append(partial(added.load_state_dict, decode(value, self._getter(None), added.state_dict())))
         else:
-            self.then.append(partial(added.load_state_dict, decode(value, self._getter(None, in_place=False))))
+            items: dict[str, torch.Tensor] = {}
+            decode(value, lambda item, _: items.setdefault(item, self._tensors[item]))
+            # Only the object's present tensors show the mesh of a shard. Without shards it is not asked for them.
+            has_shards = any("shard" in self._notes_of.get(item, {}) for item in items)
+            restored = decode(value, self._getter(None, in_place=False), added.state_dict() if has_shards else None)
+            self.then.append(partial(added.load_state_dict, restored))
 
 
 def _renamed(items: Mapping[str, str], here: Mapping[str, Any]) -> dict[str, str]:
