@@ -29,7 +29,7 @@ def environment(port: int) -> dict[str, str]:
         "AWS_EC2_METADATA_DISABLED": "true",
         "AWS_CONFIG_FILE": os.devnull,
         "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-        "no_proxy": "127.0.0.1",
+        "no_proxy": "127.0.0.1,localhost",
     }
 
 
@@ -71,6 +71,7 @@ class S3Server:
         ]
         self._process: subprocess.Popen[bytes] | None = None
         self._client: Any = None
+        self.is_healthy = False
 
     def start(self, *, is_full: bool = False, secret: str = SECRET) -> None:
         """Kill the server if it runs, start it, and return when it is ready.
@@ -101,8 +102,20 @@ class S3Server:
             return False
 
         wait_until("the S3 server", is_ready, 120)
+        self.is_healthy = not is_full and secret == SECRET
+
+    def warm_up(self) -> None:
+        """Wait until writes are fast. After its first object, a new server holds them for about 15 s."""
+
+        def takes_objects() -> bool:
+            with contextlib.suppress(Exception):
+                return bool(self.client.put_object(Bucket="bucket", Key="warm", Body=bytes(5000)))
+            return False
+
+        wait_until("the S3 server's warm-up", takes_objects, 120)
 
     def kill(self) -> None:
+        self.is_healthy = False
         if self._process is not None:
             self._process.kill()
             self._process.wait(30)

@@ -5,7 +5,7 @@ A digest covers a whole part. So a range is known to be right only when the rest
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -36,12 +36,12 @@ class StepSource(Protocol):
 
 
 class FilesSource:
-    """The ``StepSource`` of a durable directory. It reads the manifests when they are first needed."""
+    """The ``StepSource`` of a durable directory. It reads a manifest that is not ``known`` when it is first needed."""
 
-    def __init__(self, directory: str | Place, run_id: str, key: Key) -> None:
+    def __init__(self, directory: str | Place, run_id: str, key: Key, known: Iterable[Copy] = ()) -> None:
         self.key = key
         self._directory, self._run_id = directory, run_id
-        self._copies: dict[int, Copy] = {}
+        self._copies = {copy.rank: copy for copy in known if copy.key == key}
 
     def copy(self, rank: int) -> Copy:
         if rank not in self._copies:

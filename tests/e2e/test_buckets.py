@@ -97,10 +97,18 @@ class Store:
             assert SECRET.encode() not in client.get_object(Bucket="bucket", Key=found["Key"])["Body"].read()
 
 
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with running_s3(tmp_path_factory.mktemp("s3")) as running:
+        running.warm_up()
+        yield running
+
+
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[Store]:
-    (tmp_path / "s3").mkdir()
-    with running_s3(tmp_path / "s3") as server, gate_before(server) as gate:
+def store(server: S3Server, tmp_path: Path) -> Iterator[Store]:
+    if not server.is_healthy:
+        server.start()
+    with gate_before(server) as gate:
         yield Store(server, gate, server.directory(), tmp_path)
 
 
@@ -155,7 +163,8 @@ def test_training_goes_on_while_the_store_fails(store: Store, fault: str) -> Non
         assert run.generation() == 1
         assert not any(messages(run, "Traceback")), run.logs()
         kill(run)
-    store.mend()
+    if fault != "full":  # a new job continues from a full store
+        store.mend()
     with store.job("second") as run:
         assert_continues(run, 15)
 
@@ -188,10 +197,12 @@ def test_enable_continues_after_the_server_was_killed_in_an_upload(store: Store)
         store.train(run, 24)
         assert max(messages(run, WORDS["killed"])) == 1, run.logs()
         kill(run)
-    with store.job("second", enable=True) as run:
+    store.mend()
+    store.gate.busy = ""
+    with store.job("second", enable=True, AWS_ENDPOINT_URL=f"http://localhost:{store.gate.server_port}") as run:
         wait_until("the message", lambda: any(messages(run, "waits for it")))
         store.mend()
         run.assert_bitwise()
         assert restored(run) == [5]
-    assert store.complete()[0] == LAST_STEP  # it was written while the program ended
+    assert store.complete()[0] == LAST_STEP  # it was written, and the server's name resolved, at the program's exit
     store.assert_no_secret()

@@ -16,10 +16,13 @@ from tests.s3_gate import Gate, gate_before
 from tests.s3_server import S3Server, logged_in, running_s3
 from tests.unit.adapters.test_enable import Program, again, fixture_new_process, saved  # noqa: F401
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     with running_s3(tmp_path_factory.mktemp("s3")) as running:
+        running.warm_up()
         yield running
 
 

@@ -12,6 +12,7 @@ Rules:
 5. Files that cannot be read are never taken for absent. The program does not start then.
 6. A store that is slow or absent does not hold up the training. A step that finds it so is not saved.
 7. A URL cannot be locked. The program that starts last owns it, and an earlier one then removes no more steps.
+8. A step of another number of ranks is resharded (``capture.reshard``), and its history is continued.
 """
 
 from __future__ import annotations
@@ -29,19 +30,21 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from lmres.adapters.capture.image import Loaded, read
-from lmres.errors import ConfigError, DurableError, LmresError
+from lmres.adapters.capture.reshard import Resharding
+from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
 from lmres.gemini.files import layout, mount
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
 from lmres.gemini.files.write import write_image
 from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, donor_of
+from lmres.gemini.reading import FilesSource
 from lmres.gemini.wire.loop import lower_priority
 
 T = TypeVar("T")
@@ -75,15 +78,32 @@ def say(text: str) -> None:
     sys.stderr.write(f"lmres: {text}\n")
 
 
-def complete(copies: Sequence[Copy], ranks: int) -> list[Key]:
-    """Return the steps that all ranks have saved, newest first."""
+class Found(NamedTuple):
+    """The state of this rank. With ``resharding`` it is that of its donor, one of another number of ranks."""
+
+    loaded: Loaded
+    resharding: Resharding | None
+
+
+def _topology(ranks: int) -> str:
+    return "1 rank" if ranks == 1 else f"{ranks} ranks"
+
+
+def _is_damage(error: LmresError) -> bool:
+    """Return whether the files are proven to be wrong, so that an older step may be taken."""
+    return isinstance(error, (DurableError, StateError)) and not isinstance(error.__cause__, OSError)
+
+
+def complete(copies: Sequence[Copy], ranks: int = 0) -> list[Key]:
+    """Return the steps that all ranks have saved, newest first. ``ranks``: 0 for as many as there were at each step."""
+    sizes = {copy.key: ranks or copy.world_size for copy in copies}
     found: dict[Key, set[int]] = {}
     for copy in copies:
         found.setdefault(copy.key, set()).add(copy.rank)
-    return sorted((key for key, saved in found.items() if saved >= set(range(ranks))), reverse=True)
+    return sorted((key for key, saved in found.items() if saved >= set(range(sizes[key]))), reverse=True)
 
 
-def kept(copies: Sequence[Copy], ranks: int) -> list[Key]:
+def kept(copies: Sequence[Copy], ranks: int = 0) -> list[Key]:
     """Return the steps to keep: the newest complete ones, and newer ones that may still become complete."""
     whole = complete(copies, ranks)[:KEPT_STEPS]
     newer = sorted({copy.key for copy in copies if not whole or copy.key > whole[0]}, reverse=True)
@@ -173,7 +193,7 @@ class StateFiles:
     """Reads and writes the states of this rank."""
 
     def __init__(self, directory: Place, ranks: Ranks) -> None:
-        """Raises ConfigError if the directory cannot be used, or has the states of another number of ranks."""
+        """Raises ConfigError if the directory cannot be used."""
         self.write_s = 0.0
         """How long a state takes: the shorter of the last two, so that one bad moment does not stretch the interval."""
         self.starts = 0
@@ -191,13 +211,12 @@ class StateFiles:
         self._took_s = math.inf
         self._turn_ends_s = 0.0
         self._asked_s = -math.inf
-        self._topology = "1 rank" if ranks.count == 1 else f"{ranks.count} ranks"
+        self._listed: Sequence[Copy] = ()
         self._check_directory()
         if isinstance(directory, Url):
             # The back ends need thread pools, and Python closes those before it waits for the last state. Only this
             # hook runs earlier.
-            pid = os.getpid()
-            threading._register_atexit(lambda: os.getpid() == pid and self.wait())  # type: ignore[attr-defined]
+            threading._register_atexit(self._wait_at_exit, os.getpid())  # type: ignore[attr-defined]
 
     def _check_directory(self) -> None:
         """Check that no other program saves its state here, and that all ranks see the same directory."""
@@ -299,8 +318,9 @@ class StateFiles:
 
     # -- restoring
 
-    def load(self) -> tuple[int, Loaded] | None:
-        """Return the newest step that all ranks can restore, and the state of this rank. None if no step is complete.
+    def load(self, put: Callable[[Found], None]) -> int:
+        """Call ``put`` with this rank's state of the newest step that all ranks can restore, and return that step. If
+        no step is complete, return 0.
 
         Later steps are removed, since the program repeats them. Raises ConfigError if complete steps exist, but none
         can be restored, and if files cannot be read.
@@ -311,39 +331,50 @@ class StateFiles:
             raise ConfigError(f"{listed.unlisted}. It may hold a state: start the program again when it can be read")
         if listed.unreadable:
             raise ConfigError(f"{listed.unreadable}. {_WAYS_OUT}")
-        copies = listed.images
-        other = next((copy.topology for copy in copies if copy.topology != self._topology), None)
+        copies = self._listed = listed.images
+        other = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
         if other is not None:
             raise ConfigError(
-                f"{self._directory} has the state of {other}, but this program has {self._topology}: start it with"
-                " as many as before, or give another directory"
+                f"{self._directory} has the state of {other}, which lmres.enable has not written, and this program has"
+                f" {_topology(ranks.count)}: give another directory"
             )
         self.starts = max((copy.origin for copy in copies), default=0)
         self._history = self.starts + 1
-        own = {copy.key: copy for copy in copies if copy.rank == ranks.rank}
+        donors = {copy.key: copy for copy in copies if copy.rank == donor_of(ranks.rank, copy.world_size)}
         problem = ""
-        for key in complete(copies, ranks.count):
-            loaded, mine, refusal = None, "", ""
-            try:
-                loaded = self._read(own[key])
-            except LmresError as error:
-                mine = f"step {key.step} of rank {ranks.rank} cannot be restored: {error}"
-                if not isinstance(error, DurableError) or isinstance(error.__cause__, OSError):  # it may be intact
-                    refusal = f"{mine}. {_WAYS_OUT}"
-            ranks.agree(refusal)
-            found = next(filter(None, ranks.gather(mine)), "")
-            if loaded is not None and not found:
-                self._history = own[key].root
+        for key in complete(copies):
+            damage = self._restore(donors[key], put)
+            if not damage:
+                self._history = donors[key].root
                 if ranks.rank == 0:
-                    layout.discard_after(self._directory, RUN, own[key])
+                    layout.discard_after(self._directory, RUN, donors[key])
                 ranks.gather(None)  # no rank writes before that
-                return key.step, loaded
-            problem = problem or found
+                return key.step
+            problem = problem or damage
             if ranks.rank == 0:
-                say(found)
+                say(damage)
         if problem := problem or listed.damaged:
             raise ConfigError(f"{problem}. No older step can be restored: give another directory to begin again")
-        return None
+        return 0
+
+    def _restore(self, copy: Copy, put: Callable[[Found], None]) -> str:
+        """Return the damage that any rank has found. Raises ConfigError if the step fails but may be intact."""
+        found: list[Found] = []
+        stages: list[Callable[[], None]] = [lambda: found.append(self._read(copy)), lambda: put(found[0])]
+        for work in stages:  # no rank changes its model before all have read
+            mine = refusal = ""
+            try:
+                work()
+            except ReshardRefused as error:
+                refusal = str(error)
+            except LmresError as error:
+                mine = f"step {copy.step} of rank {copy.rank} cannot be restored: {error}"
+                if not _is_damage(error):
+                    refusal = mine if found and isinstance(error, CaptureError) else f"{mine}. {_WAYS_OUT}"
+            self.ranks.agree(refusal)
+            if damage := next(filter(None, self.ranks.gather(mine)), ""):
+                return damage
+        return ""
 
     def _list(self) -> layout.Scanned:
         """Read the directory, again and again if that fails, for ``ANSWER_S`` at most."""
@@ -359,12 +390,17 @@ class StateFiles:
             _in_time(self._directory, read)
         return found
 
-    def _read(self, copy: Copy) -> Loaded:
+    def _read(self, copy: Copy) -> Found:
         lengths = {name: copy.part(name).length for name in ("shared", "own")}
         parts = self.memory(**lengths)
         for name, part in parts.items():
             layout.read_part(self._directory, RUN, copy, name, part)
-        return read(parts["own"][: lengths["own"]], parts["shared"][: lengths["shared"]])
+        loaded = read(parts["own"][: lengths["own"]], parts["shared"][: lengths["shared"]])
+        if copy.world_size == self.ranks.count:
+            return Found(loaded, None)
+        source = FilesSource(self._directory, RUN, copy.key, known=self._listed)
+        resharding = Resharding(source, loaded, self.ranks.rank, self.ranks.count)
+        return Found(resharding.loaded, resharding)
 
     # -- writing
 
@@ -376,6 +412,10 @@ class StateFiles:
         """Wait until the last state is written."""
         if self._writing is not None:
             self._writing.result()
+
+    def _wait_at_exit(self, pid: int) -> None:
+        if os.getpid() == pid:  # a forked child has no thread that writes
+            self.wait()
 
     def takes_request(self) -> bool:
         """Return whether a step that the program asks for can be saved.
@@ -446,7 +486,7 @@ class StateFiles:
                 place="durable",
                 finite=True,
                 trust="unverified",
-                topology=self._topology,
+                topology=_topology(self.ranks.count),
                 history=self._history,
             )
             fds = {name: segment.fd for name, segment in segments.items()}
@@ -486,16 +526,16 @@ class StateFiles:
 
     def _make_room(self) -> bool:
         """Remove all steps before the newest complete one. Return whether there were any."""
-        return self._prune(lambda copies, ranks: complete(copies, ranks)[:1])
+        return self._prune(lambda copies: complete(copies)[:1])
 
-    def _prune(self, keep: Callable[[Sequence[Copy], int], list[Key]]) -> bool:
+    def _prune(self, keep: Callable[[Sequence[Copy]], list[Key]]) -> bool:
         """Remove the older steps of this history that ``keep`` does not choose. Return whether there were any."""
         if self._is_displaced():
             say(f"another program now saves its state in {self._directory} too: give each program its own directory")
             return False
         found = layout.scan(self._directory, RUN)
         copies = [copy for copy in found.images if copy.root == self._history and not found.unlisted]
-        return bool(layout.prune(self._directory, RUN, keep(copies, self.ranks.count), history=self._history).removed)
+        return bool(layout.prune(self._directory, RUN, keep(copies), history=self._history).removed)
 
 
 def _part(segment: Segment, length: int) -> StatePart:

@@ -18,16 +18,18 @@ from lmres.adapters.capture import restore
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier, Pending
 from lmres.adapters.capture.image import plan_layout
+from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import State
-from lmres.adapters.enabled.files import Ranks, StateFiles, interval, say
+from lmres.adapters.enabled.files import Found, Ranks, StateFiles, interval, say
 from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.frameworks import builtin
+from lmres.adapters.resume import generators
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.session import Session, check_addable
-from lmres.errors import CaptureError
 from lmres.gemini.files.place import place_of
+from lmres.gemini.protocol.inventory import donor_of
 from lmres.policy import paths
 
 T = TypeVar("T")
@@ -84,7 +86,9 @@ class EnabledSession(Session):
         self._collector, self._copier = Collector(), Copier()
         self._capture_now = self._has_ended = False
         self._pending: Pending | None = None
-        self._loaded: restore.Loaded | None = None
+        self._found: Found | None = None
+        self._own: list[Callable[[], object]] = []
+        """What sets the random generators that are not restored."""
         self._resume_step = self._step = self._restore()
         self._last = (self._step, time.monotonic())
         """The step that was captured last, and when."""
@@ -92,28 +96,42 @@ class EnabledSession(Session):
         self._install(optimizers)
 
     def _restore(self) -> int:
-        found, problem = self._files.load(), ""
-        if found is not None:
-            self._loaded = found[1]
-            try:
-                self._put(self._state)
-            except CaptureError as error:
-                problem = f"step {found[0]} cannot be restored: {error}"
-        self._files.ranks.agree(problem)
-        if found is None:
+        ranks, before = self._files.ranks, generators.states({})
+
+        def put(found: Found) -> None:
+            self._found = found
+            self._put(self._state)
+
+        step = self._files.load(put)
+        if self._found is None:
             return 0
-        if self._files.ranks.rank == 0:
-            say(f"the state of step {found[0]} is restored")
-        return found[0]
+        if ranks.rank == 0:
+            say(f"the state of step {step} is restored")
+        if (resharding := self._found.resharding) is not None:
+            self._keep_own_generators(resharding, before)
+            if ranks.rank == 0:
+                say(resharding.meaning())
+        return step
+
+    def _keep_own_generators(self, resharding: Resharding, before: generators.States) -> None:
+        """Let an added rank not repeat the numbers of its donor, unless the program has seeded both alike."""
+        ranks, mine = self._files.ranks, generators.digests(before)
+        if resharding.count > resharding.old_count:
+            donors = ranks.gather(mine)[donor_of(ranks.rank, resharding.old_count)]
+            self._own = [again for name, (_, again) in before.items() if not generators.began_alike(name, mine, donors)]
+            for again in self._own:
+                again()
 
     def _put(self, state: State) -> None:
-        """Restore the objects in ``state``, and the random generators. Raises CaptureError."""
-        assert self._loaded is not None
-        meta = self._loaded.meta
-        only = {kind: meta[kind] if getattr(state, kind) else [] for kind in _KINDS}
-        only["states"] = [pair for pair in meta["states"] if pair[0] in state.states]
-        for note in restore.apply(state, replace(self._loaded, meta={**meta, **only})):
+        """Restore the objects in ``state``, and the random generators. Raises what ``restore.apply`` does."""
+        assert self._found is not None
+        loaded, resharding = self._found
+        only = {kind: loaded.meta[kind] if getattr(state, kind) else [] for kind in _KINDS}
+        only["states"] = [pair for pair in loaded.meta["states"] if pair[0] in state.states]
+        for note in restore.apply(state, replace(loaded, meta={**loaded.meta, **only}), resharding=resharding):
             say(note)
+        for again in self._own:
+            again()
 
     def _install(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """Install the hooks. The last optimizer counts the steps."""
@@ -164,9 +182,9 @@ class EnabledSession(Session):
         check_addable(name, obj)
         if self._added.setdefault(name, obj) is not obj:
             raise ValueError(f"add_state({name!r}): this name is already used for another object")
-        if self._loaded is None:
+        if self._found is None:
             return
-        if name in dict(self._loaded.meta["states"]):
+        if name in dict(self._found.loaded.meta["states"]):
             self._put(State(states={name: obj}))
         else:
             say(f"the state of step {self._resume_step} has no {name!r}, so this object is not restored")
@@ -213,7 +231,7 @@ class EnabledSession(Session):
     def _capture(self) -> None:
         """Begin to copy the state. If an outer loop has ended its round too, begin again."""
         self._has_ended = True
-        self._loaded = None  # its memory is used again
+        self._found = None  # its memory is used again
         if self._pending is not None:
             self._pending.finish()
             self._pending = None
