@@ -47,8 +47,8 @@ def newest(files: Path) -> tuple[int, Path]:
 
 
 @contextmanager
-def next_job(files: Path) -> Iterator[Run]:
-    with running(files.parent, "cycle.py", nnodes="2:2", policy=policy_of(files), run_id=RUN) as run:
+def next_job(files: Path, program: tuple[str, ...] = ("cycle.py",)) -> Iterator[Run]:
+    with running(files.parent, *program, nnodes="2:2", policy=policy_of(files), run_id=RUN) as run:
         run.cluster.start("a")
         run.cluster.start("b")
         yield run
@@ -117,8 +117,9 @@ def test_the_last_finite_state_is_in_files(tmp_path: Path) -> None:
 
 
 def test_a_state_that_a_smaller_group_gives_up_serves_a_later_job(tmp_path: Path) -> None:
-    policy = "recovery: {on_no_standby: shrink}\n"
-    with running(tmp_path / "first", "cycle.py", nnodes="2:2", policy=policy, run_id=RUN) as run:
+    """The workers find that they can not reshard it, when the vaults have already entered the smaller group."""
+    policy, program = "recovery: {on_no_standby: shrink}\n", ("resized.py", "zero", "--steps=20")
+    with running(tmp_path / "first", *program, nnodes="2:2", policy=policy, run_id=RUN) as run:
         a, b = run.cluster.form("a", "b")
         run.wait_steps(6)
         b.kill_node()
@@ -128,5 +129,5 @@ def test_a_state_that_a_smaller_group_gives_up_serves_a_later_job(tmp_path: Path
         assert event["directory"] in a.log
     files = Path(event["directory"])
     assert files.parent == run.cluster.folder / "lmres-set-aside"
-    with next_job(files) as run:
+    with next_job(files, program) as run:
         assert_continues(run, event["step"])

@@ -101,7 +101,7 @@ def test_without_standby_and_policy_fail_the_run_ends(tmp_path: Path) -> None:
 
 
 def test_the_others_go_on_as_a_smaller_group(tmp_path: Path) -> None:
-    """They begin at the program's own checkpoint, and the group that is left is protected like any other."""
+    """They keep the state, which is newer than the program's own checkpoint. They are protected as before."""
     policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\nrecovery: {on_no_standby: shrink}\n"
     holds = {"HOLD_AT": "14", "HOLD_AGAIN_AT": "25"}
     with running(tmp_path, "own_checkpoint.py", "FOLDER", policy=policy, env=holds) as run:
@@ -110,7 +110,7 @@ def test_the_others_go_on_as_a_smaller_group(tmp_path: Path) -> None:
         b.kill_node()
         plan = a.wait_event("plan_committed", 20, generation=2)
         assert (plan["action"], plan["active"]) == ("shrink", {"0": "a"})
-        assert a.wait_event("resume_degraded")["to"] == "own_checkpoint"
+        assert a.wait_event("resume_degraded")["to"] == "state"
         a.wait_event("checkpoint_captured", generation=2)
         os.kill(a.worker_pids(2)[0], signal.SIGKILL)
         assert a.wait_event("plan_committed", generation=3)["recovery_step"] > 10

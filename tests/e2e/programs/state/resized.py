@@ -7,6 +7,7 @@ Each rank prints ``BATCH N RANK DIGEST DIGEST``, of its inputs and of its random
 import argparse
 import hashlib
 import os
+import signal
 import sys
 
 import torch
@@ -112,6 +113,9 @@ def held(parameter):
     return parameter.detach().to_local() if args.local_averages else parameter.detach()
 
 
+if os.environ.get("HOLD_START", "0") == os.environ.get("LMRES_GENERATION"):  # these workers wait to be killed
+    say("HELD")
+    signal.pause()
 dist.init_process_group("gloo")
 rank, world = dist.get_rank(), dist.get_world_size()
 rows = 24 // world if args.scaled else 4
