@@ -338,7 +338,7 @@ def test_an_incomplete_step_of_more_ranks_does_not_displace_the_complete_one(run
     run.lose("b")
     (layout.step_folder(layout.run_folder(tmp_path / "files", RUN), Key(3, 1)) / layout.manifest_name(1)).unlink()
     run.start("a", step=3, old=2)
-    assert run.nodes["a"].status()["durable"]["newest"] == [2, 1]
+    until(lambda: run.nodes["a"].status()["durable"]["newest"] == [2, 1], "step 2 is the newest that counts")
 
 
 def test_a_state_that_the_workers_refuse_is_set_aside_with_its_old_ranks(run_of) -> None:
