@@ -26,7 +26,7 @@ import psutil
 import xxhash
 
 from lmres.errors import VaultError
-from lmres.gemini.client.populate import forget, populate, remove
+from lmres.gemini.populate import forget, populate, remove
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.system import cgroups, linux

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lmres.gemini.client.populate import forget, populate, read_ahead, remove
+from lmres.gemini.populate import forget, populate, read_ahead, remove
 
 if TYPE_CHECKING:
     from lmres.gemini.reading import StepSource

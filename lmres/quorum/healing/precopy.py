@@ -28,8 +28,8 @@ import torch
 from lmres.adapters.capture.tensors import memory_of
 from lmres.adapters.resume.interfaces import ReplicaEngine
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.gemini.client.populate import forget
 from lmres.gemini.memory import host_room
+from lmres.gemini.populate import forget
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import POLL_S, Replicas
