@@ -39,6 +39,7 @@ COMMANDS: Final[tuple[Command, ...]] = (
     requests.DRAIN,
     requests.READMIT,
     requests.REHEARSE,
+    requests.ROLLBACK,
     requests.STOP,
     checkpoints.COMMAND,
     doctor.COMMAND,

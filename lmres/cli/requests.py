@@ -1,4 +1,4 @@
-"""``lmres drain``, ``lmres readmit``, ``lmres rehearse`` and ``lmres stop``: ask a run for something."""
+"""``lmres drain``, ``readmit``, ``rehearse``, ``rollback`` and ``stop``: ask a run for something."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ import socket
 from dataclasses import asdict, replace
 from functools import partial
 
-from lmres.cli.command import Command, CommandOutput, up_to
+from lmres.cli.command import Command, CommandOutput, between, up_to
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import columns, wrap
 from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.rehearsal import RehearsalResult, rehearse
 from lmres.observer.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
+from lmres.observer.rollback import RollbackResult, roll_back
 from lmres.policy.messages import shown
 
 MAX_REASON_CHARS = 300
 MAX_WAIT_S = 86_400.0
-REHEARSAL_S = 900.0
+RESULT_S = 900.0
+MAX_STEP = 10**15
 
 
 def checked_reason(text: str | None, default: str) -> str:
@@ -42,7 +44,7 @@ def reason_or_command(text: str | None, command: str) -> str:
     return checked_reason(text, f"lmres {command} by {user}@{socket.gethostname()}")
 
 
-def _emit(result: HoldResult | StopResult | RehearsalResult, output: CommandOutput) -> None:
+def _emit(result: HoldResult | StopResult | RehearsalResult | RollbackResult, output: CommandOutput) -> None:
     output.emit(asdict(result), "\n".join(wrap(result.message, width=columns())))
 
 
@@ -87,13 +89,13 @@ def _stop(arguments: argparse.Namespace, output: CommandOutput) -> int:
     return 0
 
 
-def _configure_rehearse(parser: argparse.ArgumentParser) -> None:
+def _configure_restart(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--wait",
         metavar="SECONDS",
-        default=REHEARSAL_S,
+        default=RESULT_S,
         type=up_to(MAX_WAIT_S, "seconds"),
-        help=f"how long to wait for the result (default: {REHEARSAL_S:g} s)",
+        help=f"how long to wait for the result (default: {RESULT_S:g} s)",
     )
     _add_options(parser)
 
@@ -104,6 +106,21 @@ def _rehearse(arguments: argparse.Namespace, output: CommandOutput) -> int:
         result = rehearse(observer, reason, arguments.wait)
     _emit(result, output)
     return 0 if result.level == "exact" else 1
+
+
+def _configure_rollback(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "step", metavar="STEP", type=between(int, 1, MAX_STEP), help="a step that lmres checkpoints list shows"
+    )
+    _configure_restart(parser)
+
+
+def _rollback(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    run, reason = select_run(arguments), reason_or_command(arguments.reason, "rollback")
+    with Observer(run) as observer:
+        result = roll_back(observer, arguments.step, reason, arguments.wait)
+    _emit(result, output)
+    return 0 if result.rolled_back else 1
 
 
 DRAIN = Command(
@@ -121,8 +138,14 @@ READMIT = Command(
 REHEARSE = Command(
     name="rehearse",
     help="restart the workers once at a step boundary, without a lost step; exit 1 unless they come back exactly",
-    configure=_configure_rehearse,
+    configure=_configure_restart,
     run=_rehearse,
+)
+ROLLBACK = Command(
+    name="rollback",
+    help="take a run back to a kept step, and set its newest state aside; exit 1 unless it trains on from there",
+    configure=_configure_rollback,
+    run=_rollback,
 )
 STOP = Command(
     name="stop",

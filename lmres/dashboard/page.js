@@ -96,7 +96,8 @@ function incidentItem(incident) {
   const name = known(incident.replica) ? `${incident.replica}.${incident.id}` : incident.id;
   const when = known(incident.time) ? new Date(incident.time * 1000).toLocaleString() : "";
   const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
-  const result = incident.rehearsal ? "rehearsal" : RESULTS[incident.action] || incident.action;
+  const result = incident.rehearsal ? "rehearsal" : incident.rollback ? "rollback"
+    : RESULTS[incident.action] || incident.action;
   const took = incident.result === "failed" ? ", no step before the next plan"
     : known(incident.result) ? `, ${incident.result} in ${seconds(incident.total_s)}` : "";
   const level = [known(incident.level) && `level ${words(incident.level)}`, lost(incident.steps_lost)];

@@ -148,12 +148,13 @@ class Incident:
     level_reason: str = ""
     steps_lost: int | None = None
     rehearsal: bool = False
+    rollback: bool = False
     healed_from: int | None = None
 
     @property
     def kind(self) -> str:
-        """The failure class for people. A rehearsal has none."""
-        return "rehearsal" if self.rehearsal else self.failure_class
+        """The failure class for people. A rehearsal and a rollback have none."""
+        return "rehearsal" if self.rehearsal else "rollback" if self.rollback else self.failure_class
 
     @property
     def name(self) -> str:
@@ -213,6 +214,7 @@ def planned_incident(
         time=time,
         rank0_output=rank0_output,
         rehearsal=plan.rehearsal,
+        rollback=bool(plan.rollback),
         healed_from=next((p.healed_from for p in phases if p.healed_from is not None), None),
         replica=replica,
         result=_result(worst) if worst is not None else "failed" if has_failed else None,

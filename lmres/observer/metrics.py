@@ -73,7 +73,7 @@ METRICS = (
     ),
     Metric(
         name="lmres_recoveries_total",
-        help="Recovery plans of the run, without its start, its end and rehearsals.",
+        help="Recovery plans of the run, without its start, its end, rehearsals and rollbacks.",
         labels={"failure_class": CLASSES, "action": ACTIONS},
     ),
     Metric(
@@ -177,7 +177,7 @@ class Figures:
         self._epoch: Values = {}
         self._classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
-        self._rehearsals: set[int] = set()
+        self._requested: set[int] = set()
         self._steps = StepTracker()
         self._keeping: VaultSummary | None = None
         self._kept: Values = {}
@@ -191,12 +191,12 @@ class Figures:
                 self._steps.resume(event["generation"], event["step"])
             case "fault_detected":
                 self._count("lmres_faults_total", _known(event["failure_class"]), event["verdict"])
-            case "plan_committed" if event.get("rehearsal"):
-                self._rehearsals.add(event["to_generation"])
+            case "plan_committed" if event.get("rehearsal") or event.get("rollback"):
+                self._requested.add(event["to_generation"])
             case "plan_committed" if event["action"] in ACTIONS:
                 failure_class = self._classes[event["to_generation"]] = _known(event["failure_class"])
                 self._count("lmres_recoveries_total", failure_class, event["action"])
-            case "recovery_completed" if event["generation"] not in self._rehearsals:
+            case "recovery_completed" if event["generation"] not in self._requested:
                 failure_class = self._classes.get(event["generation"], "unknown")
                 for phase in PHASES:
                     self._count("lmres_recovery_seconds_total", failure_class, phase, by=event[f"{phase}_s"] or 0.0)

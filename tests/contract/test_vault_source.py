@@ -18,6 +18,7 @@ from lmres.gemini.client.source import VaultSource, ask_vaults
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.reading import FilesSource
 from lmres.system.auth import Secret, make_secret, read_secret
 from tests.contract.vault_kit import RUN, Group, capture, log_bytes, own_bytes, shared_bytes, until, wait_grant
 
@@ -73,6 +74,7 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
 
     monkeypatch.setattr(source_module, "ask_vaults", ask)
     source = source_of(stack, group, 1, secret=secret, likely=lambda rank: [f"n{rank}"])
+    with_files = source_of(stack, group, 1, secret=secret, fallback=FilesSource(directory, RUN, Key(1, 1)))
     wanted = shared_bytes(1, SIZE, 1)
 
     assert read(source, 1, "shared", 3, SIZE - 5) == wanted[3:-2]
@@ -94,6 +96,7 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
     until(lambda: ask_vaults([group.nodes[2].peer], None, run_id=RUN, secret=secret)[0].problem, "n2 is gone")
     with pytest.raises(TransferError, match="n2"):
         read(source, 1, "shared", 5, 64)
+    assert read(with_files, 1, "shared", 5, 64) == wanted[5:69]
 
 
 def test_a_silent_vault_is_passed_over(stack: ExitStack, tmp_path: Path) -> None:

@@ -28,6 +28,8 @@ SIMPLE: tuple[type, ...] = (
     records.StopRequest,
     records.Rehearsal,
     records.Declined,
+    records.Rollback,
+    records.RollbackDeclined,
     records.PreemptionNotice,
     records.Saved,
     records.Ready,

@@ -97,6 +97,8 @@ class Doubts:
         before = oracle.plan(plan.from_generation)
         if plan.fallback.reason and before is not None:
             self.taints.append(Taint(oracle.epoch, Key(0, 0), before.origin, plan))
+        if plan.rollback and before is not None:
+            self.taints.append(Taint(oracle.epoch, Key(plan.recovery_step, plan.recovery_origin), before.origin))
         for evidence in oracle.read(plan).evidence if before is not None else ():
             if evidence.reaction == "recover" and evidence.trusted not in (None, (0, 0)) and before is not None:
                 self.taints.append(Taint(oracle.epoch, Key(*evidence.trusted), before.origin))

@@ -20,6 +20,7 @@ from lmres.rendezvous.protocol.records import (
     Member,
     Ready,
     Rehearsal,
+    Rollback,
     RunConfig,
     StopRequest,
 )
@@ -182,6 +183,17 @@ def operator_rehearse(world: World) -> None:
         request = Rehearsal(number=world.now_ms, generation=head.generation, reason="a try")
         if not any(r.generation == head.generation for r in world.oracle.of_kind(Rehearsal)):
             world.apply(Txn(success=(Put(key=world.keys.of(Rehearsal), value=encode(request)),)), None)
+
+
+def operator_roll_back(world: World, chance: random.Random) -> None:
+    """Ask for a step that is in files or in memory now. It may be incomplete, or gone when the vaults freeze."""
+    head, states = world.oracle.head(), world.states
+    steps = sorted({key.step for key in states.keys(states.vaults.values())})
+    if head is not None and steps:
+        step = chance.choice(steps)
+        world.log(f"FAULT operator: rollback to step {step}")
+        request = Rollback(number=1, generation=head.generation, step=step, reason="a spike")
+        world.apply(Txn(success=(Put(key=world.keys.of(Rollback), value=encode(request)),)), None)
 
 
 def operator_stop(world: World) -> None:
@@ -721,6 +733,9 @@ def _schedule_state_faults(world: World) -> None:
     rehearsals = random.Random(f"rehearsals of {world.seed}")
     if world.states.on and rehearsals.random() < 0.2:
         world.after(rehearsals.randint(4_000, 15_000), lambda: operator_rehearse(world))
+    rollbacks = random.Random(f"rollbacks of {world.seed}")
+    if world.states.on and rollbacks.random() < 0.2:
+        world.after(rollbacks.randint(4_000, 15_000), lambda: operator_roll_back(world, rollbacks))
 
 
 def _schedule_resizing(world: World) -> None:

@@ -78,6 +78,7 @@ STATE_WORDS = {
     "state set aside": "is set aside",
     "state restored directly": "without repeating the loop",
     "rehearsal": "a rehearsal",
+    "rollback": "abandons all later states",
     "some were not heard": "without a report from",
 }
 EXPECTED = {

@@ -17,14 +17,16 @@ _PING_S = 2.0
 class StepHold:
     """Holds a step (None: the newest that all ranks have in memory) until ``close``. Raises VaultAway.
 
-    ``hub``: the vault of slot 0. ``key``: what stays in memory, None if only files of the step are held. ``directory``:
-    where the vaults write files.
+    ``hub``: the vault of slot 0. ``in_memory``: else only its files are held. ``key``: what stays in memory, if
+    anything. ``directory``: where the vaults write files.
     """
 
-    def __init__(self, hub: VaultPeer, step: int | None, *, run_id: str, secret: Secret | None) -> None:
+    def __init__(
+        self, hub: VaultPeer, step: int | None, *, run_id: str, secret: Secret | None, in_memory: bool = True
+    ) -> None:
         self._visit = VaultVisit(hub, run_id=run_id, secret=secret)
         try:
-            held = self._visit.ask(messages.HoldStep(step), messages.StepHeld)
+            held = self._visit.ask(messages.HoldStep(step, in_memory), messages.StepHeld)
         except VaultAway:
             self._visit.close()
             raise

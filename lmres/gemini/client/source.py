@@ -17,19 +17,17 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from lmres.errors import PartMissing, RecordError, StateError, TransferError, VaultAway, VaultError
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.messages import VaultPeer
+from lmres.gemini.reading import StepSource
 from lmres.gemini.vault.replication.transfer import Puller, PullLimits
 from lmres.gemini.wire.channel import pack, read_message
 from lmres.system.auth import Secret
 from lmres.system.handshake import VAULT, shake_hands
-
-if TYPE_CHECKING:
-    from lmres.gemini.reading import StepSource
 
 ASK_S = 10.0
 _AT_ONCE = 32

@@ -90,6 +90,17 @@ def mark_set_aside(directory: str | Place, run_id: str, key: Key) -> None:
         raise DurableError(f"{folder} cannot be marked as set aside: {error.strerror or error}") from error
 
 
+def mark_banned(directory: str | Place, run_id: str, key: Key) -> None:
+    """Let the next job prefer all other steps to this one, also if its files come only later. Raises DurableError."""
+    folder = step_folder(run_folder(directory, run_id), key)
+    try:
+        if isinstance(folder, Path):
+            make_folder(folder)
+        storage_of(folder).put(folder / BANNED)
+    except OSError as error:
+        raise DurableError(f"{folder} cannot be marked as banned: {error.strerror or error}") from error
+
+
 def ban_after(directory: str | Place, run_id: str, image: Copy) -> None:
     """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
     try:

@@ -13,7 +13,7 @@ import msgspec
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol.certify import Replayed
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import Copy, Doubt, Key
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 
 MAX_MESSAGE_BYTES: Final = 32 << 20
@@ -101,6 +101,7 @@ class Prepare:
     - ``sources``: vaults that may have parts of them.
     - ``manifests``: copies of these ranks on any vault, from which the digests are known.
     - ``on_demand``: fetch a rank's snapshot only when its worker asks for it, since the worker may have it already.
+    - ``abandoned``: the states that the run has gone back from (``vault.abandon``).
     - ``world_size``: of the new group, 0 if it stays.
     - ``old``: if set, each rank gets the snapshot of its donor, and ``manifests`` are those of the donors.
     - ``backups``: old ranks that only one vault has. This one loads them too, if it has the memory.
@@ -113,6 +114,7 @@ class Prepare:
     sources: tuple[VaultPeer, ...] = ()
     manifests: tuple[Copy, ...] = ()
     on_demand: bool = False
+    abandoned: tuple[Doubt, ...] = ()
     world_size: Count = 0
     old: OldGroup | None = None
     backups: tuple[Count, ...] = ()
@@ -120,6 +122,11 @@ class Prepare:
     @property
     def key(self) -> Key:
         return Key(self.step, self.origin)
+
+    @property
+    def goes_back(self) -> bool:
+        """Whether the run has abandoned the steps after this key, which is of this number of ranks."""
+        return self.old is None and any((doubt.step, doubt.origin) == self.key for doubt in self.abandoned)
 
 
 class _Message(msgspec.Struct, tag=True):
@@ -331,7 +338,7 @@ class SetAside(_Message):
     """Write these snapshots to the first of the ``directories`` that takes them.
 
     ``sharing``: ranks whose shared part is written by another rank. ``for_good``: the files are never pruned.
-    ``within_s``: the time for each directory.
+    ``within_s``: the time for each directory. ``is_abandoned``: the run goes back, and the next job must too.
     """
 
     key: Key
@@ -340,6 +347,7 @@ class SetAside(_Message):
     directories: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
     for_good: bool
     within_s: Number
+    is_abandoned: bool = False
 
 
 class Limit(_Message):
@@ -493,12 +501,13 @@ class Snapshots(_Message):
 
 
 class HoldStep(_Message):
-    """Asks the hub to keep a step (None: the safe one) in memory and in files, until this connection ends.
+    """Asks the hub to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
 
     The hub ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way (``vault.holds``).
     """
 
     step: Count | None = None
+    in_memory: bool = True
 
 
 class StepHeld(_Message):

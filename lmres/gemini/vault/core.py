@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
 from lmres.gemini.files import layout
 from lmres.gemini.memory import Segment
@@ -25,6 +26,7 @@ from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.vault import replicas
+from lmres.gemini.vault.abandon import Abandoner
 from lmres.gemini.vault.allocator import Allocator
 from lmres.gemini.vault.fetch import Fetched
 from lmres.gemini.vault.holds import Holds
@@ -84,6 +86,7 @@ class VaultCore:
         self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
         self.holds = Holds(services, self.coordinator)
         self.persister = Persister(services, on_change=self.changed)
+        self._abandoner = Abandoner(services, is_writing=lambda: bool(self.persister.status()["writing"]))
         self.saver = Saver(
             services,
             copies=self._copies,
@@ -211,6 +214,7 @@ class VaultCore:
         self._bases[prepare.generation] = prepare.key
         known = (copy.root for copy in (*prepare.manifests, *self._copies()) if copy.key == prepare.key)
         self._histories[prepare.generation] = next(known, prepare.origin)
+        self._abandoner.abandon(prepare.abandoned if 0 in prepare.ranks else (), self._histories[prepare.generation])
         if self._restoration is not None:
             self._restoration.cancel()
         if not self.ranks.keys() >= set(prepare.ranks):
@@ -445,12 +449,19 @@ class VaultCore:
         if replicas.separate(self.ranks.values(), verdict):
             self.allocator.needs_changed()
         # Before the grants, so that a snapshot which is to be written to files is not overwritten.
-        self.persister.follow(verdict, list(self.ranks.values()))
+        self.persister.follow(self._with_restored(verdict), list(self.ranks.values()))
         self.receiver.advance(verdict)
         self._balance()
         for rank in self.ranks.values() if not self._set_aside_jobs else ():
             if not self._is_restoring(rank):
                 rank.offer(verdict.reusable, self._round_s())
+
+    def _with_restored(self, verdict: GroupVerdict) -> GroupVerdict:
+        """Add the order to write the step that the run has gone back to, if files have only abandoned ones."""
+        order = self._restoration.prepare if self._restoration is not None else None
+        if order is None or not order.goes_back or order.key != verdict.safe or self.persister.durable:
+            return verdict
+        return replace(verdict, persist=(order.key,))
 
     def _balance(self) -> None:
         is_assigned = self.assignment is not None and self.assignment.generation == self.generation

@@ -38,13 +38,13 @@ class Holds:
         self._holds: dict[VaultChannel, _ReaderHold] = {}
         self._is_watching = False
 
-    def add(self, channel: VaultChannel, step: int | None) -> None:
+    def add(self, channel: VaultChannel, step: int | None, *, in_memory: bool) -> None:
         """Hold this step (None: the safe one) in place of the one that this reader has held, and answer it."""
         hub = self._coordinator.hub
         if hub is None:
             self._end(channel, "this vault does not decide for its group at present")
             return
-        kept = [key for key in (hub.safe, *hub.verdict().kept) if key is not None]
+        kept = [key for key in (hub.safe, *hub.verdict().kept) if key is not None and in_memory]
         key = next((key for key in kept if step in (None, key.step)), None)
         step = step if key is None else key.step
         self._holds[channel] = _ReaderHold(hub=hub, step=step, key=key, heard_s=self._services.loop.attended_s)

@@ -168,7 +168,7 @@ class Reception:
                 self._core.holds.renew(channel)
                 channel.send(messages.Pong())
             case messages.HoldStep():
-                self._core.holds.add(channel, message.step)
+                self._core.holds.add(channel, message.step, in_memory=message.in_memory)
             case messages.Manifest():
                 self._core.receiver.manifest(channel, message)
             case messages.Report():

@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from functools import partial
 
 from lmres.errors import DurableError, VaultError
-from lmres.gemini.files.write import mark_set_aside, write_image
+from lmres.gemini.files.write import mark_banned, mark_set_aside, write_image
 from lmres.gemini.memory import Segment, copy_bytes
 from lmres.gemini.protocol.inventory import Copy, sharing_ranks
 from lmres.gemini.protocol.messages import SetAside
@@ -112,6 +112,10 @@ class SetAsideJob:
             if not write_image(directory, run_id=options.run_id, image=image, fds=fds, cancel=cancel):
                 raise DurableError("it was cancelled")
 
+        if self._order.is_abandoned and directory == options.durable_directory:
+            # The marks come first: the job may end at any time, and neither continue from this step nor remove it.
+            mark_banned(directory, options.run_id, self._order.key)
+            mark_set_aside(directory, options.run_id, self._order.key)
         there = self._there(directory)
         with ThreadPoolExecutor(WRITERS, "aside") as writers:
             list(writers.map(write, [image for image in images if image.rank not in there]))

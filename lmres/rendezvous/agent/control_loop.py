@@ -48,7 +48,7 @@ from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE, Notice, heard
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Declined, Lease, Member, ProgramImports
+from lmres.rendezvous.protocol.records import Declined, Lease, Member, ProgramImports, RollbackDeclined
 from lmres.rendezvous.protocol.rounds import (
     End,
     Freeze,
@@ -119,7 +119,7 @@ class ControlLoop:
         self._leave: Leave | None = None
         self._notice: Notice | None = None
         self._logged_notice: Notice | None = None
-        self._declined: set[int] = set()
+        self._declined: set[Declined | RollbackDeclined] = set()
         self._waiting = False
         self._port = MasterPort(self._options.ports)
         self._restarts_left: int | None = None
@@ -525,14 +525,19 @@ class ControlLoop:
             )
 
     def _report_declined(self) -> None:
-        """Report each rehearsal that does not take place, once."""
+        """Report each rehearsal and each rollback that does not take place, once."""
         view = self._agent.view
-        for stored, declined in view.under(Declined):
-            if declined.number not in self._declined:
-                self._declined.add(declined.number)
-                if stored.revision > view.revision_of(Member, self._node_id):  # not from before this agent's time
+        for stored, declined in (*view.under(Declined), *view.under(RollbackDeclined)):
+            if declined not in self._declined:
+                self._declined.add(declined)
+                if stored.revision <= view.revision_of(Member, self._node_id):
+                    continue  # from before this agent's time
+                if isinstance(declined, Declined):
                     log.warning("no rehearsal, training continues: %s", plain_text(declined.reason))
                     self._events.emit("rehearsal_declined", view.generation, reason=declined.reason)
+                else:
+                    log.warning("no rollback, training continues: %s", plain_text(declined.reason))
+                    self._events.emit("rollback_declined", view.generation, reason=declined.reason)
 
     def _carry_out(self, order: Order) -> None:
         match order:

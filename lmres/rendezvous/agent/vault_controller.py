@@ -214,7 +214,7 @@ class VaultController:
             adapter=self._context.policy.adapter,
             exact_only=self._context.policy.workers.resume == "exact",
             direct=plan.fallback.direct,
-            distrusts_log=plan.failure_class == "silent_corruption",
+            distrusts_log=plan.failure_class == "silent_corruption" or plan.repeats_abandoned_steps,
             is_new_job=plan.is_new_job,
             failures=plan.fallback.failures,
             is_managed=self._context.is_replica and self._context.policy.quorum.world == "dynamic",

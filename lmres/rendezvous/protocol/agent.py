@@ -52,6 +52,7 @@ from lmres.rendezvous.protocol.records import (
     PeerLoss,
     Ready,
     Removed,
+    RollbackDeclined,
     VaultAddress,
 )
 from lmres.rendezvous.protocol.removal import Removal
@@ -458,6 +459,7 @@ class Agent:
                     key = self.keys.of_record(decision.plan)
                     over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
                     over += tuple(self.keys.of(GrowthDeclined, self.view.generation, n) for n in decision.growths)
+                    over += tuple(self.keys.of(RollbackDeclined, n) for n in decision.rollbacks)
                     yield from self.cache.create(key, self.cache.text(decision.plan), unless_changed=over)
             case Finish():
                 key = self.keys.of_record(decision.record)

@@ -102,6 +102,7 @@ def plan_note(plan: Plan) -> Note:
             "steps_made": plan.steps_made,
             "rehearsal": plan.rehearsal,
             "newcomers": list(plan.newcomers),
+            "rollback": bool(plan.rollback),
             "trust": plan.trust,
             "charged": list(plan.charged),
             "dismissed": plan.dismissed,

@@ -167,6 +167,7 @@ class Plan:
     - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
     - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
     - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
+    - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank.
     - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore. If
@@ -179,7 +180,7 @@ class Plan:
     - ``generations``: for each group of the run, the newest plan that concerns it.
     """
 
-    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused", "growth_refused", "newcomers")
+    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused", "growth_refused", "newcomers", "rollback")
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
     plan_id: str
@@ -210,6 +211,7 @@ class Plan:
     set_aside: tuple[int, int] | None = None
     is_new_job: bool = False
     rehearsal: bool = False
+    rollback: bool | None = None
     writers: dict[str, str] = field(default_factory=dict)
     sharing: tuple[int, ...] = ()
     holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
@@ -242,6 +244,12 @@ class Plan:
     def first_slot(self) -> int:
         """The number that slot 0 of this plan has in the whole run."""
         return (self.group or 0) * len(self.active)
+
+    @property
+    def repeats_abandoned_steps(self) -> bool:
+        """Whether steps after the restored one were made before, in a way that the run has gone back from."""
+        restored = (self.recovery_step, self.recovery_origin)
+        return self.recovery_step > 0 and any(restored <= (doubt.step, doubt.origin) for doubt in self.doubts)
 
     def slot_of(self, node_id: str, incarnation: str) -> int | None:
         for node in self.active:

@@ -274,6 +274,26 @@ class Declined:
     reason: str
 
 
+@stored("reg/rollback")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rollback:
+    """The operator's request to take the workers of ``generation`` back to ``step``. ``number`` counts from 1."""
+
+    number: int
+    generation: int
+    step: int
+    reason: str
+
+
+@stored("reg/no-rollback/{number}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RollbackDeclined:
+    """The rollback with this number does not take place, and why."""
+
+    number: int
+    reason: str
+
+
 # -- members ----------------------------------------------------------------------------------------------------------
 
 

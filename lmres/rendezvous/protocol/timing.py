@@ -39,7 +39,8 @@ class Timing:
 
     - ``_head_seen``, ``_formed_seen``, ``_evidence_seen``, ``_proposed``: a generation, and when the agent first saw
       its plan, its formation, its first evidence of a failure, and the first proposal for it.
-    - ``_files_ms``: when the decision first waited for a state in this generation. No other wait resets it.
+    - ``_files_ms``: when the decision first waited for a state in this generation. No other wait resets it, until
+      nothing is wrong any more.
     - ``_holdings_awaited_ms``: by node id and incarnation, since when the agent waits for the report of its vault.
     - ``_reports_awaited_ms``: by node id, since when the agent waits for a report on its workers.
     - ``_standbys_seen_ms``: by incarnation and last declined growth, since when a standby is healthy.
@@ -251,7 +252,9 @@ class Timing:
             self._unknown_ms = None
         elif self._unknown_ms is None:
             self._unknown_ms = attended_ms
-        if wait.for_state and self._files_ms is None:
+        if wait.is_steady:  # as after a rollback that was declined
+            self._files_ms = None
+        elif wait.for_state and self._files_ms is None:
             self._files_ms = attended_ms
         # Without a freeze no node has to report.
         left, whole = {*(untold(view, view.head(), frozenset()) if wait.freeze else ()), *wait.takes}, self.cache.view

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from lmres.gemini.protocol.inventory import GroupShape, Holdings, Key, donor_of, group_shape, topology_text
+from lmres.gemini.protocol.inventory import Doubt, GroupShape, Holdings, Key, donor_of, group_shape, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Assignment, OldGroup, Prepare, SetAside, VaultPeer
 from lmres.gemini.protocol.placement import PlacedHost, placement
@@ -84,6 +84,7 @@ def preparation(vault_plan: VaultPlan, *, local_world_size: int, replicas: int =
         step=plan.recovery_step,
         origin=plan.recovery_origin,
         ranks=ranks,
+        abandoned=_abandoned(plan),
         sources=_peers(vault_plan, nodes),
         manifests=copies_of(vault_plan.holdings.values(), key, ranks),
         world_size=len(plan.active) * local_world_size,
@@ -179,7 +180,13 @@ def setting_aside(
         directories=directories[1:] if plan.writers else directories,  # the run's own must end with the writers' step
         for_good=plan.action != "stop",  # after a stop, the next run continues from it
         within_s=write_limit_s(sum(sizes.values()) * len(mine) // (len(sizes) if vault_plan.is_large else count)),
+        is_abandoned=any(doubt.covers(key) for doubt in _abandoned(plan)),
     )
+
+
+def _abandoned(plan: Plan) -> tuple[Doubt, ...]:
+    """Return the doubts about steps that the run has gone back from. One about all steps begins another history."""
+    return tuple(doubt for doubt in plan.doubts if doubt.step)
 
 
 def _ranks(slot: int | None, local_world_size: int) -> tuple[int, ...]:

@@ -1,9 +1,17 @@
 """A plan needs a reason: evidence that asks for one, an alarm, a loss, a drain, a node unfit, late or told to end,
-a stop, a request to rehearse. A standby's presence is none, nor is what is only reported, nor a doubt about nobody that
-does not ask for recovery. Only a group that has shrunk may restart for a standby."""
+a stop, a request to rehearse or to roll back. A standby's presence is none, nor is what is only reported, nor a doubt
+about nobody that does not ask for recovery. Only a group that has shrunk may restart for a standby."""
 
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Declined, Evidence, Hold, Rehearsal, StopRequest
+from lmres.rendezvous.protocol.records import (
+    Declined,
+    Evidence,
+    Hold,
+    Rehearsal,
+    Rollback,
+    RollbackDeclined,
+    StopRequest,
+)
 from tests.sim.oracle import Invariant
 
 
@@ -22,6 +30,13 @@ class QuietStandbys(Invariant):
                 r.generation == previous.generation and r.number not in declined for r in oracle.of_kind(Rehearsal)
             ):
                 self.fail(f"{plan.plan_id} is a rehearsal that is not asked for, or was declined")
+            return
+        if plan.rollback:
+            asked = [(r.generation, r.step) for r in oracle.of_kind(Rollback)]
+            if asked != [(previous.generation, plan.recovery_step)] or oracle.of_kind(RollbackDeclined):
+                self.fail(f"{plan.plan_id} is a rollback that is not asked for, or was declined")
+            if plan.charged or plan.strikes != previous.strikes or plan.active != previous.active:
+                self.fail(f"{plan.plan_id} is a rollback, but costs a node something")
             return
         asking = [e for e in oracle.of_kind(Evidence) if e.generation == previous.generation]
         if any(e.reaction == "recover" or (e.reaction == "replace" and e.attributed) for e in asking):

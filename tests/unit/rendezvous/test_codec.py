@@ -83,6 +83,8 @@ RECORDS: tuple[Any, ...] = (
     records.StopRequest(reason="enough"),
     records.Rehearsal(number=1, generation=2, reason="asked"),
     records.Declined(number=1, reason="not protected"),
+    records.Rollback(number=1, generation=2, step=40, reason="a spike"),
+    records.RollbackDeclined(number=1, reason="not kept"),
     records.PreemptionNotice(node_id="a", incarnation="a.1", reason="SIGTERM", within_ms=30_000),
     records.Saved(generation=2, node_id="a", incarnation="a.1", step=5, origin=2, problem="no space"),
     records.Growth(generation=2, number=1, nodes=(ActiveNode(slot=2, node_id="c", incarnation="c.1"),)),

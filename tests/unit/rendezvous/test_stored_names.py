@@ -40,6 +40,8 @@ KEYS = {
     "Refused": "reg/refused/{node_id}",
     "Rehearsal": "reg/rehearsal",
     "Removed": "ctl/removed",
+    "Rollback": "reg/rollback",
+    "RollbackDeclined": "reg/no-rollback/{number}",
     "RunConfig": "reg/config",
     "Saved": "reg/saved/{generation}/{node_id}",
     "Sighting": "reg/sighting/{generation}/{node_id}",

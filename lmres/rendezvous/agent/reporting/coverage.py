@@ -29,7 +29,8 @@ ATTACH_MS = 10_000
 HANDS_OFF = "the workers run without protection until their next restart, because it may be the cause of the failures"
 NOT_FINITE = (
     "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training goes on,"
-    " but only the last finite state is kept: end the job, mend the cause, and start it again"
+    " but only the last finite state is kept: mend the cause, then go back with lmres rollback STEP (lmres checkpoints"
+    " list shows the steps), or end the job and start it again"
 )
 NOT_ATTACHED = (
     "lmres is not active in {}, so no step is seen or captured. The training must import torch in a Python that has"

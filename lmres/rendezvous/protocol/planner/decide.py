@@ -8,8 +8,8 @@
 
 It checks in this order: Is the run over? Has every slot succeeded? Which slots are vacant (``vacancies.py``)? What was
 the first cause (``blame.py``)? Which state can be restored (``resume.py``)? Does the same failure keep coming back?
-Which standbys take the vacant slots? If nothing is wrong: Is a rehearsal due (``rehearsal.py``)?
-Can a group that has shrunk grow again (``growth.py``)?
+Which standbys take the vacant slots? If nothing is wrong: Is a rollback (``rollback.py``) or a rehearsal
+(``rehearsal.py``) due? Can a group that has shrunk grow again (``growth.py``)?
 
 A node is blamed only on primary evidence, or on ambiguous evidence after every other active node has sent a heartbeat.
 A broken connection alone blames no node.
@@ -34,7 +34,16 @@ from lmres.rendezvous.protocol.plan import (
     Streak,
     some_names,
 )
-from lmres.rendezvous.protocol.planner import blame, fallback, growth, hang_reports, ordering, preemption, rehearsal
+from lmres.rendezvous.protocol.planner import (
+    blame,
+    fallback,
+    growth,
+    hang_reports,
+    ordering,
+    preemption,
+    rehearsal,
+    rollback,
+)
 from lmres.rendezvous.protocol.planner.planning import (
     Case,
     Settle,
@@ -79,6 +88,8 @@ from lmres.rendezvous.protocol.records import (
     LeaveRequest,
     Member,
     Rehearsal,
+    Rollback,
+    RollbackDeclined,
     RunConfig,
 )
 from lmres.rendezvous.protocol.view import View
@@ -156,7 +167,7 @@ class Wait:
     unseen: tuple[str, ...] = ()
     pause: bool = False
     pause_at: int | None = None
-    declined: Declined | GrowthDeclined | None = None
+    declined: Declined | GrowthDeclined | RollbackDeclined | None = None
     growth: Growth | None = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
@@ -167,13 +178,17 @@ class Wait:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Commit:
-    """Commit this plan. ``pause``: workers stay paused until then. ``rehearsals``: unless one of these is declined."""
+    """Commit this plan. ``pause``: workers stay paused until then.
+
+    ``rehearsals``, ``growths``, ``rollbacks``: unless one of these is declined.
+    """
 
     plan: Plan
     settle: Settle
     pause: bool = False
     rehearsals: tuple[int, ...] = ()
     growths: tuple[int, ...] = ()
+    rollbacks: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -570,12 +585,44 @@ def _decline(rules: Rules, head: Plan, record: Declined | GrowthDeclined) -> Wai
     return Wait(reason=f"generation {head.generation} is running", pause=is_paused, declined=record)
 
 
+def _roll_back(rules: Rules, head: Plan, request: Rollback) -> Decision:
+    """Restart the workers at the step that the operator asks for, or decline."""
+    view, observed, why = rules.view, rules.observed, f"a rollback to step {request.step} ({request.reason})"
+
+    def decline(reason: str) -> Wait:
+        declined = RollbackDeclined(number=request.number, reason=reason)
+        return Wait(reason=f"generation {head.generation} is running", declined=declined)
+
+    if obstacle := rollback.obstacle(view, head, rules.checkpointing):
+        return decline(obstacle)
+    waits = rules.wait_for_holdings(head, observed.silent - {n.node_id for n in head.active})
+    if waits is not None:
+        return waits
+    known = rules.known(head)
+    found = rollback.candidates(head, known)
+    key, now = rollback.target(found, request.step), rules.resume(head, head.active)
+    reshards = rules.reshards(head)
+    state = key and resume(view, rules.config, head, head.active, known, trusted=key, reshards=reshards, is_wanted=True)
+    if key is None or now is None or not state or (state.step, state.from_origin) != key:
+        if (known.is_partial or known.stock.unlisted) and not observed.files_overdue:
+            return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
+        return decline(rollback.refusal(found, request.step, known))
+    plan = _calm_plan(rules, head, head.active, state)
+    made, aside = max(rules.made(head, None), now.step, key.step), rollback.left_behind(now, key)
+    plan = replace(plan, reason=why, rollback=True, steps_made=made, set_aside=aside)
+    state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
+    return Commit(plan=named(resumed(plan, state)), settle="now", rollbacks=(request.number,))
+
+
 def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
     view, policy, observed = rules.view, rules.policy, rules.observed
     found = blame.witnesses(view, head, done) + blame.late_witnesses(view, head, observed.late)
     vacancies = missing(view, head, found)
     needed = [v for v in vacancies if v.node.node_id not in done]
     alarm = hang_reports.alarmed(view, head) if rules.watched else None
+    request = rollback.requested(view) if view.formed(head.generation) is not None else None
+    if request is not None and not found and alarm is None and not any(v.hard for v in needed):
+        return _roll_back(rules, head, request)
     if not found and not needed and alarm is None:
         return _run_on(rules, head)
     first = blame.first_cause(found)

@@ -208,18 +208,20 @@ def resume(
     *,
     trusted: tuple[int, int] | None = None,
     reshards: bool = False,
+    is_wanted: bool = False,
 ) -> Resume:
     """Return the state to restore, from the reports received so far.
 
     ``trusted``: the newest state that may be restored, None for any. (0, 0): none may, and the run begins again.
     ``reshards``: it may be of another number of ranks.
+    ``is_wanted``: the operator asks for that state, so it is restored even if it has led to a failure before.
     """
     slots = {n.slot: n.node_id for n in active}
     held, doubts = known.held, doubts_of(head, trusted)
     newest = max((key.origin for key in known.stock.copies), default=0)
     origin = 1 + max(newest, head.origin if head is not None else 0)
 
-    banned = frozenset((b.step, b.origin) for b in view.banned())
+    banned = frozenset((b.step, b.origin) for b in view.banned()) - {trusted if is_wanted else None}
 
     def pick(
         doubts: tuple[Doubt, ...], trusted: tuple[int, int] | None = None, banned: frozenset[tuple[int, int]] = banned

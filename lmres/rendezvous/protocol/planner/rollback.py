@@ -1,0 +1,95 @@
+"""Take a run back to an older state because the operator asks for it, as after a spike of the loss.
+
+The operator writes ``Rollback``. The vaults freeze and report what they hold, while the workers go on. If all ranks can
+restore the step, one plan restarts the workers there. Otherwise an agent writes ``RollbackDeclined``, and nothing
+restarts. The plan and that record exclude each other.
+
+The plan sets the newest state aside, and has a ``Doubt`` about all states after the step. Later plans inherit it. A new
+job has no plans, so the vault of slot 0 marks the files of these states as banned (``gemini.vault.abandon``).
+
+The workers are not paused first: the steps that they make meanwhile are given up anyway, and NaN can not be captured.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from lmres.gemini.protocol.inventory import Copy, Key, newest_first
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume
+from lmres.rendezvous.protocol.records import Done, Rollback, RollbackDeclined
+from lmres.rendezvous.protocol.view import View
+
+_MAX_LISTED = 20
+
+
+def requested(view: View) -> Rollback | None:
+    """Return the operator's request, unless it was declined or a plan has followed it."""
+    request = view.get(Rollback)
+    if request is None or request.generation != view.generation:
+        return None
+    return request if view.get(RollbackDeclined, request.number) is None else None
+
+
+def obstacle(view: View, head: Plan, kept: Checkpointing) -> str:
+    """Return why this run can not go back to any step, or ""."""
+    if head.generations:
+        return (
+            "in mode: quorum each replica keeps states of its own, and they can not go back together;"
+            " stop the job, move the folders of the newer steps away, and start it again"
+        )
+    if not kept.enabled:
+        return "no state is kept: no policy is given, or it switches checkpoint or workers.resume off"
+    if view.by_node(Done, head.generation):
+        return "the program has already ended on some nodes"
+    return ""
+
+
+def _obstacle_of(key: Key, head: Plan, known: Known, history: int) -> str:
+    copies = known.stock.copies[key]
+    if any(doubt.covers(key) for doubt in head.doubts) or any(copy.is_banned for copy in copies):
+        return "the run has abandoned it before"
+    if all(copy.root != history for copy in copies):
+        return "it is from another start of the training"
+    if not all(copy.finite for copy in copies):
+        return "it has values that are not finite"
+    return "" if _is_complete(copies) else "not all ranks have it"
+
+
+def _is_complete(copies: Collection[Copy]) -> bool:
+    ranks = {copy.rank for copy in copies}
+    return any(copy.for_all or len(ranks) >= copy.world_size for copy in copies)
+
+
+def candidates(head: Plan, known: Known) -> dict[Key, str]:
+    """Return the reported keys, newest first, each with the reason why the run can not go back to it, or ""."""
+    stock = known.stock
+    keys = newest_first(stock.samples)
+    own = (key for key in keys if key.origin == head.origin or key == (head.recovery_step, head.recovery_origin))
+    current = next(own, None)
+    # Without a state of this generation, only a restored one shows that the files are of this history.
+    current = current or next(iter(keys if head.recovery_step else ()), None)
+    history = stock.copies[current][0].root if current is not None else head.origin
+    return {key: _obstacle_of(key, head, known, history) for key in keys}
+
+
+def target(found: dict[Key, str], step: int) -> Key | None:
+    """Return the key of this step among the ``candidates``. Of a step that was made twice, the later one."""
+    return max((key for key, why in found.items() if key.step == step and not why), default=None)
+
+
+def refusal(found: dict[Key, str], step: int, known: Known) -> str:
+    """Return why the run does not go back to this step, with the steps to which it can."""
+    why = next((why or "not all ranks have it" for key, why in found.items() if key.step == step), "")
+    steps = sorted({key.step for key, problem in found.items() if not problem and key.step != step}, reverse=True)
+    more = f" and {len(steps) - _MAX_LISTED} older ones" if len(steps) > _MAX_LISTED else ""
+    kept = f"kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}{more}" if steps else "no other step is kept"
+    unread = next((f"; {node} has not read the files ({text})" for node, text in known.stock.unlisted.items()), "")
+    return f"step {step} {f'can not be used, because {why}' if why else 'is not kept'}{unread}; {kept}"
+
+
+def left_behind(now: Resume, key: Key) -> tuple[int, int] | None:
+    """Return the state to set aside. ``now``: what the run would restore after a failure."""
+    if now.newest is not None and now.newest != key:
+        return now.newest
+    return (now.step, now.from_origin) if now.from_origin > key.origin else None

@@ -1,0 +1,31 @@
+"""What a real vault leaves in files when its run goes back to an older step."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from lmres.gemini.client.hold import StepHold
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import Doubt, Key, newest_first
+from lmres.gemini.protocol.messages import Prepare
+from tests.contract.vault_kit import RUN, Node, capture, until
+
+
+def test_a_new_job_would_take_the_step_that_only_memory_had_and_not_the_abandoned_one(tmp_path: Path) -> None:
+    directory = tmp_path / "files"
+    with closing(Node(tmp_path, durable_directory=str(directory), durable_every=2)) as node:
+        node.assign(1, 0)
+        with closing(node.connect(0, 1)) as worker:
+            worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
+            capture(worker, 1)
+            until(lambda: node.safe_step() == 1, "step 1 is safe")
+            with StepHold(node.peer, 1, run_id=RUN, secret=None):
+                capture(worker, 2)
+                until(lambda: node.told("durable"), "step 2 is in files")
+                copies = node.vault.freeze(1)
+        doubts = (Doubt(step=1, origin=1, until=1),)
+        node.vault.prepare(Prepare(generation=2, step=1, origin=1, ranks=(0,), manifests=copies, abandoned=doubts))
+        node.assign(2, 0, safe=(1, 1))
+        until(lambda: newest_first(layout.scan(directory, RUN).images) == [Key(1, 1), Key(2, 1)], "step 1 comes first")
+        assert node.told("problem") == []
