@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 from collections.abc import Sequence
-from dataclasses import asdict
+from contextlib import closing
+from dataclasses import asdict, dataclass
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from lmres.cli.command import Command, CommandOutput, add_json_option, between
-from lmres.cli.run_selection import add_run_options
+from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import clean, columns, size_text, table
 from lmres.errors import ConfigError
 from lmres.export.directory import Directory
+from lmres.export.running_job import RunningJob
 from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, first_few, select
 from lmres.export.target import Target
 from lmres.export.verify import verify
@@ -64,17 +68,33 @@ def _add_export_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    checkpoints, run_id = _open(arguments)
+    if arguments.directory is not None:
+        return _act(arguments, output, Directory(arguments.directory), arguments.rdzv_id)
+    if not (arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")):
+        raise ConfigError("no checkpoints selected: give DIRECTORY, or the --rdzv-endpoint of a running job")
+    with closing(RunningJob(select_run(arguments), arguments.step)) as job:
+        if arguments.action is _export:
+            import_module("lmres.export.write")  # torch takes a while, for which no step need be held
+        return _act(arguments, _WithNotes(json=output.json, notes=job.notes), job, None)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _WithNotes(CommandOutput):
+    """Adds to the result of an action the notes that a running job has by then."""
+
+    notes: Sequence[str]
+
+    def emit(self, value: object, text: str) -> None:
+        assert isinstance(value, dict)
+        notes = list(dict.fromkeys(self.notes))
+        lines = [text, *(f"note: {clean(note)}" for note in notes)]
+        CommandOutput.emit(self, {**value, "notes": [*value.get("notes", ()), *notes]}, "\n".join(lines))
+
+
+def _act(arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, run_id: str | None) -> int:
     steps = select(checkpoints.steps(), where=checkpoints.where, run_id=run_id, number=arguments.step)
     code: int = arguments.action(arguments, output, checkpoints, steps)
     return code
-
-
-def _open(arguments: argparse.Namespace) -> tuple[Checkpoints, str | None]:
-    """Return where the steps are, and the run to take there; None for all."""
-    if arguments.directory is None:
-        raise ConfigError("no checkpoints selected: give DIRECTORY")
-    return Directory(arguments.directory), arguments.rdzv_id
 
 
 # -- list
@@ -118,6 +138,8 @@ def _remarks(facts: dict[str, Any]) -> list[str]:
     said = {
         "complete": facts["complete"],
         f"incomplete{lacks}": not facts["complete"],
+        "in memory": "memory" in facts["places"],
+        "in files": len(facts["places"]) > 1,
         "damaged": facts["damaged"],
         "not finite": not facts["finite"],
         "replicas agree": facts["verified"],
@@ -155,7 +177,7 @@ def _export(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
 ) -> int:
     path = Path(local_path(arguments.to, what="--to")).absolute()
-    if isinstance(checkpoints, Directory) and checkpoints.contains(path):
+    if isinstance(checkpoints, Directory | RunningJob) and checkpoints.contains(path):
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write: give another place")
     target = Target.of(path, arguments.format, overwrite=arguments.overwrite)
     step, notes = choose(steps, where=checkpoints.where)

@@ -1,0 +1,143 @@
+"""The steps of a job that runs: those that all its vaults keep in memory, and those in its durable directory.
+
+The vaults reuse their buffers at each capture. So the newest step is held (``gemini.vault.holds``) from the listing
+until it is read, and no longer: the job keeps only one newer step meanwhile. A step that is complete in files is read
+there, which costs the job nothing.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from lmres.errors import ConfigError, LmresError, VaultAway
+from lmres.export.directory import Directory
+from lmres.export.steps import KeptStep
+from lmres.gemini.client.hold import StepHold
+from lmres.gemini.client.source import VaultSource, ask_vaults
+from lmres.gemini.files.layout import run_folder
+from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.reading import StepSource
+from lmres.observer.client import NoSuchRun, Observer, RunAddress
+from lmres.observer.run import run_policy, run_state
+from lmres.observer.vaults import RunVaults
+from lmres.policy.messages import shown
+from lmres.rendezvous.protocol.joining import run_is_over
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+
+
+class RunningJob:
+    """``Checkpoints`` of a running job, until ``close``. ``step``: the only one that will be read, None for any.
+
+    ``notes``: what the user should know afterwards. Raises NoSuchRun or ConfigError.
+    """
+
+    def __init__(self, run: RunAddress, step: int | None = None) -> None:
+        self.where = f"the job {shown(run.run_id)}"
+        with Observer(run) as observer:
+            view = observer.read().view
+        if run_is_over(view):
+            raise NoSuchRun(f"{self.where} is over ({run_state(view).reason}); for its files, give DIRECTORY")
+        if not Checkpointing.of(run_policy(view.config)).enabled:
+            raise ConfigError(f"{self.where} keeps no state: it has no policy, or checkpoint or workers.resume is off")
+        self._vaults = RunVaults.of(run, view)
+        self._step = step
+        self._hold: StepHold | None = None
+        self._held_since_s = 0.0
+        self._files: Directory | None = None
+        self._in_files: dict[Key, KeptStep] = {}
+        self.notes: list[str] = []
+
+    def steps(self) -> list[KeptStep]:
+        with self._vaults.hold(self._step, in_memory=False) as hold:
+            self._in_files = self._list_files(hold.directory)  # first, since that may be slow
+        found = dict(self._in_files)
+        for key, copies in self._list_memory().items():
+            if key in found and found[key].is_complete:
+                there = (replace(copy, has=()) for copy in copies)
+                found[key] = replace(found[key], copies=(*found[key].copies, *there))
+            else:
+                self._in_files.pop(key, None)
+                found[key] = KeptStep(run_id=self._vaults.name, key=key, copies=tuple(copies))
+        return list(found.values())
+
+    @contextmanager
+    def source(self, step: KeptStep) -> Iterator[StepSource]:
+        vaults, in_files = self._vaults, self._in_files.get(step.key)
+        with ExitStack() as stack:
+            if self._files is not None and in_files is not None:
+                self.close()
+                hold = stack.enter_context(vaults.hold(step.key.step, in_memory=False))
+                source: StepSource = stack.enter_context(self._files.source(in_files))
+            else:
+                hold = self._hold if self._hold and self._hold.key == step.key else self._hold_in_memory(step.key.step)
+                stack.callback(self._release, step.key.step)
+                source = stack.enter_context(
+                    VaultSource(vaults.peers, vaults.name, step.key, secret=vaults.secret, likely=vaults.home_of)
+                )
+            try:
+                yield source
+            except LmresError as error:
+                if why := hold.why_lost():
+                    raise VaultAway(f"step {step.key.step} went while it was read; try again. Cause: {why}") from error
+                raise
+
+    def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
+        if self._files is not None and step.key in self._in_files:
+            return self._files.name_of(step, copy, part)
+        return f"the {part} part of rank {copy.rank} in memory"
+
+    def contains(self, path: Path) -> bool:
+        """See ``Directory.contains``."""
+        return self._files is not None and self._files.contains(path)
+
+    def close(self) -> None:
+        if self._hold is not None:
+            self._hold.close()
+            self._hold = None
+
+    def _hold_in_memory(self, step: int | None) -> StepHold:
+        hold = self._vaults.hold(step)
+        self.close()
+        self._hold, self._held_since_s = hold, time.monotonic()
+        return hold
+
+    def _release(self, step: int) -> None:
+        self.close()
+        self.notes.append(
+            f"step {step} was held in the job's memory for {time.monotonic() - self._held_since_s:.1f} s;"
+            " the training went on, but may have skipped its captures meanwhile"
+        )
+
+    def _list_memory(self) -> dict[Key, list[Copy]]:
+        """Return one snapshot of each rank, for each key that the group keeps."""
+        vaults = self._vaults
+        held = self._hold_in_memory(self._step).key
+        answers = ask_vaults(vaults.peers, None, run_id=vaults.name, secret=vaults.secret)
+        self.notes += [answer.problem for answer in answers if answer.problem][:1]
+        kept = set(next((answer.kept for answer in answers if answer.peer.node_id == vaults.nodes[0]), ()))
+        copies = sorted((copy for answer in answers for copy in answer.copies), key=lambda copy: len(copy.has))
+        found: dict[Key, dict[int, Copy]] = {}
+        for copy in copies:
+            if copy.key == held or copy.key in kept:
+                found.setdefault(copy.key, {})[copy.rank] = copy
+        steps = {key: [by_rank[rank] for rank in sorted(by_rank)] for key, by_rank in found.items()}
+        # Another key may have been replaced by a newer one between the answers of two vaults.
+        return {key: each for key, each in steps.items() if key == held or len(each) >= each[0].world_size}
+
+    def _list_files(self, directory: str | None) -> dict[Key, KeptStep]:
+        if directory is None:
+            return {}
+        folder = run_folder(directory, self._vaults.name)
+        if isinstance(folder, Path) and not folder.is_dir():
+            self.notes.append(f"{folder} is not on this host: the job has written no files yet, or they are not shown")
+            return {}
+        try:
+            self._files = Directory(str(folder))
+            return {step.key: step for step in self._files.steps() if step.run_id == self._vaults.name}
+        except LmresError as error:
+            self.notes.append(f"the job's files are not shown: {error}")
+            return {}
