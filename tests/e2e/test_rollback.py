@@ -41,6 +41,7 @@ def test_a_spike_is_undone_and_a_later_failure_does_not_bring_it_back(tmp_path: 
         good = spiked(run, files)
         refused = json.loads(lmres(run.cluster, "rollback", "999", "--json", code=1))
         assert (refused["restarted"], run.generation()) == (False, 1) and f" {good}" in refused["reason"]
+        run.cluster.nodes["b"].wait_event("rollback_declined")
 
         result = json.loads(lmres(run.cluster, "rollback", str(good), "--json", "--reason", "a spike"))
         assert (result["rolled_back"], result["level"], result["generation"]) == (True, "exact", 2)

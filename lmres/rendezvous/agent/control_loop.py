@@ -527,17 +527,20 @@ class ControlLoop:
     def _report_declined(self) -> None:
         """Report each rehearsal and each rollback that does not take place, once."""
         view = self._agent.view
-        for stored, declined in (*view.under(Declined), *view.under(RollbackDeclined)):
-            if declined not in self._declined:
-                self._declined.add(declined)
-                if stored.revision <= view.revision_of(Member, self._node_id):
-                    continue  # from before this agent's time
-                if isinstance(declined, Declined):
-                    log.warning("no rehearsal, training continues: %s", plain_text(declined.reason))
-                    self._events.emit("rehearsal_declined", view.generation, reason=declined.reason)
-                else:
-                    log.warning("no rollback, training continues: %s", plain_text(declined.reason))
-                    self._events.emit("rollback_declined", view.generation, reason=declined.reason)
+        for stored, declined in view.under(Declined):
+            if self._is_news(declined, stored.revision):
+                log.warning("no rehearsal, training continues: %s", plain_text(declined.reason))
+                self._events.emit("rehearsal_declined", view.generation, reason=declined.reason)
+        for stored, refused in view.under(RollbackDeclined):
+            if self._is_news(refused, stored.revision):
+                log.warning("no rollback, training continues: %s", plain_text(refused.reason))
+                self._events.emit("rollback_declined", view.generation, reason=refused.reason)
+
+    def _is_news(self, record: Declined | RollbackDeclined, revision: int) -> bool:
+        """Return whether this record is seen for the first time, and is not from before this agent's time."""
+        is_known = record in self._declined
+        self._declined.add(record)
+        return not is_known and revision > self._agent.view.revision_of(Member, self._node_id)
 
     def _carry_out(self, order: Order) -> None:
         match order:
