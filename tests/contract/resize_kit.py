@@ -17,7 +17,7 @@ class Job:
     def __init__(self, nursery: Nursery, folder: Path, program: Path = COMMON / "resized.py", **env: str) -> None:
         self.images = folder / "images"
         self._nursery, self._folder, self._program, self._numbers = nursery, folder, program, itertools.count(1)
-        self._env = {"LIFE_S": "120", **env}
+        self._env = {"LIFE_S": "120", "KIT_SESSION": "1", **env}
 
     def life(self, ranks: int, *arguments: str, step: int = 0, keep: int = 0, **given: Any) -> Life:
         number = next(self._numbers)

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import math
+import random
+import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from lmres.errors import ExitCode
+from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import whole_in_files
 from tests.contract.resize_kit import Job, draws, lines
-from tests.contract.resume_kit import Nursery
+from tests.contract.resume_kit import COMMON, Nursery
+from tests.e2e.cluster import wait_until
+from tests.e2e.running import Run, ends, running
+from tests.e2e.test_frameworks import IMPORTED, TORCHRUN, nursery_with
 from tests.messages import mentions
+from tests.stored import kit, make
 
 pytestmark = pytest.mark.e2e
 
@@ -70,6 +80,11 @@ def test_ranks_with_one_seed_keep_drawing_the_same_numbers(job: Job) -> None:
     assert draws(three, 7) == draws(two, 7) and len(draws(three, 6)[0]) == 1
 
 
+def test_an_added_module_with_shards_is_resharded(job: Job) -> None:
+    three = job.trained(3, "fsdp2", "--added", "--steps", "4", keep=3)
+    assert ";" not in job.resized(three, 2, "fsdp2", "--added", "--steps", "4", step=3).level[1]
+
+
 def test_plain_copies_of_shards_are_named(job: Job) -> None:
     four = job.trained(4, "fsdp2", "--local-averages", "--steps", "4", keep=3)
     assert "means" in job.resized(four, 3, "fsdp2", "--local-averages", "--steps", "4", step=3).level[1]
@@ -105,3 +120,100 @@ def test_a_program_with_hops_comes_back_twice(job: Job) -> None:
     two = job.trained(2, *arguments, keep=35, resume="hop")
     one = job.resized(two, 1, *arguments, step=35, keep=38, resume="hop")
     assert job.trained(1, *arguments, step=38, resume="hop").last_words == one.last_words
+
+
+# -- with agents -------------------------------------------------------------------------------------------------------
+
+
+def with_files(folder: Path, ranks: int) -> dict[str, Any]:
+    policy = f"checkpoint: {{interval_steps: 1, durable: {{directory: {folder / 'files'}, interval_steps: 4}}}}\n"
+    return {"nnodes": "1:1", "nproc": ranks, "policy": policy, "run_id": "resized"}
+
+
+def states(run: Run) -> dict[int, str]:
+    found = (re.findall(r"^STATE (\d+) (\w+)$", node.log, re.MULTILINE) for node in run.cluster.nodes.values())
+    return {int(step): digest for each in found for step, digest in each}
+
+
+def lose_after_files(run: Run, folder: Path, step: int) -> None:
+    """Kill the whole job, once it has written a step after this one."""
+
+    def is_written() -> bool:
+        found = whole_in_files(layout.scan(folder / "files", "resized").images)
+        return any(key.step > step for key in found)
+
+    wait_until(f"the files of a step after {step}", is_written)
+    run.wait_steps(2)
+    run.active()[0].kill_node()
+
+
+def test_new_jobs_continue_from_files_with_4_ranks_then_3_then_4(tmp_path: Path) -> None:
+    before: dict[int, str] = {}
+    for number, ranks in enumerate((4, 3, 4)):
+        program = ("resized.py", "fsdp2", "--steps", "100000")
+        with running(tmp_path / str(number), *program, **with_files(tmp_path, ranks)) as run:
+            (node,) = run.cluster.form("a")
+            step = run.cluster.all_events("plan_committed")[0]["recovery_step"]
+            lose_after_files(run, tmp_path, step)
+            if before:
+                assert step > 0 and min(states(run).items()) == (step, before[step])
+                (lowered,) = run.cluster.all_events("resume_degraded")
+                assert (lowered["to"], lowered["step"], lowered["steps_lost"]) == ("state", step, 0)
+                assert node.log.count("Samples of this epoch") == 1
+            before = states(run)
+
+
+def test_a_new_job_with_a_layout_that_cannot_be_resharded_is_refused(tmp_path: Path) -> None:
+    program = ("resized.py", "zero", "--steps", "100000")
+    with running(tmp_path / "two", *program, **with_files(tmp_path, 2)) as run:
+        run.cluster.form("a")
+        lose_after_files(run, tmp_path, 0)
+    files = layout.scan(tmp_path / "files", "resized").images
+    with running(tmp_path / "one", *program, **with_files(tmp_path, 1)) as run:
+        node = run.cluster.start("a")
+        assert node.wait_exit() == ExitCode.BAD_CONFIGURATION, run.logs()
+        assert "ZeroRedundancyOptimizer" in node.log and not run.steps()
+    assert {each.key for each in layout.scan(tmp_path / "files", "resized").images} >= set(whole_in_files(files))
+
+
+@pytest.mark.parametrize("name", kit.NAMES)
+def test_the_files_of_each_release_are_continued_on_three_ranks(tmp_path: Path, name: str) -> None:
+    """A worker is killed later, so the log has steps of both numbers of ranks."""
+    files = kit.unpack(name, tmp_path)
+    env, settings = {"FILES": str(files), "HOLD_AT": str(make.STEP + 7)}, make.settings(files) | {"nproc": 3}
+    with running(tmp_path, str(make.PROGRAMS / "train.py"), env=env, **settings) as run:
+        (node,) = run.cluster.form("a")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
+        assert node.wait_exit() == 0, run.logs()
+        first, second = (plan["recovery_step"] for plan in run.cluster.all_events("plan_committed"))
+        assert first == make.STEP < second
+        assert [(told["to"], told["step"]) for told in run.cluster.all_events("resume_degraded")] == [("state", first)]
+        assert run.cluster.all_events("protection_off") == []
+        assert len({words.split()[0] for words in ends(run.folder).values()}) == 1 and len(ends(run.folder)) == 3
+
+
+# -- frameworks --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("program", "modules", "steps"),
+    [
+        (("with_transformers.py", "--wide", "--stock", "--no-workers"), IMPORTED["with_transformers.py"], 44),
+        (("with_lightning.py", "--wide"), IMPORTED["with_lightning.py"], 44),
+    ],
+    ids=["transformers", "lightning"],
+)
+def test_a_trainer_continues_on_fewer_ranks(
+    tmp_path: Path, program: tuple[str, ...], modules: tuple[str, ...], steps: int
+) -> None:
+    """The two ranks have noted a position for a jump, in their second epoch. One rank is in its first one then."""
+    with nursery_with(modules) as nursery:
+        job, arguments = Job(nursery, tmp_path, COMMON / program[0], **TORCHRUN), (str(tmp_path / "out"), *program[1:])
+        job.trained(2, *arguments, keep=18)
+        one = job.trained(1, *arguments, step=18, keep=25)
+        assert one.level[0] == "state" and ";" not in one.level[1] and "jumped" not in one.err[0]
+        again = job.trained(1, *arguments, step=25)
+        assert again.level == ("exact", "")
+        assert again.last_words[0].split()[:5] == one.last_words[0].split()[:5]
+        assert int(one.last_words[0].split()[4]) == steps

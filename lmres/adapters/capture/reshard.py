@@ -78,7 +78,8 @@ class Resharding:
         return (
             f"{self.change} after step {self._source.key.step}. Model and optimizer are as they were. The global batch"
             f" is {self.count}/{self.old_count} of what it was, unless the program derives its batch from the world"
-            " size. Samples of this epoch may be repeated or left out."
+            " size. Samples of this epoch may be repeated or left out, and if epochs have another length now, this step"
+            " may lie in another one."
             f" {rate or 'The learning rate is not scaled, and follows its schedule'}"
         )
 
@@ -117,7 +118,7 @@ class Resharding:
         last: dict[tuple[str, Box | None], int] = {}
         for turn, old in enumerate(self._distinct):
             entries = self._shared_entries(old)
-            for item in sorted(first.keys() | entries.keys()):
+            for item in sorted(first.keys() | entries.keys(), reverse=True):  # a message names a parameter first
                 if item not in first or item not in entries or first[item].layout != entries[item].layout:
                     raise CaptureError(f"ranks 0 and {old} had other tensors, as in a pipeline ('{item}')")
                 place = item, entries[item].box

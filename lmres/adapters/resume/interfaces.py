@@ -20,6 +20,8 @@ from lmres.errors import ResumeError
 LOOP_BEGAN = "time at which the loop first began"
 ARRAYS_END = "last step whose arrays are logged"
 """Keys of ``learned``."""
+FETCHED_STEPS = 8
+"""The last steps of a way back that get real batches, if another number of ranks has captured the state."""
 
 
 class SetupEngine(Position, Protocol):

@@ -25,6 +25,7 @@ from lmres.adapters.capture.program import sharded_parameters
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.tensors import local, spec_of
 from lmres.adapters.resume.entries import Mark
+from lmres.adapters.resume.interfaces import FETCHED_STEPS, LoaderEngine
 from lmres.adapters.resume.journal import JournalReader, Unread
 from lmres.adapters.resume.variables.verify import Difference, readable, variable
 from lmres.adapters.resume.verdict import sentence
@@ -57,6 +58,17 @@ def inherited(learned: Mapping[str, Any], resize: Resize, rank: int) -> dict[str
     """Return what this rank keeps of what its donor has learned."""
     dropped = (*OF_ONE_SIZE, MADE) if rank >= resize.old else OF_ONE_SIZE  # the donor's outputs are another rank's
     return {key: value for key, value in learned.items() if key not in dropped} | {RESIZED: resize}
+
+
+def fetch_last_batches(engine: LoaderEngine) -> None:
+    """Let the last steps of the way back fetch real batches, since the program may hold them when it is back."""
+
+    def look(_: object) -> None:
+        if engine.reader is not None and engine.steps >= engine.resume_step - FETCHED_STEPS:
+            engine.reader.needs_batches = True
+
+    engine.hooks.skipping.append(look)
+    engine.hooks.skipped.append(look)
 
 
 def rate_remark(built: Sequence[Difference]) -> str:

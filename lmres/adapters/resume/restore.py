@@ -109,6 +109,7 @@ class Restorer:
         resize = resizing.Resize(captured.step, resharding.old_count, count)
         captured.notes["learned"] = resizing.inherited(captured.notes["learned"], resize, rank)
         self._engine.expect_other_ranks(resize.old)
+        resizing.fetch_last_batches(self._engine)
         return resharding
 
     @contextlib.contextmanager

@@ -41,7 +41,7 @@ from lmres.adapters.resume.bookmarks.followers import PASS, Followers
 from lmres.adapters.resume.bookmarks.movers import loader_generators
 from lmres.adapters.resume.bookmarks.passes import LOADED, is_far
 from lmres.adapters.resume.bookmarks.source import kept_generators
-from lmres.adapters.resume.interfaces import LoaderEngine
+from lmres.adapters.resume.interfaces import FETCHED_STEPS, LoaderEngine
 from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.registry import order_problem
@@ -219,7 +219,9 @@ class Loaders:
         if not engine.other_ranks:
             return known is not None
         batches = _length(loader)  # no notes tell, but a step takes one batch at least
-        return bool(loader.persistent_workers or not batches or engine.steps + batches >= engine.resume_step)
+        return bool(
+            loader.persistent_workers or not batches or engine.steps + batches >= engine.resume_step - FETCHED_STEPS
+        )
 
     def skippable(self, iterator: Any) -> int:
         """Return how many batches of an iterator without workers over a map-style dataset need not be fetched."""

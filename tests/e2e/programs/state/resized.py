@@ -30,6 +30,7 @@ options.add_argument("--replicas", type=int, default=2, help="of hsdp")
 options.add_argument("--scaled", action="store_true", help="batch and learning rate follow from the number of ranks")
 options.add_argument("--one-seed", action="store_true", help="all ranks draw the same numbers")
 options.add_argument("--local-averages", action="store_true", help="they are plain copies of the shards")
+options.add_argument("--added", action="store_true", help="the averages are a module, which add_state names")
 options.add_argument("--dump", default="", help="a folder for the whole tensors after each step, as N.pt")
 args = options.parse_args()
 
@@ -124,6 +125,12 @@ net = Net()
 model = parallel(net)
 parameters = dict(net.named_parameters())
 means = {name: held(each).clone() for name, each in parameters.items()}
+if args.added:
+    import lmres
+
+    averages = nn.ParameterList(nn.Parameter(each, requires_grad=False) for each in means.values())
+    means = dict(zip(means, averages, strict=True))
+    lmres.session().add_state("averages", averages)
 rate = 0.002 * world if args.scaled else 0.01
 if args.layout == "zero":
     from torch.distributed.optim import ZeroRedundancyOptimizer
