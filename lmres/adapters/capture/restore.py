@@ -479,6 +479,7 @@ class _Restore:
             decode(value, lambda item, _: items.setdefault(item, self._tensors[item]))
             # Only the object's present tensors show the mesh of a shard. Without shards it is not asked for them.
             has_shards = any("shard" in self._notes_of.get(item, {}) for item in items)
+            has_shards |= self._resharding is not None and isinstance(added, torch.nn.Module)  # it may have them now
             restored = decode(value, self._getter(None, in_place=False), added.state_dict() if has_shards else None)
             self.then.append(partial(added.load_state_dict, restored))
 
