@@ -15,7 +15,7 @@ from typing import Any
 from lmres.cli.command import Command, CommandOutput, add_json_option, between
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import clean, columns, size_text, table
-from lmres.errors import ConfigError
+from lmres.errors import ConfigError, StateError
 from lmres.export.directory import Directory
 from lmres.export.running_job import RunningJob
 from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, first_few, select
@@ -189,6 +189,9 @@ def _export(
     try:
         with checkpoints.source(step) as source:
             done = export(source, target, wanted)
+    except StateError as error:
+        hint = "Nothing is exported; 'lmres checkpoints verify' shows which steps are intact, and --step takes one"
+        raise StateError(f"{error}. {hint}") from error
     finally:
         signal.signal(signal.SIGTERM, before)
     notes += done.notes

@@ -136,7 +136,7 @@ def _added(stages: Stages, stage: Stage) -> Iterator[Model]:
         found = list(_dictionaries(name, stages.decode(stage, encoded, name)))
         optimizers = tuple(each for _, each in found if _is_optimizer(each))
         for path, tensors in found:
-            if not _is_optimizer(tensors):
+            if not _is_optimizer(tensors) and any(each.dtype.is_floating_point for each in tensors.values()):
                 names = [_unwrapped(key, set()) for key in tensors]
                 while all(each.startswith("module.") for each in names):
                     names = [each.removeprefix("module.") for each in names]

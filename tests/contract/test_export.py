@@ -17,6 +17,8 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 
 from lmres.adapters.capture.image import read
 from lmres.adapters.capture.state import State
+from lmres.adapters.spi import registry
+from lmres.adapters.spi.framework import Framework
 from tests.contract import export_kit as kit
 from tests.contract.export_kit import as_bits, lmres
 from tests.stored import kit as stored
@@ -85,6 +87,27 @@ def test_what_cannot_be_exported_is_named(export):
     assert "Scaled" in note
     model.register_buffer("waves", torch.ones(2, dtype=torch.complex128))
     assert "waves" in export([State(roots=(model,))], to="other", code=64)["error"]
+
+
+def test_the_files_of_a_framework_come_along(export, tmp_path, monkeypatch):
+    class Configured(Framework):
+        def model_files(self, root):
+            yield root.up, {"config.json": root.up.config}
+
+    monkeypatch.setattr(registry, "_frameworks", [Configured()])
+    model = kit.Net()
+    state = State(roots=(model,))
+    (note,) = export([state], to="failed")["notes"]  # an adapter that fails does not end the capture
+    assert "AttributeError" in note
+    model.up.config = "new"
+    (note,) = export([state], to="outer")["notes"]
+    assert "--submodule" in note
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "config.json").write_text("mine")
+    assert len(export([state], "--submodule", "up")["notes"]) == 1
+    assert (tmp_path / "out" / "config.json").read_text() == "mine"
+    assert export([state], "--submodule", "up", "--overwrite")["notes"] == []
+    assert (tmp_path / "out" / "config.json").read_text() == "new"
 
 
 def test_plain_torch_continues_from_dcp(export, tmp_path):

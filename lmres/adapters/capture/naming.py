@@ -23,6 +23,7 @@ import torch
 from torch.nn import Module
 
 from lmres.adapters.capture.program import class_name, walk
+from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.registry import framework_of, model_files
 
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
@@ -32,11 +33,21 @@ _OWN_STATE = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 def describe(root: Module) -> dict[str, Any]:
     """Return the description of a model, as JSON."""
-    prefixes = {id(module): (prefix, module) for prefix, module in walk(root)}
-    found: dict[str, Any] = {"class": _inner_class(root), "aliases": list(_aliases(root, "", {}))}
-    found |= {"wrapped": [], "transient": [], "shapes": {}, "files": {}, "remarks": []}
+    found: dict[str, Any] = {"class": class_name(root), "wrapped": [], "aliases": [], "transient": [], "shapes": {}}
+    found |= {"files": {}, "remarks": []}
+    try:
+        _fill(found, root)
+    except Exception as error:  # only an export needs it, so the capture goes on
+        pass_on(error)
+        found["remarks"].append(f"names or the configuration of the model may be missing: {error!r:.200}")
+    return found
+
+
+def _fill(found: dict[str, Any], root: Module) -> None:
+    prefixes: dict[int, str] = {}
+    found["aliases"] = list(_aliases(root, "", prefixes))
     custom: dict[str, None] = {}
-    for prefix, module in prefixes.values():
+    for prefix, module in walk(root):
         if _wraps(module):
             found["wrapped"].append(f"{prefix}module.")
         elif _has_own_state(module) and not any(name in module._modules for name in WRAPPED):
@@ -47,11 +58,8 @@ def describe(root: Module) -> dict[str, Any]:
                 found["shapes"][prefix + name] = list(tensor.shape)
     if custom:
         found["remarks"].append(f"code of {', '.join(custom)} changes the state_dict, and the export does not run it")
-    try:
-        found["files"] = {prefixes[id(module)][0]: files for module, files in model_files(root)}
-    except Exception as error:  # only an export needs them, so the capture goes on
-        found["remarks"].append(f"the configuration of the model could not be stored: {error!r:.200}")
-    return found
+    found["class"] = _inner_class(root)
+    found["files"] = {prefixes[id(module)]: files for module, files in model_files(root)}
 
 
 def _aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
