@@ -100,6 +100,21 @@ def test_a_bucket_is_listed_verified_and_exported(tmp_path: Path) -> None:
         lmres("export", url, "--to", f"{url}/out", code=64)
 
 
+def test_the_replicas_of_quorum_mode_count_as_one_job(tmp_path: Path) -> None:
+    files = tmp_path / "ck"
+    policy = f"mode: quorum\ncheckpoint: {{interval_steps: 1, durable: {{directory: {files}, interval_steps: 4}}}}\n"
+    with running(tmp_path, "replicated.py", "gan", policy=policy) as run:
+        assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [0, 0], run.logs()
+    steps = [step for step in lmres("verify", files)["steps"] if step["complete"]]
+    assert {step["run_id"] for step in steps} == {f"{run.cluster.run_id}.{group}" for group in range(2)}
+    lmres("export", files, "--to", tmp_path / "out", code=64)
+    found = lmres("export", files, "--to", tmp_path / "out", "--model", "Sequential", "--format", "dcp")
+    assert found["step"] == max(step["step"] for step in steps)
+    state = kit.of_dcp(tmp_path / "out")
+    assert state["model"].keys() > state["optimizer"]["state"].keys() > {"0.weight", "4.bias"}
+    assert state["optimizer"]["state"]["4.bias"]["step"] == kit.as_bits(torch.tensor(float(found["step"])))
+
+
 def files_of(folder: Path, *program: str) -> Path:
     """Let two ranks of a framework's program run to their end, and return the directory with each sixth step."""
     durable = f"{{directory: {folder / 'ck'}, interval_steps: 6, keep: 9}}"
