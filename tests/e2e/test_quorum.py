@@ -99,6 +99,18 @@ def test_one_replica_rehearses_its_way_back(tmp_path: Path, capsys: pytest.Captu
         assert not run.agents.all_events("fault_detected")
 
 
+def test_the_steps_of_a_replica_can_be_read_but_not_rolled_back_to(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with training(tmp_path, "a", "b") as run:
+        which = ["--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id]
+        wait_until("a step in memory", lambda: main(["checkpoints", "verify", *which]) == 0)
+        assert f"{run.agents.run_id}.0" in capsys.readouterr().out
+        assert main(["rollback", "1", *which]) == 1 and "quorum" in capsys.readouterr().out
+        run.end()
+        assert len({note["pid"] for note in run.notes(0)}) == 1
+
+
 def test_newcomers_die_while_they_join(tmp_path: Path) -> None:
     with training(tmp_path, "a", "b") as run:
         pids = run.pid(0), run.pid(1)
