@@ -53,7 +53,8 @@ def _summary(value: RunStatus, width: int) -> list[str]:
     lines = wrap(mode_text(value), width=width, indent="mode        ", hanging=" " * 12)
     plan = value.plan
     if plan is not None:
-        lines += wrap(f"generation  {value.generation} ({plan.action}, plan {plan.plan_id})", width=width)
+        action = "growth" if plan.newcomers else plan.action
+        lines += wrap(f"generation  {value.generation} ({action}, plan {plan.plan_id})", width=width)
         lines += wrap(f"reason at that time: {plan.reason}", width=width, indent=" " * 12)
     if value.min_nodes is not None:
         count = (value.world_size or 0) // (value.local_world_size or 1) or value.min_nodes

@@ -97,7 +97,7 @@ function incidentItem(incident) {
   const when = known(incident.time) ? new Date(incident.time * 1000).toLocaleString() : "";
   const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
   const result = incident.rehearsal ? "rehearsal" : incident.rollback ? "rollback"
-    : RESULTS[incident.action] || incident.action;
+    : incident.newcomers?.length ? "more nodes" : RESULTS[incident.action] || incident.action;
   const took = incident.result === "failed" ? ", no step before the next plan"
     : known(incident.result) ? `, ${incident.result} in ${seconds(incident.total_s)}` : "";
   const level = [known(incident.level) && `level ${words(incident.level)}`, lost(incident.steps_lost)];

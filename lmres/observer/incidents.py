@@ -119,6 +119,7 @@ class Incident:
     state. ``restarted``: they train without it. ``failed``: the next plan came before a step. ``level``: the lowest of
     all nodes, with ``level_reason`` if it is not ``exact``. ``steps_lost``: since the last failure of a generation that
     trained, so it includes the attempts that failed. ``healed_from``: the replica that gave its state.
+    ``newcomers``: nothing has failed; the group has grown by these nodes.
     """
 
     id: int
@@ -150,10 +151,13 @@ class Incident:
     rehearsal: bool = False
     rollback: bool = False
     healed_from: int | None = None
+    newcomers: tuple[str, ...] = ()
 
     @property
     def kind(self) -> str:
-        """The failure class for people. A rehearsal and a rollback have none."""
+        """The failure class for people. A rehearsal, a rollback and a growth have none."""
+        if self.newcomers:
+            return "growth"
         return "rehearsal" if self.rehearsal else "rollback" if self.rollback else self.failure_class
 
     @property
@@ -217,6 +221,7 @@ def planned_incident(
         rollback=bool(plan.rollback),
         healed_from=next((p.healed_from for p in phases if p.healed_from is not None), None),
         replica=replica,
+        newcomers=plan.newcomers,
         result=_result(worst) if worst is not None else "failed" if has_failed else None,
         level=worst.level or None if worst is not None else None,
         level_reason=worst.reason if worst is not None else "",

@@ -73,7 +73,7 @@ METRICS = (
     ),
     Metric(
         name="lmres_recoveries_total",
-        help="Recovery plans of the run, without its start, its end, rehearsals and rollbacks.",
+        help="Recovery plans of the run, without its start, its end, rehearsals, rollbacks and growth.",
         labels={"failure_class": CLASSES, "action": ACTIONS},
     ),
     Metric(
@@ -191,7 +191,7 @@ class Figures:
                 self._steps.resume(event["generation"], event["step"])
             case "fault_detected":
                 self._count("lmres_faults_total", _known(event["failure_class"]), event["verdict"])
-            case "plan_committed" if event.get("rehearsal") or event.get("rollback"):
+            case "plan_committed" if event.get("rehearsal") or event.get("rollback") or event.get("newcomers"):
                 self._requested.add(event["to_generation"])
             case "plan_committed" if event["action"] in ACTIONS:
                 failure_class = self._classes[event["to_generation"]] = _known(event["failure_class"])

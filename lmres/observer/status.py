@@ -27,6 +27,7 @@ from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner import growth
 from lmres.rendezvous.protocol.planner.corruption import why_not_compared
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import missing
@@ -37,7 +38,7 @@ MAX_LOCAL_WORLD_SIZE = 4096
 MAX_UNPROTECTED = 3
 _NO_STANDBY = {
     "wait": "the run waits for one to join",
-    "shrink": "the others go on without it, from the program's own newest checkpoint",
+    "shrink": "the others go on without it, and keep the state only if it can be resharded",
     "fail": "the run ends",
 }
 
@@ -122,7 +123,8 @@ class RunStatus:
     """A run. ``plan`` is the newest plan.
 
     ``overhead_budget`` is the allowed cost of protection as a fraction of step time, None if the capture interval is
-    fixed. ``advice`` says how to bring a node that the run waits for. ``refused`` lists agents that could not join.
+    fixed. ``advice`` says how to bring a node that the run waits for, or when a smaller group grows. ``refused`` lists
+    agents that could not join.
     ``not_covered`` lists the failures that the run is not protected from, with its settings, its standbys and
     its captures. ``lag``: the worst figures of the active nodes, None until a captured step is safe.
 
@@ -189,7 +191,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     return RunStatus(
         state=state.name,
         reason=state.reason,
-        advice=_advice(view, state, nodes),
+        advice=_advice(view, state, nodes) or _growth_advice(view, state, policy),
         generation=view.generation,
         plan=head,
         world_size=len(head.active_map() if is_dynamic else head.active) * size if head and size else None,
@@ -319,6 +321,21 @@ def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus]) -> str:
     held = [f", or: lmres readmit {n.node_id}" for n in nodes if n.taken_out and n.role != "gone"]
     bring = f"run the same torchrun command on another host{''.join(held[:1])}"
     return f"to bring a node, {bring}; the run ends if none joins within {limit}"
+
+
+def _growth_advice(view: View, state: RunState, policy: Policy | None) -> str:
+    """Return whether and when a group that has shrunk grows again, "" for any other."""
+    head = view.head()
+    if head is None or policy is None or policy.mode == "quorum" or state.name != "running":
+        return ""
+    if not (lacking := growth.lacking(view, head)):
+        return ""
+    size = f"the group has {len(head.active)} of {len(head.active) + lacking} nodes"
+    if why := growth.obstacle(view, head, policy.recovery, Checkpointing.of(policy)):
+        return f"{size}, and does not grow: {why}"
+    if growth.requested(view, head) is not None:
+        return f"{size}; the workers pause at a step, so that it can grow"
+    return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
 
 
 def _findings(view: View) -> tuple[Finding, ...]:

@@ -341,7 +341,9 @@ def test_status_of_a_smaller_group() -> None:
     run.form(1)
     text = " ".join(run.text().split())
     assert "world size 1 (1 node x 1;" in text
-    assert "without it" in text
+    assert mentions(text, "without it", "1 of 2 nodes", "60 s")
+    run.plan(replace(run.first_plan(("a",), ()), reshard_refused=True))
+    assert mentions(" ".join(run.text().split()), "1 of 2 nodes", "not grow", "resharded")
 
 
 def test_status_says_when_kernels_differ() -> None:

@@ -122,6 +122,8 @@ class MessageRules:
         kind, action, parts = event["failure_class"], event["action"], event.get("replicas") or [event]
         self._explain(token, {part.get("replica"): part["from_generation"] for part in parts})
         self._held.pop(("wait",), None)
+        if event.get("newcomers"):
+            self._post((token, "plan", event["generation"]), "the group grows again", event["reason"], event)
         if kind == "none" or action not in _ACTIONS:  # the end has a message of its own
             return
         replica = parts[0].get("replica") if len(parts) == 1 else None

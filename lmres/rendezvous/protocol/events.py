@@ -18,7 +18,7 @@ from lmres.rendezvous.protocol.planner.hang_reports import (
     unseen,
     witness,
 )
-from lmres.rendezvous.protocol.records import Done, Epoch
+from lmres.rendezvous.protocol.records import Done, Epoch, GrowthDeclined
 from lmres.rendezvous.protocol.rounds import Note
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.localize import Localized
@@ -164,6 +164,7 @@ class EventDeriver:
             self._notes.append(plan_note(plan))
             self._told_generation = plan.generation
         self._read_epoch(view)
+        self._read_declined(view, head)
         for own in group_views(view) if has_reports else ():
             if self._group_versions.get(own.group) is not own.version and (newest := own.head()) is not None:
                 self._group_versions[own.group] = own.version
@@ -198,6 +199,12 @@ class EventDeriver:
         reason = "; ".join(f"replica {', '.join(map(str, sorted(slots)))} {what}" for what, slots in changes if slots)
         fields = {"quorum_id": epoch.number, "members": sorted(now), "reason": reason or "the members connect again"}
         self._notes.append(Note(event="quorum_changed", fields=fields))
+
+    def _read_declined(self, view: View, head: Plan) -> None:
+        for _, declined in view.under(GrowthDeclined, head.generation):
+            reason = plain_text(declined.reason[:MAX_REASON])
+            note = Note(event="growth_declined", fields={"generation": head.generation, "reason": reason})
+            self._once(view, f"no growth {head.generation} {declined.number}", note)
 
     def _read_refused(self, view: View) -> None:
         for refused in view.refused():

@@ -53,13 +53,14 @@ class GrowsWithoutLoss(Invariant):
             self.fail(f"{plan.plan_id} grows, and costs a node something")
 
     def _check_return(self, plan: Plan, grown: Plan) -> None:
-        has_stepped = self.world.program.step > grown.recovery_step
-        failed = [e for e in self.oracle.read(plan).evidence if e.cause.exception is not None]
-        if has_stepped or not failed or self.world.states.lost_at_ms or self.oracle.read(plan).banned:
+        read, has_stepped = self.oracle.read(plan), self.world.program.step > grown.recovery_step
+        told_ms = self.oracle.plan_ms[self.oracle.epoch, grown.generation] - 5 * self.world.scenario.client_timeout_ms
+        is_lost = any(ms >= told_ms for ms in self.world.states.lost_at_ms.values())
+        is_spoilt = is_lost or read.banned or any(e.trusted is not None for e in read.evidence)
+        if has_stepped or is_spoilt or not any(e.cause.exception is not None for e in read.evidence):
             return
         if plan.action == "stop":
-            is_asked = "received" in plan.reason or "by the operator" in plan.reason
-            if not is_asked:
+            if "received" not in plan.reason and "by the operator" not in plan.reason:
                 self.fail(f"{plan.plan_id} ends the run, because it has failed to grow")
-        elif not plan.doubts and (plan.recovery_step != grown.recovery_step or plan.charged):
+        elif plan.recovery_step != grown.recovery_step or plan.charged:
             self.fail(f"{plan.plan_id} pays for the failure of the larger group: {plan.reason}")

@@ -120,12 +120,13 @@ def test_incidents_from_events(told, expected):
     assert [shown(i) for i in incidents_of_events(events)] == [("failed", None, None), expected]
 
 
-def test_a_rehearsal_is_named_and_counts_as_no_recovery():
+@pytest.mark.parametrize(("kind", "mark"), [("rehearsal", {"rehearsal": True}), ("growth", {"newcomers": ("d",)})])
+def test_a_restart_without_a_failure_is_named_and_counts_as_no_recovery(kind, mark):
     first = Protected().observer.read().view.head()
-    plan = replace(first, generation=2, from_generation=1, action="restart", rehearsal=True)
+    plan = replace(first, generation=2, from_generation=1, action="restart", **mark)
     event = {"event": "plan_committed", "time": 1.0, "run_id": "r", "node_id": "a", **plan_note(plan).fields}
     (found,) = incidents_of_events([parse_event(json.dumps(event).encode())])
-    assert (found.kind, found.failure_class) == ("rehearsal", "none")
+    assert (found.kind, found.failure_class) == (kind, "none")
     figures = Figures()
     figures.add_event(event)
     assert not any(figures.values(1)["lmres_recoveries_total"].values())

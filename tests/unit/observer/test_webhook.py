@@ -54,6 +54,11 @@ def test_an_incident_is_one_message() -> None:
     ]
 
 
+def test_a_group_that_grows_is_news_and_a_rehearsal_is_none() -> None:
+    assert posted(rules(), plan("none", newcomers=["d"])) == ["plan_committed"]
+    assert posted(rules(), plan("none", newcomers=[], rehearsal=True)) == []
+
+
 def test_a_fault_without_a_plan_is_posted_later() -> None:
     made = rules()
     assert posted(made, fault("straggler"), fault("straggler"), now_s=FAULT_HELD_S - 1) == []

@@ -94,6 +94,8 @@ class AgentReporter:
             log.warning("fault in %s (%s): %s", where, fields["failure_class"], fields["detail"])
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
+        elif note.event == "growth_declined":
+            log.warning("the group does not grow now, training continues: %s", fields["reason"])
         elif note.event == "plan_committed":
             log.info(
                 "plan %s: %s, active %s, standby %s: %s",
