@@ -115,6 +115,11 @@ def test_a_damaged_shard_is_not_restored(job: Job) -> None:
     assert [note[2] for note in life.noted("failure")] == ["StateError"] and not life.noted("restored")
 
 
+def test_a_direct_restore_is_resharded_too(job: Job) -> None:
+    three = job.trained(3, "fsdp2", "--steps", "4", keep=3)
+    job.resized(three, 2, "fsdp2", "--steps", "4", step=3, settings={"direct": True})
+
+
 def test_a_program_with_hops_comes_back_twice(job: Job) -> None:
     arguments = ("ddp", "--steps", "40")
     two = job.trained(2, *arguments, keep=35, resume="hop")
@@ -176,12 +181,12 @@ def test_a_new_job_with_a_layout_that_cannot_be_resharded_is_refused(tmp_path: P
     assert {each.key for each in layout.scan(tmp_path / "files", "resized").images} >= set(whole_in_files(files))
 
 
-@pytest.mark.parametrize("name", kit.NAMES)
-def test_the_files_of_each_release_are_continued_on_three_ranks(tmp_path: Path, name: str) -> None:
-    """A worker is killed later, so the log has steps of both numbers of ranks."""
+@pytest.mark.parametrize(("name", "start"), [*((name, "anew") for name in kit.NAMES), (kit.PRESENT, "own")])
+def test_the_files_of_each_release_are_continued_on_three_ranks(tmp_path: Path, name: str, start: str) -> None:
+    """A worker is killed later, so the log has steps of both numbers of ranks. ``own``: it loads its checkpoint."""
     files = kit.unpack(name, tmp_path)
     env, settings = {"FILES": str(files), "HOLD_AT": str(make.STEP + 7)}, make.settings(files) | {"nproc": 3}
-    with running(tmp_path, str(make.PROGRAMS / "train.py"), env=env, **settings) as run:
+    with running(tmp_path, str(make.PROGRAMS / "train.py"), start, env=env, **settings) as run:
         (node,) = run.cluster.form("a")
         run.wait_held()
         run.kill_worker(random.Random(1))

@@ -39,6 +39,7 @@ class Net(nn.Module):
     def __init__(self):
         super().__init__()
         self.embed = nn.Embedding(WORDS, WIDTH)
+        self.ends = nn.Embedding(WORDS, WIDTH)  # only its last row gets a gradient, so other shards have zeros
         self.up, self.down = nn.Linear(WIDTH, 24), nn.Linear(24, WIDTH)
         self.narrow, self.wide = nn.Linear(WIDTH, 2), nn.Linear(2, WIDTH)
         self.head = nn.Linear(WIDTH, WORDS)
@@ -47,7 +48,7 @@ class Net(nn.Module):
 
     def forward(self, words):
         self.calls += self.training
-        hidden = F.dropout(self.embed(words), 0.1, self.training)
+        hidden = F.dropout(self.embed(words) + self.ends(torch.tensor(WORDS - 1)), 0.1, self.training)
         return self.head(hidden + self.down(F.gelu(self.up(hidden))) + self.wide(self.narrow(hidden)))
 
 
