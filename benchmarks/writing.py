@@ -46,7 +46,7 @@ from benchmarks.measure import show
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.image import plan_layout
-from lmres.drill.cluster import free_port, wait_until
+from lmres.drill.cluster import exit_on_signals, free_port, wait_until
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
@@ -183,6 +183,7 @@ def main() -> None:
     parser.add_argument("--s3", action="store_true")
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
+    exit_on_signals()
     torch.set_num_threads(1)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=args.folder)))

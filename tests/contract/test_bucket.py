@@ -66,14 +66,14 @@ def write_and_die(folder: Path, calls: int) -> None:
     make().write(folder)
 
 
-@pytest.mark.parametrize("calls", [1, 2, 3, 4, 5], ids=["draft", "own", "shared", "log", "manifest"])
+@pytest.mark.parametrize("calls", [1, 2, 3, 4], ids=["draft", "tensors", "log", "manifest"])
 def test_what_a_killed_writer_leaves_is_no_snapshot_and_no_damage(place: Path, calls: int) -> None:
     for name in ("written again", "removed"):
         writer = multiprocessing.get_context("fork").Process(target=write_and_die, args=(place / name, calls))
         writer.start()
         writer.join(60)
         assert writer.exitcode == -signal.SIGKILL
-        assert bool(list((place / name).rglob("rank-*.json"))) == (calls == 5)
+        assert bool(list((place / name).rglob("rank-*.json"))) == (calls == 4)
         found = scan(place / name, RUN)
         assert (found.images, found.damaged, found.unreadable, found.unlisted) == ((), "", "", "")
     make().write(place / "written again")

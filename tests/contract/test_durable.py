@@ -171,7 +171,7 @@ def test_a_cancelled_write_leaves_nothing(tmp_path: Path, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(durable_write, "_write_all", cancel_at_the_second)
     assert make(length=20 << 20).write(tmp_path, cancel=cancel) is None
-    assert len(written) == 3
+    assert len(written) in (3, 4)  # the next chunk may have been read meanwhile
     assert keys(tmp_path) == [] and left(tmp_path) == []
 
 

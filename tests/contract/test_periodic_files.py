@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,12 @@ import pytest
 
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.files.write import CHUNK_BYTES, write_image
+from lmres.gemini.memory import Segment, digest_of
+from lmres.gemini.protocol.inventory import Key, StatePart
 from tests.contract.test_large_state import OWN, SIZE, connect, gate, limit_of, reached, stack, started, train
 from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
+from tests.unit.gemini.test_set_aside import copy as copy_of
 
 __all__ = ["stack"]
 SMALL = 1 << 16
@@ -123,6 +127,34 @@ def test_a_store_that_never_answers_stops_no_capture_and_no_recovery(
     assert len(node.told("problem")) == 1
     keys = [copy.key for copy in layout.scan(tmp_path / "files", RUN).images]
     assert keys == ([Key(10, 2)] if buffers < 3 else [Key(10, 2), Key(2, 1)])
+
+
+def test_a_write_goes_on_from_a_copy_when_its_memory_is_reused(tmp_path: Path) -> None:
+    data = os.urandom(3 * CHUNK_BYTES + 5)
+    parts = {"own": data[:7], "shared": data[7:], "log": b""}
+    image = replace(copy_of(0), **{name: part_of(content) for name, content in parts.items()})
+    with ExitStack() as stack:
+        fds = {name: memory_with(stack, content) for name, content in parts.items()}
+        first, second = fds["shared"], memory_with(stack, parts["shared"])
+
+        def moved(count: int) -> None:
+            if count > CHUNK_BYTES:
+                fds["shared"] = second
+                os.pwrite(first, bytes(len(data)), 0)
+
+        folder = write_image(tmp_path, run_id=RUN, image=image, fds=fds, moved=moved)
+    assert (folder / "rank-000000.safetensors").read_bytes() == data
+
+
+def part_of(content: bytes) -> StatePart:
+    return StatePart(digest=digest_of(memoryview(content)), length=len(content))
+
+
+def memory_with(stack: ExitStack, content: bytes) -> int:
+    segment = Segment(len(content))
+    stack.callback(segment.close)
+    os.pwrite(segment.fd, content, 0)
+    return segment.fd
 
 
 def test_a_slot_that_is_being_written_is_not_granted_after_a_restart(stack: ExitStack, tmp_path: Path) -> None:

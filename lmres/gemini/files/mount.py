@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import secrets
 from dataclasses import dataclass
@@ -105,6 +106,24 @@ def sync_folder(folder: Path) -> None:
         sync(fd, needless=NOT_OFFERED | {errno.EINVAL, errno.EBADF})
     finally:
         os.close(fd)
+
+
+def is_on_local_disk(fd: int) -> bool:
+    """Return whether the file is on a block device of this host."""
+    device = os.fstat(fd).st_dev
+    return Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
+
+
+def set_direct(fd: int, is_direct: bool) -> bool:
+    """Let writes bypass the page cache, or not, if the file system allows that. Return whether it has changed."""
+    flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+    if bool(flags & os.O_DIRECT) == is_direct:
+        return False
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags ^ os.O_DIRECT)
+    except OSError:
+        return False
+    return True
 
 
 def sync(fd: int, needless: frozenset[int] = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EINVAL})) -> None:

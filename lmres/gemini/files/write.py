@@ -2,7 +2,8 @@
 
 The bytes go to temporary files in the same folder. They are synchronised and renamed, the manifest last. The bytes are
 hashed while they are written, and the digest must match the manifest. So memory that changed meanwhile is noticed.
-Temporary files of a dead writer are removed with the folder of their step.
+Temporary files of a dead writer are removed with the folder of their step. A local disk is written directly: a copy
+into the page cache would take more processor time than all the rest.
 
 A file system that cannot rename gets each file under its final name, in one pass, again the manifest last. The hidden
 draft of the manifest stays until the end. It tells a reader that a torn manifest was never complete (``layout``).
@@ -13,10 +14,13 @@ An object store needs neither: an object appears as a whole, after its digest wa
 from __future__ import annotations
 
 import contextlib
+import errno
+import mmap
 import os
 import secrets
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import xxhash
@@ -35,7 +39,7 @@ from lmres.gemini.files.layout import (
     set_aside_after,
     step_folder,
 )
-from lmres.gemini.files.mount import make_folder, sync, sync_folder, try_rename
+from lmres.gemini.files.mount import is_on_local_disk, make_folder, set_direct, sync, sync_folder, try_rename
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart
@@ -56,7 +60,8 @@ def write_image(
 ) -> Place | None:
     """Write the snapshot and its manifest, and return their folder. Return None if ``cancel`` was set.
 
-    ``fds``: for each part in ``image.has`` a descriptor of the memory that begins with its bytes. Raises
+    ``fds``: for each part in ``image.has`` a descriptor of the memory that begins with its bytes. Another
+    thread may replace it by that of a copy, and then reuse the first memory, which must stay open. Raises
     ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
     ``moved`` is told after every few megabytes how many bytes have been read from the memory, the log last.
     """
@@ -126,31 +131,57 @@ class _Memory:
         self._image = image
         self._cancel = cancel
 
-    def chunks(self, part: StatePart, fd: int) -> Iterator[memoryview]:
-        """Read the bytes of a part. Raises DurableError at the end if they do not have its digest."""
-        state = xxhash.xxh3_128()
-        buffer = memoryview(bytearray(min(CHUNK_BYTES, part.length)))
-        start = 0
-        while start < part.length:
-            if self._cancel.is_set():
-                raise _Cancelled
-            got = os.preadv(fd, [buffer[: part.length - start]], start)
-            if not got:
-                raise DurableError(f"the memory to write ends {part.length - start} bytes early")
-            state.update(buffer[:got])
-            yield buffer[:got]
-            start += got
-            self.done += got
-            self._moved(self.done)
-        if state.hexdigest() != part.digest:
+    def length(self, parts: Iterable[str]) -> int:
+        return sum(self._image.part(name).length for name in parts)
+
+    def filler(self, parts: Iterable[str], fds: Mapping[str, int]) -> Callable[[memoryview], None]:
+        """Return a function that fills memory with the next bytes of these parts.
+
+        It raises DurableError at the end of a part that does not have its digest.
+        """
+        left, state, start = [name for name in parts if self._image.part(name).length], xxhash.xxh3_128(), 0
+
+        def fill(into: memoryview) -> None:
+            nonlocal start
+            while into:
+                part = self._image.part(left[0])
+                got = self._read(fds, left[0], start, into[: min(CHUNK_BYTES, part.length - start)])
+                state.update(into[:got])
+                into, start = into[got:], start + got
+                if start == part.length:
+                    self._check(part, state.hexdigest())
+                    state.reset()
+                    start = 0
+                    del left[0]
+                self.done += got
+                self._moved(self.done)
+
+        return fill
+
+    def _read(self, fds: Mapping[str, int], name: str, start: int, into: memoryview) -> int:
+        if self._cancel.is_set():
+            raise _Cancelled
+        fd = fds[name]
+        got = os.preadv(fd, [into], start)
+        if not got:
+            raise DurableError(f"the memory to write ends {self._image.part(name).length - start} bytes early")
+        return got if fds[name] == fd else self._read(fds, name, start, into)
+
+    def _check(self, part: StatePart, digest: str) -> None:
+        if digest != part.digest:
             raise DurableError(
                 f"{self._image.key}, rank {self._image.rank} is not written: its memory has changed ({part.length} "
-                f"bytes should have the digest {part.digest} and have {state.hexdigest()})"
+                f"bytes should have the digest {part.digest} and have {digest})"
             )
 
-    def _content(self, parts: Iterable[str], fds: Mapping[str, int]) -> Iterator[memoryview]:
-        for part in parts:
-            yield from self.chunks(self._image.part(part), fds[part])
+    def _content(self, parts: Sequence[str], fds: Mapping[str, int]) -> Iterator[memoryview]:
+        """Yield the bytes in two buffers in turn, each aligned to a page. Only the last chunk is not full."""
+        length, fill = self.length(parts), self.filler(parts, fds)
+        buffers = [memoryview(mmap.mmap(-1, CHUNK_BYTES, flags=mmap.MAP_PRIVATE)) for _ in range(2)]
+        for number, start in enumerate(range(0, length, CHUNK_BYTES)):
+            chunk = buffers[number % 2][: length - start]
+            fill(chunk)
+            yield chunk
 
 
 class _Uploader(_Memory):
@@ -168,8 +199,7 @@ class _Uploader(_Memory):
                     return folder  # writing it again would put it at risk
                 bucket.put(draft)
             for name, parts in data_files(image).items():
-                length = sum(image.part(part).length for part in parts)
-                bucket.upload(folder / name, length, _filler(self._content(parts, fds), length))
+                bucket.upload(folder / name, self.length(parts), self.filler(parts, fds))
             if self._cancel.is_set():
                 return None
             bucket.put(manifest, encode_manifest(run_id, image))
@@ -180,24 +210,6 @@ class _Uploader(_Memory):
         except OSError as error:
             raise DurableError(f"{image.key}, rank {image.rank} could not be written to {folder}: {error}") from error
         return folder
-
-
-def _filler(chunks: Iterator[memoryview], length: int) -> Callable[[memoryview], None]:
-    """Return a function that fills memory with the next bytes. It gives the last only when the digests are right."""
-    rest = memoryview(b"")
-
-    def fill(into: memoryview) -> None:
-        nonlocal rest, length
-        length -= len(into)
-        while into:
-            rest = rest or next(chunks)
-            count = min(len(rest), len(into))
-            into[:count] = rest[:count]
-            into, rest = into[count:], rest[count:]
-        if not length:
-            next(chunks, None)
-
-    return fill
 
 
 class _Writer(_Memory):
@@ -274,18 +286,23 @@ class _Writer(_Memory):
 
     def _create(self, path: Path, chunks: Iterable[memoryview], *, syncs_early: bool = False) -> None:
         """``syncs_early``: also before the end. In a bucket, that may end the upload."""
-        unsynced = 0
         with path.open("xb", buffering=0) as file:
             self._unfinished.append(path)
-            for chunk in chunks:
-                _write_all(file.fileno(), chunk)
+            fd, unsynced = file.fileno(), 0
+            is_local = syncs_early and is_on_local_disk(fd)
+
+            def put(chunk: memoryview) -> None:
+                nonlocal unsynced
+                if is_local:
+                    set_direct(fd, len(chunk) == CHUNK_BYTES)
+                _write_all(fd, chunk)
                 unsynced += len(chunk)
                 if syncs_early and unsynced >= _SYNC_BYTES:
-                    sync(file.fileno())
+                    _store(fd)
                     unsynced = 0
-            sync(file.fileno())
-            with contextlib.suppress(OSError):  # keep the host's memory free for training
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+            _overlapped(chunks, put)
+            _store(fd)
 
     def remove_unfinished(self) -> None:
         for path in reversed(self._unfinished):
@@ -295,9 +312,39 @@ class _Writer(_Memory):
             self._folder.rmdir()
 
 
+def _overlapped(chunks: Iterable[memoryview], put: Callable[[memoryview], None]) -> None:
+    """Put each full chunk in a thread, while the next one is read."""
+    with ThreadPoolExecutor(1, "put") as thread:
+        running: Future[None] | None = None
+        for chunk in chunks:
+            if running is not None:
+                running.result()
+            running = None
+            if len(chunk) == CHUNK_BYTES:
+                try:
+                    running = thread.submit(put, chunk)
+                except RuntimeError:  # no thread starts, as in an interpreter that is ending
+                    thread.shutdown(cancel_futures=True)
+            if running is None:
+                put(chunk)
+        if running is not None:
+            running.result()
+
+
+def _store(fd: int) -> None:
+    """Synchronise a file, and drop its cached pages: the host's memory is for training."""
+    sync(fd)
+    with contextlib.suppress(OSError):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def _write_all(fd: int, data: memoryview) -> None:
     while data:
-        data = data[os.write(fd, data) :]
+        try:
+            data = data[os.write(fd, data) :]
+        except OSError as error:  # a direct write needs an alignment that only the file system knows
+            if error.errno != errno.EINVAL or not set_direct(fd, False):
+                raise
 
 
 def _free_bytes(folder: Path) -> int | None:

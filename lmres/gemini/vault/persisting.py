@@ -4,9 +4,9 @@ Rules:
 
 1. The hub says which keys are written, and which ranks write a shared part (``protocol.durable``). One key is written
    at a time, all its local ranks at once. A failed key is not tried again, but the next one is.
-2. What is to be written is first copied to spare memory, so that a slow store does not block a slot. That memory is
-   kept for the next key. If there is too little, the slot itself is written. Captures into it wait, but only while the
-   store takes bytes.
+2. The slots themselves are written. If the next capture comes before they are read, they are copied to spare memory, so
+   that a slow store does not block a slot. That memory is kept for the next key. If there is too little, captures wait,
+   but only while the store takes bytes.
 3. A restore that lacks memory gets that of the write, which is given up.
 4. A key is durable in this vault when the files of all local ranks are complete.
 5. Only files of the history that this generation continues are removed.
@@ -78,6 +78,9 @@ class Persister:
             if not self._jobs and key not in self.durable and (self._begun is None or key > self._begun):
                 self._begin(key, ranks, dict(verdict.sharing).get(key, ()))
         self._keep_for_good(verdict.last_finite)
+        for job in self._jobs:
+            if job.copy.key != verdict.safe or any(rank.last_step > job.copy.step for rank in ranks):
+                self._free_slots(job)
 
     def report(self, ranks: Collection[LocalRank], whole: Collection[Key], safe: Key | None) -> Writing | None:
         """Return what the hub needs to know. Digests are sent only for the few keys that it may order."""
@@ -234,7 +237,7 @@ class Persister:
             sources = {"own": slot} | ({"shared": keepers[copy.shared]} if "shared" in image.has else {})
             job = _Job(self._services, image, sources, self._moved, spare=2 * len(slots))
             self._jobs.append(job)
-            self._services.touching.run(job.copy_aside, partial(self._copied, job))
+            self._services.writing.run(job.write, partial(self._written, job))
         self._services.loop.call(self._on_change)  # the hub is to know that this vault is busy
         self._services.loop.after(_LOOK_S, partial(self._watch, self._jobs[0].copy.key))
 
@@ -242,13 +245,18 @@ class Persister:
         """Note progress. Any thread."""
         self._moved_s = self._services.loop.attended_s
 
-    def _copied(self, job: _Job, aside: dict[str, Segment] | None, error: Exception | None) -> None:
-        self._moved()
-        if error is not None:
-            self._written(job, None, error)
-            return
-        job.use(aside or {})
-        self._services.writing.run(job.write, partial(self._written, job))
+    def _free_slots(self, job: _Job) -> None:
+        """Let captures have the job's slots soon."""
+
+        def copied(aside: dict[str, Segment] | None, error: Exception | None) -> None:
+            job.use(aside or {})
+            if error is not None:
+                self._services.log(f"{job.copy.key} could not be copied to spare memory: {error!r}")
+
+        job.unpin_if_read()
+        if job.holds_slot and not job.has_tried_copy:
+            job.has_tried_copy = job.is_copying = True
+            self._services.touching.run(job.copy_aside, copied)
 
     def _watch(self, key: Key) -> None:
         """Look whether the store still takes bytes. A call into it cannot be interrupted, and may never return."""
@@ -312,7 +320,7 @@ class _Job:
         spare: int,
     ) -> None:
         self.copy = copy
-        self.is_copying = True
+        self.has_tried_copy = self.is_copying = self._has_ended = False
         self._services = services
         self._moved = moved
         self._read = 0
@@ -323,8 +331,9 @@ class _Job:
             rank.table.pin(index)
         self._segments = {name: rank.slots[index].segments[name] for name, (rank, index) in sources.items()}
         self._aside: list[Segment] = []
-        self._log = sources["own"][0].journal.segment
-        self._kept = [segment for segment in (*self._segments.values(), self._log) if segment.acquire()]
+        read = {**self._segments, "log": sources["own"][0].journal.segment}
+        self._kept = [segment for segment in read.values() if segment.acquire()]
+        self._fds = {name: segment.fd for name, segment in read.items()}
 
     @property
     def holds_slot(self) -> bool:
@@ -360,18 +369,23 @@ class _Job:
     def use(self, aside: dict[str, Segment]) -> None:
         """Write from these copies, if there are any, and let go of the slots."""
         self.is_copying = False
-        if aside:
-            self._release([segment for segment in self._kept if segment is not self._log])
-            self._segments, self._aside = aside, list(aside.values())
+        self._aside = list(aside.values())
+        if self._has_ended:
+            self.close()
+        elif self.is_given_up:
+            self.give_up()
+        elif aside:
             self._kept += [segment for segment in self._aside if segment.acquire()]
+            self._fds.update({name: segment.fd for name, segment in aside.items()})
             self._unpin()
 
     def write(self) -> layout.Place | None:
         """Write the files, in a thread."""
         directory, run_id = self._services.options.durable_directory, self._services.options.run_id
         assert directory is not None
-        fds = {"log": self._log.fd, **{name: segment.fd for name, segment in self._segments.items()}}
-        return write_image(directory, run_id=run_id, image=self.copy, fds=fds, cancel=self._cancel, moved=self._note)
+        return write_image(
+            directory, run_id=run_id, image=self.copy, fds=self._fds, cancel=self._cancel, moved=self._note
+        )
 
     def _note(self, read: int) -> None:
         self._read = read
@@ -386,23 +400,21 @@ class _Job:
         """Free slots and memory now. The thread may be stuck; whatever it still reads has a wrong digest."""
         self._cancel.set()
         for segment in self._aside:
-            self._services.memory.give_back(segment)
             segment.drop_pages()
+            self._services.memory.give_back(segment)
         self._aside = []
         self._unpin()
 
     def close(self) -> None:
-        """Release the memory, in the event loop, when no thread uses it any more."""
-        self._release(list(self._kept))
-        for segment in self._aside:
-            self._services.memory.spare(segment, most=self._spare)
-        self._aside = []
+        """Release the memory after the write, as soon as no thread uses it any more."""
+        self._has_ended = True
         self._unpin()
-
-    def _release(self, segments: list[Segment]) -> None:
-        for segment in segments:
-            self._kept.remove(segment)
-            segment.release()
+        if not self.is_copying:
+            for segment in self._kept:
+                segment.release()
+            for segment in self._aside:
+                self._services.memory.spare(segment, most=self._spare)
+            self._kept, self._aside = [], []
 
     def _unpin(self) -> None:
         pinned, self._pinned = self._pinned, []
