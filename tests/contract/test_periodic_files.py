@@ -129,6 +129,17 @@ def test_a_store_that_never_answers_stops_no_capture_and_no_recovery(
     assert keys == ([Key(10, 2)] if buffers < 3 else [Key(10, 2), Key(2, 1)])
 
 
+def test_a_silent_write_that_no_capture_waits_for_is_not_given_up(stack: ExitStack, tmp_path: Path) -> None:
+    (tmp_path / "n0").mkdir()
+    (tmp_path / "n0" / "brief").touch()
+    group, worker = started(stack, tmp_path, standbys=0, durable_directory=str(tmp_path / "files"), durable_every=1)
+    (node,) = group.nodes
+    with gate(node, "disk"):
+        train(group, worker, 1)
+        until(lambda: node.told("problem"), "the silence is reported")
+    assert until(lambda: node.told("durable"), "the write ends")[0]["step"] == 1
+
+
 def test_a_write_goes_on_from_a_copy_when_its_memory_is_reused(tmp_path: Path) -> None:
     data = os.urandom(3 * CHUNK_BYTES + 5)
     parts = {"own": data[:7], "shared": data[7:], "log": b""}

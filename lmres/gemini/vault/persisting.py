@@ -268,7 +268,8 @@ class Persister:
         silent_s, directory = self._services.loop.attended_s - self._moved_s, self._services.options.durable_directory
         for job in self._jobs:
             job.unpin_if_read()
-        if silent_s >= HOLD_S and any(job.holds_slot for job in self._jobs) and key != self._last_finite:
+        is_in_the_way = any(job.holds_slot and job.has_tried_copy for job in self._jobs)
+        if silent_s >= HOLD_S and is_in_the_way and key != self._last_finite:
             why = "captures waited for it, since checkpoint.memory_limit_fraction leaves no memory for a copy"
             self._fail(key, f"{directory} has taken no data for {HOLD_S:g} s, so step {key.step} is given up: {why}")
             self.stop()
