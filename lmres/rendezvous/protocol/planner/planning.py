@@ -146,6 +146,7 @@ def _reason(first: FaultWitness | None, slots: SlotChanges, first_slot: int) -> 
     if slots.undone:
         names = some_names([v.node.node_id for v in slots.undone])
         parts.append(f"the larger group has failed, so the others go on without {names}")
+        parts += [v.reason for v in slots.undone if v.reason]
     return "; ".join(dict.fromkeys(parts))
 
 
