@@ -418,13 +418,13 @@ FIRST_SEEDS = {
     "trust_is_not_asked": 8,
     "unclear_finding_evicts": 39,
     "unclear_hang_is_blamed": 15,
-    "unfit_standby_chosen": 12,
+    "unfit_standby_chosen": 38,
     "vague_evidence_at_once": 55,
     "way_back_taken_for_ever": 13,
     "who_waits_is_blamed": 18,
     "wipe_without_door": 321,
     "withdrawn_alarm_counts": 119,
     "witnesses_are_not_heard": 237,
-    "writer_forgotten": 59,
+    "writer_forgotten": 94,
 }
 """Where the search begins, to save time: the seed that found the bug when this was written, if not among the first."""

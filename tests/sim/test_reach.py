@@ -6,7 +6,7 @@ from lmres.rendezvous.protocol.records import PeerLoss
 from tests.sim.run import run_seed
 from tests.sim.world import World
 
-SUFFICIENT = (34, 39, 20, 21, 30, 157, 0, 24, 35, 121, 4, 6, 14, 15, 36, 45, 56, 91, 13, 171)
+SUFFICIENT = (2, 124, 34, 39, 20, 21, 171, 0, 24, 121, 15, 45, 91, 13, 25, 140)
 """In these seeds every situation was seen when this was written. If not any more, others are tried."""
 SEEDS = (*SUFFICIENT, *range(300), 382, 146, 122)
 
