@@ -9,14 +9,17 @@ import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from tests.s3_server import S3Server, environment, logged_in
+from tests.s3_server import KEY, S3Server, environment, logged_in
 
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
 BOUND_S = 300.0
 
 
 class Gate(ThreadingHTTPServer):
-    """Patterns are searched in ``METHOD PATH``. ``busy``: a pattern of the requests that get the answer 503."""
+    """Patterns are searched in ``METHOD PATH``. ``busy``: a pattern of the requests that get the answer 503.
+
+    ``is_refusing``: the server gets an access key that it does not know, as if the key had been revoked.
+    """
 
     request_queue_size = 128
 
@@ -24,6 +27,9 @@ class Gate(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Request)
         self.behind = behind
         self.busy: str | None = None
+        self.is_refusing = False
+        self.step = 0
+        """The highest step of which a write has been seen."""
         self.held: str | None = None
         self.holds = threading.Event()
         self.opened = threading.Event()
@@ -48,12 +54,14 @@ class _Request(BaseHTTPRequestHandler):
 
     def pass_on(self) -> None:
         gate, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.command in ("PUT", "POST") and (found := re.search(r"/step-(\d+)", self.path)):
+            gate.step = max(gate.step, int(found[1]))
         if self._matches(gate.busy):
             return self._answer(503, [("Content-Length", str(len(SLOW_DOWN)))], SLOW_DOWN * (self.command != "HEAD"))
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", gate.behind, timeout=BOUND_S)) as server:
             server.putrequest(self.command, self.path, skip_host=True, skip_accept_encoding=True)  # both are signed
             for name, value in self.headers.items():
-                server.putheader(name, value)
+                server.putheader(name, value.replace(KEY, "revoked") if gate.is_refusing else value)
             server.endheaders(body[: len(body) // 2])
             if self._matches(gate.held):
                 gate.holds.set()

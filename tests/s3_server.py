@@ -73,15 +73,10 @@ class S3Server:
         self._client: Any = None
         self.is_healthy = False
 
-    def start(self, *, is_full: bool = False, secret: str = SECRET) -> None:
-        """Kill the server if it runs, start it, and return when it is ready.
-
-        ``is_full``: it finds too little room on its disk. ``secret``: the only secret key that it accepts.
-        """
-        from botocore.exceptions import ClientError
-
+    def start(self, *, is_full: bool = False) -> None:
+        """Start the server anew, and return when it is ready. ``is_full``: its disk has too little room."""
         self.kill()
-        login = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": secret}], "actions": ["Admin"]}
+        login = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
         self.log.with_name("s3.json").write_text(json.dumps({"identities": [login]}))
         command = [*self._command, *["-volume.minFreeSpace=1000TiB"] * is_full]
         with self.log.open("ab") as log:
@@ -90,19 +85,15 @@ class S3Server:
         def is_ready() -> bool:
             assert self._process is not None and self._process.poll() is None, self.log.read_text()[-2000:]
             with contextlib.suppress(Exception):  # whatever a server answers while it starts
-                try:
-                    buckets = self.client.list_buckets()["Buckets"]
-                except ClientError as error:
-                    return secret != SECRET and error.response["Error"]["Code"] == "SignatureDoesNotMatch"
                 if is_full:
                     return bool(self.client.get_object(Bucket="bucket", Key="ready")["Body"].read())
-                if not buckets:
+                if not self.client.list_buckets()["Buckets"]:
                     self.client.create_bucket(Bucket="bucket")
                 return bool(self.client.put_object(Bucket="bucket", Key="ready", Body=bytes(5000)))
             return False
 
         wait_until("the S3 server", is_ready, 120)
-        self.is_healthy = not is_full and secret == SECRET
+        self.is_healthy = not is_full
 
     def warm_up(self) -> None:
         """Wait until writes are fast. After its first object, a new server holds them for about 15 s."""

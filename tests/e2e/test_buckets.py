@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.enabled.files import RUN
-from lmres.drill.cluster import C10D
+from lmres.drill.cluster import C10D, ClusterError
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import whole_in_files
 from tests.e2e.cluster import wait_until
@@ -25,7 +25,7 @@ from tests.s3_server import SECRET, S3Server, running_s3
 pytestmark = pytest.mark.e2e
 
 PROGRAM = "permitted.py"
-LAST_STEP = 25
+LAST_STEP, INTERVAL = 25, 2
 WORDS = {"killed": "cannot be reached", "busy": "stays busy", "full": "has room", "refused": "refuses access"}
 """For each fault, what its message must say."""
 
@@ -43,38 +43,50 @@ class Store:
         """Return the steps that all ranks have in files, newest first."""
         return [key.step for key in whole_in_files(scan(self.directory, RUN).images)]
 
-    def wait_complete(self, step: int) -> None:
-        wait_until(f"the files of step {step}", lambda: step in self.complete())
+    def wait_complete(self, step: int) -> int:
+        """Return the first step from this one on that is in files. A busy host does not capture each step."""
+        return min(wait_until(f"the files of step {step}", lambda: [each for each in self.complete() if each >= step]))
 
     def permit(self, step: int) -> None:
         (self.folder / "next").write_text(str(step))
         (self.folder / "next").replace(self.folder / "permit")
 
-    def train(self, run: Run, step: int, fault: str = "") -> None:
-        """Let the job train up to this step, while the store has this fault."""
+    def train(self, run: Run, step: int = 0, fault: str = "") -> int:
+        """Let the job train up to this step, or else until a write begins, while the store has this fault. Return the
+        last step that it has begun to write."""
+        before = self.gate.step
         if fault == "killed":
             self.gate.hold("^PUT .*partNumber=1")
         elif fault == "busy":
             self.gate.busy = r"^PUT .*rank-000001\.json"  # so rank 0 writes its half of each step
-        elif fault:
-            self.server.start(is_full=fault == "full", secret="another-secret" if fault == "refused" else SECRET)
-        self.permit(step)
-        run.wait_step(step)  # also while an upload is held
+        elif fault == "full":
+            self.server.start(is_full=True)
+        self.gate.is_refusing |= fault == "refused"
+        if step:
+            self.permit(step)
+            run.wait_step(step)  # also while an upload is held
+        while not step and self.gate.step == before:  # a busy host leaves out a capture or a write
+            assert run.steps() + INTERVAL < LAST_STEP, f"no write has begun\n{run.logs()}"
+            self.permit(following := run.steps() + INTERVAL)
+            run.wait_step(following)
+            with suppress(ClusterError):
+                wait_until("a write", lambda: self.gate.step > before, 5)
         if fault == "killed":
             assert self.gate.holds.wait(120), "no part was uploaded"
             self.server.kill()
             self.gate.release()
+        return self.gate.step
 
     def mend(self) -> None:
-        if self.gate.busy is None:
+        if not self.server.is_healthy:
             self.server.start()
-        self.gate.busy = None
+        self.gate.busy, self.gate.is_refusing = None, False
 
     @contextmanager
     def job(self, name: str, until: int = LAST_STEP, *, enable: bool = False, **env: str) -> Iterator[Run]:
         """Start two hosts. ``enable``: under plain torchrun. At the end, no file of the job has a secret key."""
         self.permit(until)
-        durable = f'{{directory: "{self.directory}", interval_steps: 5, keep: 2}}'
+        durable = f'{{directory: "{self.directory}", interval_steps: {INTERVAL}, keep: 2}}'
         settings: dict[str, Any] = {
             "policy": None if enable else f"checkpoint: {{durable: {durable}}}\ndetection: {{enabled: false}}\n",
             "env": {"PERMIT": str(self.folder / "permit"), **env},
@@ -129,9 +141,8 @@ def restored(run: Run) -> list[int]:
 
 
 def test_a_job_that_is_stopped_continues_on_empty_hosts(store: Store) -> None:
-    with store.job("first", 7) as run:
-        run.wait_step(7)
-        store.wait_complete(5)
+    with store.job("first", 0) as run:
+        store.wait_complete(store.train(run))
         for node in run.active():
             node.signal(signal.SIGTERM)
         store.permit(LAST_STEP - 1)
@@ -147,38 +158,36 @@ def test_a_job_that_is_stopped_continues_on_empty_hosts(store: Store) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("fault", WORDS)
 def test_training_goes_on_while_the_store_fails(store: Store, fault: str) -> None:
-    with store.job("first", 7) as run:
-        store.wait_complete(5)
-        store.train(run, 12, fault)
+    with store.job("first", 0) as run:
+        step = store.wait_complete(store.train(run))
+        store.train(run, fault=fault)
         wait_until("the message", lambda: any(messages(run, WORDS[fault])))
-        store.train(run, 14)
         store.mend()
-        assert 5 in store.complete()
-        store.train(run, 17)
-        store.wait_complete(15)
-        assert max(messages(run, WORDS[fault])) == 1, run.logs()
+        assert store.complete()[0] == step
+        step = store.wait_complete(store.train(run))
+        assert sum(messages(run, WORDS[fault])) == 1, run.logs()
 
-        store.train(run, 22, fault)
-        wait_until("the message of the second outage", lambda: max(messages(run, WORDS[fault])) == 2)
+        store.train(run, fault=fault)
+        wait_until("the message of the second outage", lambda: sum(messages(run, WORDS[fault])) == 2)
         assert run.generation() == 1
         assert not any(messages(run, "Traceback")), run.logs()
         kill(run)
     if fault != "full":  # a new job continues from a full store
         store.mend()
     with store.job("second") as run:
-        assert_continues(run, 15)
+        assert_continues(run, step)
 
 
 def test_a_job_waits_for_a_store_that_is_absent(store: Store) -> None:
-    with store.job("first", 7) as run:
-        store.wait_complete(5)
+    with store.job("first", 0) as run:
+        step = store.wait_complete(store.train(run))
         kill(run)
     store.server.kill()
     with store.job("second") as run:
         wait_until("the message", lambda: any(messages(run, "cannot be reached")))
         assert not run.cluster.all_events("plan_committed")
         store.server.start()
-        assert_continues(run, 5)
+        assert_continues(run, step)
 
 
 def test_a_job_whose_login_is_refused_does_not_start(store: Store) -> None:
