@@ -308,3 +308,27 @@ def test_a_framework_beside_the_program_is_not_part_of_it(monkeypatch: pytest.Mo
     frames.leave_out(SimpleNamespace(__path__=["/home/me/clone/framework"]))
     assert not frames.is_program("/home/me/clone/framework/layers/attention.py")
     assert frames.is_program("/home/me/clone/framework_user.py")
+
+
+def test_a_configuration_that_raises_for_unknown_names_is_walked() -> None:
+    class Settings:
+        def __init__(self, **given: Any) -> None:
+            self.given = given
+
+        def __getattr__(self, name: str) -> Any:
+            return self.given[name]
+
+    class Slotted:
+        __slots__ = ("rate", "unset")
+
+        def __init__(self) -> None:
+            self.rate = 0.5
+
+        def __getattr__(self, name: str) -> Any:
+            raise KeyError(name)
+
+    def program() -> frames.FrameContents:
+        settings, slotted = Settings(rate=0.1), Slotted()
+        return held()
+
+    assert mine(program().values, "program") == {"settings.given['rate']": 0.1, "slotted.rate": 0.5}

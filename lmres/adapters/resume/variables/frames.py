@@ -34,6 +34,7 @@ from lmres.adapters.capture.rng import is_generator
 from lmres.adapters.resume.variables import package_tensors
 from lmres.adapters.resume.variables.attributes import MAX_WALKED_ITEMS, Variables, variables_of
 from lmres.adapters.resume.variables.bytecode import loop_variables
+from lmres.adapters.runtime.interrupts import pass_on
 
 MAX_DEPTH = 12
 MAX_ITEMS = 4096
@@ -280,20 +281,20 @@ class _Walker:
         elif isinstance(value, type):
             if _is_program_class(value):
                 self.attributes(path, value, dict(vars(value)), depth)
-        elif hasattr(value, "item") and type(value).__module__ == "numpy":
+        elif type(value).__module__ == "numpy" and hasattr(value, "item"):
             self.held.values[path] = value.item()
         else:
             self._object(path, value, depth)
 
     def _object(self, path: str, value: Any, depth: int) -> None:
         kind = type(value)
-        own = getattr(value, "__dict__", None)
+        own = _present(value, ("__dict__",)).get("__dict__")
         if isinstance(value, torch.cuda.Stream):
             self.held.streams.append(value)
         elif self._is_program_type(kind):
             if isinstance(own, dict):
                 self.attributes(path, value, own, depth)
-            self.attributes(path, value, {n: getattr(value, n) for n in _slots_of(kind) if hasattr(value, n)}, depth)
+            self.attributes(path, value, _present(value, _slots_of(kind)), depth)
         elif isinstance(own, dict) and not kind.__module__.startswith("torch."):
             self._package_object(path, own)
 
@@ -391,6 +392,20 @@ class _Walker:
             if source is not None and is_program(source):
                 self.held.files.add(source)
         return known
+
+
+def _present(value: Any, names: Iterable[str]) -> dict[str, Any]:
+    """Return those of these attributes that exist. For another one, the ``__getattr__`` of a configuration may raise
+    any error, such as KeyError."""
+    found = {}
+    for name in names:
+        try:
+            found[name] = getattr(value, name)
+        except Exception as error:
+            pass_on(error)
+            if not isinstance(error, AttributeError) and not hasattr(type(value), "__getattr__"):
+                raise
+    return found
 
 
 def _holds_tensors(value: Any) -> bool:
