@@ -534,7 +534,7 @@ class VaultCore:
                 rank.skip_before(verdict.gate)
             self._send_gate()
         if verdict.delete:
-            self.persister.delete(verdict.delete)
+            self.persister.delete(verdict.delete, verdict.in_files)
         self.changed()
 
     def _holds(self, key: Key) -> bool:

@@ -9,7 +9,8 @@ Rules:
    but only while the store takes bytes.
 3. A restore that lacks memory gets that of the write, which is given up.
 4. A key is durable in this vault when the files of all local ranks are complete.
-5. Only files of the history that this generation continues are removed.
+5. Only files of the history that this generation continues are removed. Those that this vault does not know of go only
+   with an old step, not with a failed one: the steps that it knows may be incomplete on other hosts.
 """
 
 from __future__ import annotations
@@ -168,13 +169,13 @@ class Persister:
     def is_writing_last_finite(self) -> bool:
         return self._last_finite is not None and (bool(self._jobs) or self._is_marking)
 
-    def delete(self, keys: Sequence[Key]) -> None:
-        """Remove files that are no longer needed."""
+    def delete(self, keys: Sequence[Key], in_files: Key | None) -> None:
+        """Remove files that are no longer needed. See ``GroupVerdict`` for both arguments."""
         directory = self._services.options.durable_directory
         fresh = set(keys) - self._deleted
         if directory is None or not fresh or self._assignment is None:
             return
-        self._deleted = set(keys)
+        self._deleted, self._in_files = set(keys), in_files or self._in_files
         self._on_disk = {key: ranks for key, ranks in self._on_disk.items() if key not in fresh}
         self.durable -= fresh
         self._changed |= fresh
@@ -185,7 +186,9 @@ class Persister:
         """Remove in one thread, so that a store that does not answer takes no more."""
         if self._is_pruning or not self._to_remove or self._assignment is None:
             return
-        keep, run_id, ranks = set(self.durable), self._services.options.run_id, self._assignment.ranks
+        run_id, ranks, complete = self._services.options.run_id, self._assignment.ranks, self._in_files
+        is_replaced = complete is not None and complete in self.durable and min(self._to_remove) < complete
+        keep = set(self.durable) if is_replaced else set()
         also = self._to_remove if 0 in ranks else ()  # else every host would read a step that lacks rank 0
         self._to_remove, self._is_pruning = set(), True
 
