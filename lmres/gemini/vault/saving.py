@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 import time
 from collections import Counter
@@ -23,13 +24,14 @@ from functools import partial
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import ban_after, write_image
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import Copy, Key, newest_first
 from lmres.gemini.vault.persisting import WRITERS
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
 
 SEAL_S = 5.0
 """How long to wait for snapshots to be sealed here, or for copies on other hosts. A round's time is added."""
+_MAY_BE_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # some stores do not say why they fail
 
 
 class Saver:
@@ -39,7 +41,7 @@ class Saver:
     - ``files``: returns the snapshots in files, as they were last listed.
     - ``on_disk``: returns the ranks whose snapshots of a key are already in files.
     - ``is_held``: returns whether other vaults hold this rank's snapshot.
-    - ``world_size``: returns how many ranks make a step complete.
+    - ``world_size``: returns how many ranks make a step complete, if its snapshots do not tell.
     - ``round_s``: returns how long a snapshot may take from its capture until it is safe.
     - ``until``: calls a function again and again until it returns True.
     """
@@ -155,11 +157,12 @@ class Saver:
         return ""
 
     def _write_image(self, directory: str, image: Copy) -> layout.Place | None:
-        """Write one snapshot, in a thread. On failure free disk space and try once more. Raises DurableError."""
+        """Write one snapshot, in a thread. If room may lack, free some and try once more. Raises DurableError."""
         try:
             return self._write_once(directory, image)
-        except DurableError:
-            if not self._make_room(directory, image):
+        except DurableError as error:
+            may_be_full = not isinstance(error.__cause__, OSError) or error.__cause__.errno in _MAY_BE_FULL
+            if not (may_be_full and self._make_room(directory, image)):
                 raise
             return self._write_once(directory, image)
 
@@ -179,8 +182,8 @@ class Saver:
         with self._lock:
             if self._has_made_room is None:
                 run_id = self._services.options.run_id
-                images = layout.scan(directory, run_id).images
-                ranks = Counter(copy.key for copy in images if copy.root == image.root and not copy.is_aside)
-                keep = [key for key, count in ranks.items() if count == self._world_size()][:1]
+                images = [c for c in layout.scan(directory, run_id).images if c.root == image.root and not c.is_aside]
+                ranks = Counter(copy.key for copy in images)
+                keep = newest_first(c for c in images if ranks[c.key] == (c.world_size or self._world_size()))[:1]
                 self._has_made_room = bool(layout.prune(directory, run_id, keep, history=image.root).removed)
             return self._has_made_room

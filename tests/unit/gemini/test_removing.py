@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
+from lmres.errors import DurableError
 from lmres.gemini.files import layout
+from lmres.gemini.files.write import mark_banned
 from lmres.gemini.protocol.inventory import Key, topology_text
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.vault.persisting import Persister
+from lmres.gemini.vault.saving import Saver
 from tests.contract.durable_kit import RUN, TOPOLOGY, make
 
 
@@ -45,3 +51,22 @@ def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_
     note_steps_after_the_first()
     persister.delete([Key(20, 1), Key(30, 1)], Key(40, 1))
     assert steps(tmp_path) == [40]
+
+
+@pytest.mark.parametrize(("number", "left"), [(errno.ENOSPC, [20, 30, 40]), (errno.EAGAIN, [10, 20, 30, 40])])
+def test_a_save_makes_room_only_in_a_full_store_and_keeps_what_a_new_job_would_take(
+    tmp_path: Path, number: int, left: list[int]
+) -> None:
+    def fail(*_: object) -> None:
+        raise DurableError("not written") from OSError(number, "no")
+
+    for step in (10, 20, 30):
+        write(tmp_path, step, 0, 1)
+    mark_banned(tmp_path, RUN, Key(30, 1))
+    write(tmp_path, 40, 0, 1, of=3)
+    unused = dict.fromkeys(("copies", "files", "on_disk", "is_held", "round_s", "until"))
+    saver = Saver(SimpleNamespace(options=SimpleNamespace(run_id=RUN)), world_size=lambda: 2, **unused)
+    saver._write_once = fail
+    with pytest.raises(DurableError):
+        saver._write_image(str(tmp_path), make(step=50, length=8).image)
+    assert steps(tmp_path) == left
