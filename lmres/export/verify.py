@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import xxhash
 
-from lmres.errors import VaultError
+from lmres.errors import TransferError, VaultError
 from lmres.export.steps import Checkpoints, Damage, KeptStep
+from lmres.gemini.files.bucket import is_outage
 from lmres.gemini.protocol.inventory import Copy
 from lmres.gemini.reading import StepSource
 
@@ -13,7 +14,10 @@ _READ_BYTES = 16 << 20
 
 
 def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
-    """Return all that is damaged, each file once. A step that is not complete is read as far as it is there."""
+    """Return all that is damaged, each file once. A step that is not complete is read as far as it is there.
+
+    Raises VaultError if a bucket or a vault fails, since that is no damage.
+    """
     found = {damage.file: damage for damage in step.damaged}
     with checkpoints.source(step) as source:
         for copy in step.copies:
@@ -33,6 +37,8 @@ def _problem(source: StepSource, copy: Copy, part: str) -> str:
             source.read(copy.rank, part, offset, piece)
             state.update(piece)
     except VaultError as error:
+        if is_outage(error) or isinstance(error, TransferError):
+            raise
         return f"cannot be read: {error.__cause__ or error}"
     if state.hexdigest() != wanted.digest:
         return f"has changed: its {part} part has the digest {state.hexdigest()}, but should have {wanted.digest}"

@@ -13,25 +13,29 @@ import threading
 import tracemalloc
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from lmres.errors import DurableError
+from lmres.errors import DurableError, StateError, VaultError
+from lmres.export.directory import Directory
+from lmres.export.verify import verify
 from lmres.gemini.files import layout, write
 from lmres.gemini.files.bucket import client, s3
 from lmres.gemini.files.bucket import storage as bucket
 from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Place, place_of
 from lmres.gemini.files.storage import probe, storage_of
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import Doubt, Key
+from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.reading import FilesSource
 from tests.contract import vault_kit
 from tests.contract.durable_kit import RUN, check_whole, make
 from tests.contract.test_saving import saved, training
 from tests.contract.test_vault_copies import Group
+from tests.s3_gate import gate_before
 from tests.s3_server import S3Server, logged_in, running_s3
 
 PART = 5 << 20
@@ -202,6 +206,32 @@ def test_vaults_save_to_a_bucket_and_others_restore_from_it(server: S3Server, tm
             restored = worker.await_restore(vault_kit.BOUND_S)
             assert restored is not None and restored.source == "durable"
             vault_kit.check_whole(restored, rank, worker.log, alike=True)
+
+
+def test_a_bucket_that_fails_is_not_taken_for_a_lost_or_damaged_step(server: S3Server, tmp_path: Path) -> None:
+    directory = server.directory()
+    for rank in (0, 1):
+        make(rank=rank).write(directory, run_id=vault_kit.RUN)
+    with gate_before(server) as gate, closing(vault_kit.Node(tmp_path, durable_directory=directory)) as node:
+
+        def refusal(generation: int, *abandoned: Doubt) -> str:
+            gate.is_refusing = True
+            node.vault.prepare(Prepare(generation=generation, step=10, origin=1, ranks=(0,), abandoned=abandoned))
+            node.assign(generation, 0, safe=(10, 1))
+            with closing(node.connect(0, generation)) as worker, pytest.raises(VaultError) as caught:
+                worker.await_restore(vault_kit.BOUND_S)
+            assert not isinstance(caught.value, StateError)  # for which the step would be banned
+            return str(caught.value)
+
+        assert "refuses access" in refusal(2, Doubt(step=10, origin=1, until=1))
+        vault_kit.until(lambda: any("abandoned" in told["reason"] for told in node.told("problem")), "a warning")
+        gate.is_refusing = False
+        vault_kit.until(lambda: node.vault.freeze(2), "the vault has read the bucket")
+        files = Directory(directory)
+        (step,) = files.steps()
+        assert "refuses access" in refusal(3)
+        with pytest.raises(DurableError, match="refuses access"):
+            verify(files, step)
 
 
 @pytest.fixture

@@ -57,8 +57,8 @@ class Abandoner:
         for copy in found.images:
             if not copy.is_banned and copy.history in (0, history) and any(d.covers(copy.key) for d in doubts):
                 mark_banned(directory, run_id, copy.key)
-        if found.unlisted:
-            raise DurableError(found.unlisted)
+        if problem := found.unlisted or found.unreadable:
+            raise DurableError(problem)
 
     def _done(self, order: _Order, was_writing: bool, _: None, error: Exception | None) -> None:
         if error is not None and not self._has_reported:

@@ -7,6 +7,7 @@ Rules:
    If one source has a damaged part, only this part is taken from the next source.
 3. If no source is left, the error names the rank, the step and what was tried. A vault that does not answer may still
    have the part. So it is asked again for a while, and then the error does not blame the snapshot (``VaultError``).
+   Nor does it if a bucket fails.
 4. A rank without memory for its shared part uses that of a local replica, if one has loaded the same part.
 5. A lack of memory says nothing about the snapshot. It ends the load at once (``MemoryRefused``).
 """
@@ -22,6 +23,7 @@ from itertools import islice
 
 from lmres.errors import DigestMismatch, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini.files import layout
+from lmres.gemini.files.bucket import is_outage
 from lmres.gemini.memory import Segment, copy_with_digest, digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.vault.ranks import LocalRank
@@ -85,7 +87,7 @@ class Fetch:
         self._lock = threading.Lock()
         self._puller: Puller | None = None
         self._cancelled = False
-        self._transfer_failed = False  # a vault could not send a part that it has
+        self._source_failed = False  # a vault or a bucket could not send a part that it has
         self._tried: list[str] = []
         self._sources: dict[str, str] = {}
         self._moved = 0
@@ -97,7 +99,7 @@ class Fetch:
             if not self._wait_for_silent_vaults(began_s + PATIENCE_S):
                 tried = "; ".join([*self._tried, *self._where.problems]) or "no vault and no file describes it"
                 why = f"no whole copy is left for rank {self._rank.rank}: {tried}"
-                raise VaultError(why) if self._transfer_failed or self._where.problems else StateError(why)
+                raise VaultError(why) if self._source_failed or self._where.problems else StateError(why)
         return Fetched(
             copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
             shared=self._slot.segments.get("shared") or self._loaded[manifest.shared],
@@ -235,7 +237,7 @@ class Fetch:
             try:
                 self._pull(holder, part, view)
             except VaultError as error:
-                self._transfer_failed = self._transfer_failed or not isinstance(error, (PartMissing, DigestMismatch))
+                self._source_failed = self._source_failed or not isinstance(error, (PartMissing, DigestMismatch))
                 self._tried.append(f"{holder.node_id}: {error}")
                 continue
             return "peer" if name != "shared" or self._rank.rank in holder.ranks else "replica"
@@ -261,6 +263,7 @@ class Fetch:
             try:
                 layout.read_part(options.durable_directory, options.run_id, copy, name, view, self._on_progress)
             except VaultError as error:
+                self._source_failed = self._source_failed or is_outage(error)
                 self._tried.append(str(error))
                 continue
             return True

@@ -69,8 +69,8 @@ class DurableFiles:
         with self._lock:
             if ranks not in self._found and self._directory is not None:
                 found = layout.scan(self._directory, self._run_id, ranks, None if ranks is None else self._prepare.key)
-                if found.unlisted:
-                    raise DurableError(found.unlisted)
+                if found.unlisted or (found.unreadable and not found.images):
+                    raise DurableError(found.unlisted or found.unreadable)
                 self._found[ranks] = found.images
             return self._found.get(ranks, ())
 

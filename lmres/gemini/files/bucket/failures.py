@@ -51,6 +51,11 @@ class StoreRefusal(StoreFailure, PermissionError):
     """The store cannot be used until a person acts."""
 
 
+def is_outage(error: Exception) -> bool:
+    """Return whether a file could not be read because of the store, which says nothing about the file."""
+    return isinstance(error.__cause__, StoreFailure)
+
+
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
     for _ in range(8):
         if error is not None:
