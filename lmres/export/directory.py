@@ -58,7 +58,7 @@ class Directory:
         return contextlib.nullcontext(_FolderSource(step.key, folder, {c.rank: c for c in step.copies}, holders))
 
     def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
-        return str(_file_of(self._folders[step.run_id, step.key], copy, part))
+        return str(layout.file_of(self._folders[step.run_id, step.key], copy, part))
 
     def contains(self, path: Path) -> bool:
         """Return whether the path is in the folder of a step that was found, or in that of its run."""
@@ -81,16 +81,7 @@ class _FolderSource:
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         copy = self.copies[rank]
-        copy = copy if part in copy.has else self.holders[copy.shared]
-        path = _file_of(self.folder, copy, part)
-        try:
-            storage_of(path).read(path, offset + (copy.own.length if part == "shared" else 0), into)
-        except (OSError, RecordError) as error:
-            raise DurableError(f"{path} cannot be read: {error}") from error
-
-
-def _file_of(folder: Place, copy: Copy, part: str) -> Place:
-    return next(folder / name for name, parts in layout.data_files(copy).items() if part in parts)
+        layout.read_range(self.folder, copy if part in copy.has else self.holders[copy.shared], part, offset, into)
 
 
 def _entries(storage: Storage[Any], folder: Place) -> Sequence[Place]:

@@ -41,6 +41,7 @@ class FilesSource:
     def __init__(self, directory: str | Place, run_id: str, key: Key, known: Iterable[Copy] = ()) -> None:
         self.key = key
         self._directory, self._run_id = directory, run_id
+        self._folder = layout.step_folder(layout.run_folder(directory, run_id), key)
         self._copies = {copy.rank: copy for copy in known if copy.key == key}
 
     def copy(self, rank: int) -> Copy:
@@ -58,7 +59,7 @@ class FilesSource:
             holder = self._holder(copy)
         if holder is None:
             raise StateError(f"{self._directory} has no file with the parameters of rank {rank} at {self.key}")
-        layout.read_range(self._directory, self._run_id, holder, part, offset, into)
+        layout.read_range(self._folder, holder, part, offset, into)
 
     def _holder(self, copy: Copy) -> Copy | None:
         return next((c for c in list(self._copies.values()) if "shared" in c.has and c.shared == copy.shared), None)

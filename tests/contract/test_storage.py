@@ -93,10 +93,10 @@ def test_what_is_written_is_read(directory: str, length: int) -> None:
     check_whole(directory)
     for offset, count in ((0, 0), (1, 3), (3, len(made.shared) - 3)):
         into = bytearray(count)
-        layout.read_range(directory, RUN, made.image, "shared", offset, memoryview(into))
+        layout.read_range(folder, made.image, "shared", offset, memoryview(into))
         assert into == made.shared[offset : offset + count]
     with pytest.raises(DurableError):
-        layout.read_range(directory, RUN, made.image, "own", 1, memoryview(bytearray(len(made.own))))
+        layout.read_range(folder, made.image, "own", 1, memoryview(bytearray(len(made.own))))
 
 
 def test_a_scan_of_some_ranks_or_one_step(directory: str) -> None:

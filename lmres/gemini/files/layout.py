@@ -115,6 +115,11 @@ def data_files(image: Copy) -> dict[str, tuple[str, ...]]:
     return {**data, f"{rank}.log": ("log",)}
 
 
+def file_of(folder: Place, image: Copy, part: str) -> Place:
+    """Return the file in the folder of a step that has this part."""
+    return next(folder / name for name, parts in data_files(image).items() if part in parts)
+
+
 def key_of(folder: Place) -> Key | None:
     """Return the key whose folder has exactly this name, or None."""
     found = _STEP.fullmatch(folder.name)
@@ -395,7 +400,8 @@ def read_part(
         hashed = end
         moved()
 
-    with _opened(directory, run_id, image, part) as (storage, path, start), into[: wanted.length] as view:
+    folder = step_folder(run_folder(directory, run_id), image.key)
+    with _opened(folder, image, part) as (storage, path, start), into[: wanted.length] as view:
         _check_size(storage, path, image)
         storage.read(path, start, view, reached)
     if state.hexdigest() != wanted.digest:
@@ -405,19 +411,18 @@ def read_part(
         )
 
 
-def read_range(directory: str | Place, run_id: str, image: Copy, part: str, offset: int, into: memoryview) -> None:
-    """Fill ``into`` with the bytes of the part from this offset on. No digest is checked. Raises ``DurableError``."""
+def read_range(folder: Place, image: Copy, part: str, offset: int, into: memoryview) -> None:
+    """Fill ``into`` from this offset of a part in a step's folder. No digest is checked. Raises ``DurableError``."""
     if not 0 <= offset <= image.part(part).length - len(into):
         raise DurableError(f"the {part} part has {image.part(part).length} bytes, not {len(into)} from {offset} on")
-    with _opened(directory, run_id, image, part) as (storage, path, start):
+    with _opened(folder, image, part) as (storage, path, start):
         storage.read(path, start + offset, into)
 
 
 @contextlib.contextmanager
-def _opened(directory: str | Place, run_id: str, image: Copy, part: str) -> Iterator[tuple[Storage[Any], Place, int]]:
+def _opened(folder: Place, image: Copy, part: str) -> Iterator[tuple[Storage[Any], Place, int]]:
     """Yield the file of a part, and where the part begins in it. Errors of reading become ``DurableError``."""
-    (name,) = [name for name, parts in data_files(image).items() if part in parts]
-    path = step_folder(run_folder(directory, run_id), image.key) / name
+    path = file_of(folder, image, part)
     try:
         yield storage_of(path), path, image.own.length if part == "shared" else 0
     except (OSError, RecordError) as error:
