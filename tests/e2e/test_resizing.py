@@ -74,6 +74,12 @@ def test_a_loop_that_has_fewer_steps_than_are_done_is_refused(job: Job) -> None:
     assert mentions(job.refused(3, "ddp", "--epochs", "1", step=10)[0], "8", "10", "epochs")
 
 
+def test_a_program_that_ends_early_on_fewer_ranks_is_not_taken_for_a_refusal(job: Job) -> None:
+    """A refusal would give the state up at once, and for good."""
+    job.trained(2, "ddp", "--steps", "4", keep=3)
+    assert [note[2] for note in job.life(1, "ddp", "--steps", "2", step=3).noted("failure")] == ["ResumeError"]
+
+
 def test_ranks_with_one_seed_keep_drawing_the_same_numbers(job: Job) -> None:
     two = job.trained(2, "ddp", "--one-seed", keep=6)
     three = job.resized(two, 3, "ddp", "--one-seed", step=6)

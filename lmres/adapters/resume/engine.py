@@ -198,7 +198,7 @@ class ResumeEngine:
         self._rounds = Rounds()
         self._stepped_by = 0  # the number of the optimizer that stepped since the last boundary, 0 if none did
         self._real_since = 0
-        self._returning = self._is_jump_guessed = False
+        self._returning = self._is_jump_guessed = self._has_more_ranks = False
         self._refused: str | None = None
         self._error: ResumeError | StateError | None = None
 
@@ -218,8 +218,8 @@ class ResumeEngine:
         """Take what the earlier processes knew, before any code of the program runs."""
         self.learned, self.lost_times = learned, lost_times
 
-    def expect_other_ranks(self, count: int) -> None:
-        self.other_ranks = count
+    def expect_other_ranks(self, old: int, new: int) -> None:
+        self.other_ranks, self._has_more_ranks = old, new > old
 
     def recall_iterators(self, count: int) -> None:
         """Number the next iterators of data loaders as the process did whose state is restored."""
@@ -686,7 +686,7 @@ class ResumeEngine:
     def ended(self) -> None:
         """Handle the end of the program. If it ends during fast-forward, its results are not valid."""
         self.roots.on_drop = self.optimizers.on_drop = None  # from now on Python drops everything
-        if self._returning and self.other_ranks:
+        if self._returning and self._has_more_ranks:  # fewer ranks do not shorten a loop, so it gets all attempts
             self.fail(
                 ReshardRefused(
                     f"on this number of ranks the program ends after step {self.steps}, but {self.resume_step} steps"

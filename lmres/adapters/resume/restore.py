@@ -108,7 +108,7 @@ class Restorer:
         captured.items = dict(captured.loaded.meta["extra_tensors"])
         resize = resizing.Resize(captured.step, resharding.old_count, count)
         captured.notes["learned"] = resizing.inherited(captured.notes["learned"], resize, rank)
-        self._engine.expect_other_ranks(resize.old)
+        self._engine.expect_other_ranks(resize.old, resize.new)
         resizing.fetch_last_batches(self._engine)
         return resharding
 
