@@ -53,7 +53,7 @@ def _newest_state(rules: Any, head: Any, active: Any, why: str) -> Any:
 SUFFICIENT = (1, 15, 16)
 """In these seeds every way was seen when this was written."""
 PLANTED: dict[str, tuple[Any, str, Any, int]] = {
-    "failed_growth_is_kept": (growth, "undone", lambda *_: (), 1),
+    "failed_growth_is_kept": (growth, "undone", lambda *_, **__: (), 1),
     "grows_without_pause": (decide, "_paused_state", _newest_state, 1),
     "grows_despite_refusal": (growth, "obstacle", lambda *_: "", 1),
 }

@@ -1,7 +1,10 @@
 """The decision to go back to a kept step, and what the command makes of the records."""
 
+from dataclasses import replace
+
 import pytest
 
+from lmres.gemini.protocol.inventory import Holdings
 from lmres.observer.rollback import result_of
 from lmres.rendezvous.protocol.planner.fallback import DAMAGED
 from lmres.rendezvous.protocol.records import Banned, Done, Recovered, Rollback, RollbackDeclined
@@ -98,6 +101,22 @@ def test_a_failure_comes_first():
     plan = held(story.exits("b", -9, step=26)).commits()
     assert (plan.rollback, plan.recovery_step) == (None, 25)
     assert not result_of(story.view, request, "run").restarted
+
+
+def test_a_failure_after_a_step_of_as_many_ranks_on_fewer_nodes_does_not_shrink_the_group():
+    def reports(story):
+        held(story)
+        for node in "ab":
+            found = story.view.get(Holdings, node)
+            earlier = [replace(c, topology="2 ranks as 1 nodes of 2") if c.step == 10 else c for c in found.copies]
+            story.put(story.keys.of(Holdings, node), replace(found, copies=tuple(earlier)))
+        return story
+
+    story = started(checkpointing=True, directory="/files", on_no_standby="shrink")
+    asks(story, 10)
+    assert reports(story).commits(step=26).recovery_topology
+    plan = reports(story.forms().exits("b", -9, on_way_back=True)).commits()
+    assert (plan.action, len(plan.active), plan.recovery_step) == ("restart", 2, 10)
 
 
 def test_a_withdrawn_request_and_a_program_that_has_ended_restart_nothing():

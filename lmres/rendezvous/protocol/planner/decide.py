@@ -656,7 +656,7 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
     clear = blame.is_clear(first, found)
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
     head = without_cleared(head, first.cause, streak) if first is not None else head
-    undone = growth.undone(head, policy, first, state, vacancies)
+    undone = growth.undone(head, policy, first, state, vacancies, local_world_size=rules.config.local_world_size)
     choice = fallback.uncounted(head) if undone else _next_fallback(rules, head, first, streak, state)
     if (
         first is not None

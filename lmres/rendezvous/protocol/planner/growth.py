@@ -100,7 +100,13 @@ def larger_group(view: View, head: Plan, request: Growth, but: Collection[str]) 
 
 
 def undone(
-    head: Plan, policy: Recovery, first: FaultWitness | None, state: Resume | None, vacancies: Sequence[Vacancy]
+    head: Plan,
+    policy: Recovery,
+    first: FaultWitness | None,
+    state: Resume | None,
+    vacancies: Sequence[Vacancy],
+    *,
+    local_world_size: int,
 ) -> tuple[Vacancy, ...]:
     """Return the slots that a group gives back, because it has failed before it had a state of its new size.
 
@@ -110,6 +116,8 @@ def undone(
         return ()
     old, is_same = group_shape(state.topology), state.topology == head.recovery_topology
     if old is None or not is_same or not (policy.grow and policy.on_no_standby == "shrink"):
+        return ()
+    if old.local_world_size != local_world_size:  # of an earlier job: fewer nodes would not be its group
         return ()
     vacant = {v.node.slot: v for v in vacancies}
     able = [n for n in head.active if n.slot not in vacant or not vacant[n.slot].hard]
