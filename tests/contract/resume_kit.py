@@ -523,7 +523,10 @@ class FileVault:
 
 
 class SavedStep:
-    """A ``StepSource`` for what ``FileVault`` has saved. A file with ``.damaged`` behind its name is read instead."""
+    """A ``StepSource`` for what ``FileVault`` has saved. A file with ``.damaged`` behind its name is read instead.
+
+    A part with a file ``.away`` beside it cannot be reached.
+    """
 
     def __init__(self, images: Path, step: int) -> None:
         from lmres.gemini.protocol.inventory import Key
@@ -546,6 +549,10 @@ class SavedStep:
         return Copy(rank=rank, step=self.key.step, origin=1, has=PART_NAMES, **parts, **place)
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        from lmres.errors import TransferError
+
+        if (self._images / f"{self.key.step}-{part}{rank}.away").exists():
+            raise TransferError(f"the vault of rank {rank} does not answer")
         into.cast("B")[:] = self.part(rank, part, ".damaged")[offset : offset + into.nbytes]
 
 

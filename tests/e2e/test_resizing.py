@@ -121,6 +121,14 @@ def test_a_damaged_shard_is_not_restored(job: Job) -> None:
     assert [note[2] for note in life.noted("failure")] == ["StateError"] and not life.noted("restored")
 
 
+def test_a_variable_is_not_left_out_because_its_shards_are_out_of_reach(job: Job) -> None:
+    arguments = ("ddp", "--sharded-sums", "--steps", "3")
+    job.trained(2, *arguments, keep=2)
+    (job.images / "2-own1.away").touch()
+    life = job.life(1, *arguments, step=2)
+    assert [note[2] for note in life.noted("failure")] == ["ResumeError"] and not life.noted("restored")
+
+
 def test_a_direct_restore_is_resharded_too(job: Job) -> None:
     three = job.trained(3, "fsdp2", "--steps", "4", keep=3)
     job.resized(three, 2, "fsdp2", "--steps", "4", step=3, settings={"direct": True})

@@ -37,7 +37,7 @@ from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.errors import CaptureError, ReshardRefused, ResumeError, StateError, StateMismatch
+from lmres.errors import CaptureError, ReshardRefused, ResumeError, StateError, StateMismatch, VaultError
 from lmres.policy.messages import listed
 from lmres.system.torch_names import describe
 
@@ -114,12 +114,13 @@ class Restorer:
 
     @contextlib.contextmanager
     def _part(self, what: str) -> Iterator[None]:
-        """Go on without a part that fails. But replicas must be equal, and the next attempt may have more memory."""
+        """Go on without a part that fails. But replicas must be equal, and the next attempt may have more memory, or
+        reach the shards of other ranks."""
         try:
             yield
         except Exception as error:
             pass_on(error)
-            if self._is_others or isinstance(error, restore.OUT_OF_MEMORY):
+            if self._is_others or isinstance(error, (*restore.OUT_OF_MEMORY, VaultError)):
                 raise
             self._findings.differences.append(f"{what} could not be restored ({describe(error):.300})")
 

@@ -31,6 +31,7 @@ options.add_argument("--scaled", action="store_true", help="batch and learning r
 options.add_argument("--one-seed", action="store_true", help="all ranks draw the same numbers")
 options.add_argument("--local-averages", action="store_true", help="they are plain copies of the shards")
 options.add_argument("--added", action="store_true", help="the averages are a module, which add_state names")
+options.add_argument("--sharded-sums", action="store_true", help="a variable holds a DTensor, whatever the layout")
 options.add_argument("--dump", default="", help="a folder for the whole tensors after each step, as N.pt")
 args = options.parse_args()
 
@@ -132,6 +133,10 @@ if args.added:
     averages = nn.ParameterList(nn.Parameter(each, requires_grad=False) for each in means.values())
     means = dict(zip(means, averages, strict=True))
     lmres.session().add_state("averages", averages)
+if args.sharded_sums:
+    from torch.distributed.tensor import Shard, zeros
+
+    sums = zeros(WORDS, device_mesh=init_device_mesh("cpu", (world,)), placements=[Shard(0)])
 rate = 0.002 * world if args.scaled else 0.01
 if args.layout == "zero":
     from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -161,6 +166,8 @@ for epoch in range(args.epochs or 1):
         schedule.step()
         for name, each in parameters.items():
             means[name].lerp_(held(each), 0.25)
+        if args.sharded_sums:
+            sums.to_local().add_(loss.detach())
         losses += loss.item()
         everyone = [None] * world
         dist.all_gather_object(everyone, rank)
