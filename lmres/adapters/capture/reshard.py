@@ -20,7 +20,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
-import xxhash
 
 from lmres.adapters.capture.image import Loaded
 from lmres.adapters.capture.shards import Box, box_of, overlap, shape_of, whole_box, within
@@ -41,7 +40,6 @@ _OWN_SHARDS = {
 }
 """Classes and added states by which frameworks are known whose shards do not tell their place."""
 _GRADIENT = "grad."
-_COMPARED_BYTES = 8 << 20
 
 
 class Resharding:
@@ -132,20 +130,11 @@ class Resharding:
         return {item: entry for item, entry in entries.items() if entry.part == "shared" and item[0] in "ro"}
 
     def _compare(self, item: str, one: int, other: int) -> None:
-        if self._digest(one, item) == self._digest(other, item):
+        if self._survey.digest(one, item, is_checked=False) == self._survey.digest(other, item, is_checked=False):
             return
         for old in (one, other):  # so that their digests are checked before the refusal
             self._survey.digest(old, item)
         raise CaptureError(f"ranks {one} and {other} had other values in '{item}', which is not sharded between them")
-
-    def _digest(self, old: int, item: str) -> str:
-        """Return what ``StoredStep.digest`` does, but read no other bytes."""
-        entry, state = self._survey.header(old).entries[item], xxhash.xxh3_128()
-        buffer = memoryview(bytearray(min(entry.nbytes, _COMPARED_BYTES)))
-        for at in range(0, entry.nbytes, _COMPARED_BYTES):
-            self._source.read(old, entry.part, entry.offset + at, piece := buffer[: entry.nbytes - at])
-            state.update(piece)
-        return state.hexdigest()
 
     def _completed(self, donor: Loaded) -> Loaded:
         """Return the image with the sharded items that only other ranks have captured. A rank leaves out a gradient

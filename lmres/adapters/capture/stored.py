@@ -131,12 +131,13 @@ class StoredStep:
                     return target
             raise CaptureError(f"the saved state lacks '{item}', or some of its shards")
 
-    def digest(self, rank: int, item: str) -> str:
-        """Return a digest of the bytes that a rank has of an item."""
+    def digest(self, rank: int, item: str, *, is_checked: bool = True) -> str:
+        """Return a digest of the bytes that a rank has of an item. Unless ``is_checked``, no other bytes are read."""
+        read = self._reader.read if is_checked else self.source.read
         entry, state = self.header(rank).entries[item], xxhash.xxh3_128()
         buffer = memoryview(bytearray(min(entry.nbytes, _slab_bytes(entry))))
         for at in range(0, entry.nbytes, _slab_bytes(entry)):
-            self._reader.read(rank, entry.part, entry.offset + at, buffer[: entry.nbytes - at])
+            read(rank, entry.part, entry.offset + at, buffer[: entry.nbytes - at])
             state.update(buffer[: entry.nbytes - at])
         return state.hexdigest()
 
