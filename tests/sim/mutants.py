@@ -18,7 +18,16 @@ from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import Joining
 from lmres.rendezvous.protocol.leases import LeaseTable, SeenLease
-from lmres.rendezvous.protocol.planner import blame, fallback, hang_reports, ordering, planning, preemption, vacancies
+from lmres.rendezvous.protocol.planner import (
+    blame,
+    decisions,
+    fallback,
+    hang_reports,
+    ordering,
+    planning,
+    preemption,
+    vacancies,
+)
 from lmres.rendezvous.protocol.planner import decide as deciding
 from lmres.rendezvous.protocol.planner import resume as resuming
 from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready
@@ -317,14 +326,14 @@ MUTANTS: dict[str, Patch] = {
     "unclear_finding_evicts": _replaced(vacancies, "to_be_replaced", _anybody_is_replaced),
     "slow_ones_have_failed": _replaced(blame, "witnesses", _slow_ones_have_failed),
     "unfit_standby_chosen": _replaced(View, "unfit_reason", lambda self, node_id: None),
-    "trust_is_not_asked": _replaced(deciding, "newest_trusted", lambda view, head: None),
+    "trust_is_not_asked": _replaced(decisions, "newest_trusted", lambda view, head: None),
     "doubts_are_forgotten": _replaced(resuming, "doubts_of", lambda head, trusted: ()),
     "nobody_stands_still": _replaced(pausing, "moving", lambda view, head: ()),
     "one_witness_is_enough": _replaced(peer_loss, "needed_witnesses", lambda view: 1),
     "lease_is_not_asked": _replaced(peer_loss.PeerLossTracker, "_left_ms", _left_without_lease),
     "witnesses_are_not_heard": _replaced(peer_loss.PeerLossTracker, "find", lambda *_: None),
     "notes_outlive_heartbeats": _replaced(peer_loss, "_standing", _notes_outlive_heartbeats),
-    "holdings_not_waited_for": _replaced(deciding, "untold", lambda view, head, but: ()),
+    "holdings_not_waited_for": _replaced(decisions, "untold", lambda view, head, but: ()),
     "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda member, revision, held, **_: True),
     "newest_state_passed_over": _replaced(resuming, "choose", _choose_the_last_but_one),
     "banned_state_taken": _replaced(resuming, "choose", _choose_banned),

@@ -8,8 +8,7 @@
 
 It checks in this order: Is the run over? Has every slot succeeded? Which slots are vacant (``vacancies.py``)? What was
 the first cause (``blame.py``)? Which state can be restored (``resume.py``)? Does the same failure keep coming back?
-Which standbys take the vacant slots? If nothing is wrong: Is a rollback (``rollback.py``) or a rehearsal
-(``rehearsal.py``) due? Can a group that has shrunk grow again (``growth.py``)?
+Which standbys take the vacant slots? If nothing is wrong: Is a rollback, a rehearsal or a growth due (``restarts.py``)?
 
 A node is blamed only on primary evidence, or on ambiguous evidence after every other active node has sent a heartbeat.
 A broken connection alone blames no node.
@@ -19,21 +18,14 @@ These are the rules for one group of workers. In ``mode: quorum`` they apply to 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import TypeAlias
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import group_shape
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing
-from lmres.rendezvous.protocol.plan import (
-    ActiveNode,
-    Fallback,
-    Plan,
-    Streak,
-    some_names,
-)
+from lmres.rendezvous.protocol.plan import ActiveNode, Fallback, Plan, Streak, some_names
 from lmres.rendezvous.protocol.planner import (
     blame,
     fallback,
@@ -42,14 +34,15 @@ from lmres.rendezvous.protocol.planner import (
     ordering,
     preemption,
     rehearsal,
+    restarts,
     rollback,
 )
+from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Facts, Finish, Observed, Wait
 from lmres.rendezvous.protocol.planner.planning import (
     Case,
     Settle,
     active_nodes,
     aside_notice,
-    calm_case,
     named,
     recovery_plan,
     resumed,
@@ -58,13 +51,9 @@ from lmres.rendezvous.protocol.planner.planning import (
 )
 from lmres.rendezvous.protocol.planner.resume import (
     Checkpointing,
-    Known,
     Resume,
     is_inherited,
-    newer_in_files,
     newest_in_part,
-    newest_trusted,
-    resume,
     unknown,
     untold,
 )
@@ -79,126 +68,16 @@ from lmres.rendezvous.protocol.planner.vacancies import (
     struck,
     without_cleared,
 )
-from lmres.rendezvous.protocol.records import (
-    Declined,
-    Done,
-    Finished,
-    Growth,
-    GrowthDeclined,
-    LeaveRequest,
-    Member,
-    Rehearsal,
-    Rollback,
-    RollbackDeclined,
-    RunConfig,
-)
+from lmres.rendezvous.protocol.records import Done, Finished, Member
 from lmres.rendezvous.protocol.view import View
+
+__all__ = ["Commit", "Decision", "Finish", "Observed", "Rules", "Wait", "decide"]
 
 _OFF = Checkpointing()
 SHORT_MS = 10_000
 """A generation that starts from nothing counts as a loss if it ran at least this long. Used where its steps are not
 known."""
 _MAX_NAMED = 3
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observed:
-    """What this agent knows from its own clock, as facts.
-
-    - ``unconfirmed``: active nodes without a heartbeat since the evidence arrived.
-    - ``silent``: nodes whose heartbeat is late, but whose lease has not expired.
-    - ``unreadable``: nodes whose registration can not be read, but whose lease has not expired.
-    - ``late``: active nodes that did not become ready in time.
-    - ``generation_ms``: how long the newest generation has lasted.
-    - ``wait_over``: the time limit for a standby to join is over.
-    - ``holdings_overdue``: members that did not report in time what state they hold.
-    - ``state_overdue``: the time limit for learning whether there is any state is over.
-    - ``files_overdue``: the time limit for learning whether files hold a newer state is over.
-    - ``sightings_overdue``: nodes that did not report in time what their workers are doing.
-    - ``pause_overdue``: the time limit for pausing the workers is over.
-    - ``step``: the newest step in the leases of active nodes.
-    - ``abandoned``: an optional replacement that was given up a moment ago.
-    - ``leaving``: the part of leaving that there is still time for, where nodes were told to end.
-    - ``healthy_overdue``: healthy nodes did not join in time for the first generation.
-    - ``awaits_order``: the first generation may still wait for nodes that come first in the scheduler's order.
-    - ``standby_ms``: in a group that has shrunk, how long each standby has been healthy.
-    """
-
-    unconfirmed: frozenset[str] = frozenset()
-    silent: frozenset[str] = frozenset()
-    unreadable: frozenset[str] = frozenset()
-    late: frozenset[str] = frozenset()
-    generation_ms: int = 0
-    wait_over: bool = False
-    holdings_overdue: frozenset[str] = frozenset()
-    state_overdue: bool = False
-    files_overdue: bool = False
-    sightings_overdue: frozenset[str] = frozenset()
-    pause_overdue: bool = False
-    step: int = 0
-    abandoned: str = ""
-    leaving: preemption.Phase = "gather"
-    healthy_overdue: bool = False
-    awaits_order: bool = False
-    standby_ms: Mapping[str, int] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Wait:
-    """Commit no plan yet.
-
-    - ``for_standby``: training has stopped until a standby joins.
-    - ``for_state``: a node or the directory may have a state that is not known, and has not answered.
-    - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
-    - ``unseen``: nodes that have not reported what their workers are doing.
-    - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
-    - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. Both are to be written.
-    - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
-    - ``going``: nodes that were told to end, and may end now.
-    - ``takes``: the nodes without a slot that this group will get. ``leave``: this record is to be written.
-    - ``is_steady``: the decision holds until a record changes, whatever the clocks and leases say.
-    """
-
-    reason: str
-    for_standby: bool = False
-    for_state: bool = False
-    freeze: bool = False
-    untold: tuple[str, ...] = ()
-    unseen: tuple[str, ...] = ()
-    pause: bool = False
-    pause_at: int | None = None
-    declined: Declined | GrowthDeclined | RollbackDeclined | None = None
-    growth: Growth | None = None
-    abandoned: str = ""
-    going: tuple[str, ...] = ()
-    takes: tuple[str, ...] = ()
-    leave: LeaveRequest | None = None
-    is_steady: bool = field(default=False, compare=False)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Commit:
-    """Commit this plan. ``pause``: workers stay paused until then.
-
-    ``rehearsals``, ``growths``, ``rollbacks``: unless one of these is declined.
-    """
-
-    plan: Plan
-    settle: Settle
-    pause: bool = False
-    rehearsals: tuple[int, ...] = ()
-    growths: tuple[int, ...] = ()
-    rollbacks: tuple[int, ...] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Finish:
-    """End the run with this record."""
-
-    record: Finished
-
-
-Decision: TypeAlias = Wait | Commit | Finish
 
 
 def decide(
@@ -248,24 +127,8 @@ def decide(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
-    """The input of a decision."""
-
-    view: View
-    config: RunConfig
-    policy: Recovery
-    observed: Observed
-    checkpointing: Checkpointing
-    watched: bool
-    _known: list[Known] = field(default_factory=list)
-
-    def wait_for_holdings(self, head: Plan | None, silent: frozenset[str] = frozenset()) -> Wait | None:
-        """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
-        but = self.observed.holdings_overdue | silent
-        names = untold(self.view, head, but) if self.checkpointing.enabled else ()
-        if not names:
-            return None
-        return Wait(reason=f"waiting for reports on saved state from {some_names(names)}", freeze=True, untold=names)
+class Rules(Facts):
+    """The facts, with the rules that may end the run or fill its slots."""
 
     def wait_for_state(self, head: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
         """Return a ``Wait``, and in the end a stop, if a node may have a state that is not known.
@@ -294,53 +157,9 @@ class Rules:
             return None
         return self.wait_for_holdings(head) or (self.wait_for_state(head) if has_failed else None)
 
-    def wait_for_files(self, head: Plan, state: Resume | None) -> Wait | None:
-        """Return a ``Wait`` if files that no vault has read may complete a state that is newer than this one."""
-        if state is None or self.observed.files_overdue:
-            return None
-        newer = newer_in_files(self.view, head, self.known(head), state)
-        if newer is None:
-            return None
-        reason = f"waiting to learn whether the files in {self.checkpointing.directory} complete step {newer.step}"
-        return Wait(reason=reason, for_state=True, freeze=True)
-
-    def wait_for_pause(self, head: Plan, why: str) -> Wait | None:
-        """Return a ``Wait`` if some workers have not yet stopped at the common step."""
-        moving = () if self.observed.pause_overdue else pausing.moving(self.view, head)
-        if not moving:
-            return None
-        reason = f"{why}; first all workers stop at the same step; waiting for those of {some_names(moving)}"
-        return Wait(reason=reason, pause=True)
-
-    def resume(self, head: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
-        """Return what these nodes can restore, None where states are not kept.
-
-        ``by_itself``: the program starts by itself, and no captured state is used, now or later.
-        """
-        if not self.checkpointing.enabled:
-            return None
-        trusted = newest_trusted(self.view, head) if head is not None else None
-        trusted, known = (0, 0) if by_itself else trusted, self.known(head)
-        return resume(self.view, self.config, head, active, known, trusted=trusted, reshards=self.reshards(head))
-
-    def reshards(self, head: Plan | None) -> bool:
-        """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
-        kept, was_refused = self.checkpointing, head is not None and head.reshard_refused
-        return kept.enabled and not (kept.exact or was_refused) and self.view.group is None
-
-    def made(self, head: Plan, first: blame.FaultWitness | None) -> int:
-        """Return the number of steps that the run has completed."""
-        return max(self.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
-
     def fill(self, head: Plan, case: Case) -> Decision:
         """Decide what happens to the vacant slots, and wait for what the plan needs."""
         return _fill(self, head, case)
-
-    def known(self, head: Plan | None) -> Known:
-        """Return the reports of the vaults, counted only once for each decision."""
-        if not self._known:
-            self._known.append(Known.of(self.view, head))
-        return self._known[0]
 
 
 def _never_started(reason: str, code: ExitCode) -> Finish:
@@ -515,11 +334,11 @@ def _run_on(rules: Rules, head: Plan) -> Decision:
     at_step = rehearsal.appointment(rules.view, head, rules.policy.rehearse_at_step)
     request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
     if request is not None:
-        return _rehearse(rules, head, request)
+        return restarts.rehearse(rules, head, request)
     view, seen, reason = rules.view, rules.observed, f"generation {head.generation} is running"
     is_small = growth.lacking(view, head) > 0
     if is_small and (attempt := growth.requested(view, head)) is not None:
-        return _grow(rules, head, attempt)
+        return restarts.grow(rules, head, attempt)
     may_grow = is_small and candidates(view) and not growth.obstacle(view, head, rules.policy, rules.checkpointing)
     has_stepped = view.formed(head.generation) is not None and seen.step > head.recovery_step
     attempt = growth.due(view, head, rules.policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
@@ -527,91 +346,6 @@ def _run_on(rules: Rules, head: Plan) -> Decision:
     is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, head))
     pause_at = at_step if rules.checkpointing.enabled else None
     return Wait(reason=reason, pause_at=pause_at, growth=attempt, is_steady=is_steady)
-
-
-def _grow(rules: Rules, head: Plan, attempt: Growth) -> Decision:
-    """Start the larger group at the step at which all workers are paused, or decline."""
-    view, seen = rules.view, rules.observed
-    active = growth.larger_group(view, head, attempt, seen.silent | seen.holdings_overdue)
-    newcomers = tuple(n.node_id for n in active[len(head.active) :])
-    why = f"the group grows from {len(head.active)} to {len(active)} nodes, with {some_names(newcomers)}"
-    obstacle = growth.obstacle(view, head, rules.policy, rules.checkpointing)
-    if not newcomers:
-        obstacle = f"{some_names([n.node_id for n in attempt.nodes]) or 'the standby'} can not take a slot any more"
-    found = obstacle or _paused_state(rules, head, active, why)
-    if isinstance(found, str):
-        return _decline(rules, head, GrowthDeclined(generation=head.generation, number=attempt.number, reason=found))
-    if isinstance(found, Wait):
-        return found
-    plan = replace(_calm_plan(rules, head, active, found), reason=why, newcomers=newcomers)
-    return Commit(plan=named(resumed(plan, found)), settle="now", pause=True, growths=(attempt.number,))
-
-
-def _rehearse(rules: Rules, head: Plan, request: Rehearsal) -> Decision:
-    """Restart the workers at the step at which all of them are paused, or decline."""
-    why = f"a rehearsal of the way back ({request.reason})"
-    found = rehearsal.obstacle(rules.view, head, rules.checkpointing) or _paused_state(rules, head, head.active, why)
-    if isinstance(found, str):
-        return _decline(rules, head, Declined(number=request.number, reason=found))
-    if isinstance(found, Wait):
-        return found
-    plan = replace(_calm_plan(rules, head, head.active, found), reason=why, rehearsal=True)
-    return Commit(plan=named(resumed(plan, found)), settle="now", pause=True, rehearsals=(request.number,))
-
-
-def _paused_state(rules: Rules, head: Plan, active: tuple[ActiveNode, ...], why: str) -> Resume | Wait | str:
-    """Return the state of the step at which all workers are paused, a ``Wait`` for it, or why it will not come."""
-    if moving := pausing.moving(rules.view, head):
-        late = f"the workers of {some_names(moving)} did not stop at a step with their state saved in time"
-        return rules.wait_for_pause(head, why) or late
-    waits = rules.wait_for_holdings(head, rules.observed.silent - {n.node_id for n in head.active})
-    if waits is not None:
-        return replace(waits, pause=True)
-    step, state = pausing.target(rules.view, head), rules.resume(head, active)
-    if state is None or state.step != step:
-        return f"the state is not protected: step {step} could not be restored by all ranks"
-    return state
-
-
-def _calm_plan(rules: Rules, head: Plan, active: tuple[ActiveNode, ...], state: Resume) -> Plan:
-    case = calm_case(head, rules.observed.generation_ms, state, [])
-    plan = recovery_plan(rules.view, head, case, active, assign(rules.view, head, (), ()))
-    return replace(plan, steps_made=state.step)
-
-
-def _decline(rules: Rules, head: Plan, record: Declined | GrowthDeclined) -> Wait:
-    """Paused workers go on only after the record is written, because another agent may commit the plan first."""
-    is_paused = pausing.reach(rules.view, head) > 0
-    return Wait(reason=f"generation {head.generation} is running", pause=is_paused, declined=record)
-
-
-def _roll_back(rules: Rules, head: Plan, request: Rollback) -> Decision:
-    """Restart the workers at the step that the operator asks for, or decline."""
-    view, observed, why = rules.view, rules.observed, f"a rollback to step {request.step} ({request.reason})"
-
-    def decline(reason: str) -> Wait:
-        declined = RollbackDeclined(number=request.number, reason=reason)
-        return Wait(reason=f"generation {head.generation} is running", declined=declined)
-
-    if obstacle := rollback.obstacle(view, head, rules.checkpointing):
-        return decline(obstacle)
-    waits = rules.wait_for_holdings(head, observed.silent - {n.node_id for n in head.active})
-    if waits is not None:
-        return waits
-    known = rules.known(head)
-    found = rollback.candidates(head, known)
-    key, now = rollback.target(found, request.step), rules.resume(head, head.active)
-    reshards = rules.reshards(head)
-    state = key and resume(view, rules.config, head, head.active, known, trusted=key, reshards=reshards, is_wanted=True)
-    if key is None or now is None or not state or (state.step, state.from_origin) != key:
-        if (known.is_partial or known.stock.unlisted) and not observed.files_overdue:
-            return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
-        return decline(rollback.refusal(found, request.step, known))
-    plan = _calm_plan(rules, head, head.active, state)
-    made, aside = max(rules.made(head, None), now.step, key.step), rollback.left_behind(now, key)
-    plan = replace(plan, reason=why, rollback=True, steps_made=made, set_aside=aside)
-    state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
-    return Commit(plan=named(resumed(plan, state)), settle="now", rollbacks=(request.number,))
 
 
 def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
@@ -622,7 +356,7 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
     alarm = hang_reports.alarmed(view, head) if rules.watched else None
     request = rollback.requested(view) if view.formed(head.generation) is not None else None
     if request is not None and not found and alarm is None and not any(v.hard for v in needed):
-        return _roll_back(rules, head, request)
+        return restarts.roll_back(rules, head, request)
     if not found and not needed and alarm is None:
         return _run_on(rules, head)
     first = blame.first_cause(found)

@@ -1,0 +1,197 @@
+"""What a decision takes (``Facts``) and what it returns (``Decision``). The rules are in ``decide.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol import pausing
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
+from lmres.rendezvous.protocol.planner import blame, preemption
+from lmres.rendezvous.protocol.planner.planning import Settle
+from lmres.rendezvous.protocol.planner.resume import (
+    Checkpointing,
+    Known,
+    Resume,
+    newer_in_files,
+    newest_trusted,
+    resume,
+    untold,
+)
+from lmres.rendezvous.protocol.records import (
+    Declined,
+    Finished,
+    Growth,
+    GrowthDeclined,
+    LeaveRequest,
+    RollbackDeclined,
+    RunConfig,
+)
+from lmres.rendezvous.protocol.view import View
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observed:
+    """What this agent knows from its own clock, as facts.
+
+    - ``unconfirmed``: active nodes without a heartbeat since the evidence arrived.
+    - ``silent``: nodes whose heartbeat is late, but whose lease has not expired.
+    - ``unreadable``: nodes whose registration can not be read, but whose lease has not expired.
+    - ``late``: active nodes that did not become ready in time.
+    - ``generation_ms``: how long the newest generation has lasted.
+    - ``wait_over``: the time limit for a standby to join is over.
+    - ``holdings_overdue``: members that did not report in time what state they hold.
+    - ``state_overdue``: the time limit for learning whether there is any state is over.
+    - ``files_overdue``: the time limit for learning whether files hold a newer state is over.
+    - ``sightings_overdue``: nodes that did not report in time what their workers are doing.
+    - ``pause_overdue``: the time limit for pausing the workers is over.
+    - ``step``: the newest step in the leases of active nodes.
+    - ``abandoned``: an optional replacement that was given up a moment ago.
+    - ``leaving``: the part of leaving that there is still time for, where nodes were told to end.
+    - ``healthy_overdue``: healthy nodes did not join in time for the first generation.
+    - ``awaits_order``: the first generation may still wait for nodes that come first in the scheduler's order.
+    - ``standby_ms``: in a group that has shrunk, how long each standby has been healthy.
+    """
+
+    unconfirmed: frozenset[str] = frozenset()
+    silent: frozenset[str] = frozenset()
+    unreadable: frozenset[str] = frozenset()
+    late: frozenset[str] = frozenset()
+    generation_ms: int = 0
+    wait_over: bool = False
+    holdings_overdue: frozenset[str] = frozenset()
+    state_overdue: bool = False
+    files_overdue: bool = False
+    sightings_overdue: frozenset[str] = frozenset()
+    pause_overdue: bool = False
+    step: int = 0
+    abandoned: str = ""
+    leaving: preemption.Phase = "gather"
+    healthy_overdue: bool = False
+    awaits_order: bool = False
+    standby_ms: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wait:
+    """Commit no plan yet.
+
+    - ``for_standby``: training has stopped until a standby joins.
+    - ``for_state``: a node or the directory may have a state that is not known, and has not answered.
+    - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
+    - ``unseen``: nodes that have not reported what their workers are doing.
+    - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
+    - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. Both are to be written.
+    - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
+    - ``going``: nodes that were told to end, and may end now.
+    - ``takes``: the nodes without a slot that this group will get. ``leave``: this record is to be written.
+    - ``is_steady``: the decision holds until a record changes, whatever the clocks and leases say.
+    """
+
+    reason: str
+    for_standby: bool = False
+    for_state: bool = False
+    freeze: bool = False
+    untold: tuple[str, ...] = ()
+    unseen: tuple[str, ...] = ()
+    pause: bool = False
+    pause_at: int | None = None
+    declined: Declined | GrowthDeclined | RollbackDeclined | None = None
+    growth: Growth | None = None
+    abandoned: str = ""
+    going: tuple[str, ...] = ()
+    takes: tuple[str, ...] = ()
+    leave: LeaveRequest | None = None
+    is_steady: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Commit:
+    """Commit this plan. ``pause``: workers stay paused until then.
+
+    ``rehearsals``, ``growths``, ``rollbacks``: unless one of these is declined.
+    """
+
+    plan: Plan
+    settle: Settle
+    pause: bool = False
+    rehearsals: tuple[int, ...] = ()
+    growths: tuple[int, ...] = ()
+    rollbacks: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finish:
+    """End the run with this record."""
+
+    record: Finished
+
+
+Decision: TypeAlias = Wait | Commit | Finish
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """The input of a decision, and what follows from it alone."""
+
+    view: View
+    config: RunConfig
+    policy: Recovery
+    observed: Observed
+    checkpointing: Checkpointing
+    watched: bool
+    _known: list[Known] = field(default_factory=list)
+
+    def wait_for_holdings(self, head: Plan | None, silent: frozenset[str] = frozenset()) -> Wait | None:
+        """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
+        but = self.observed.holdings_overdue | silent
+        names = untold(self.view, head, but) if self.checkpointing.enabled else ()
+        if not names:
+            return None
+        return Wait(reason=f"waiting for reports on saved state from {some_names(names)}", freeze=True, untold=names)
+
+    def wait_for_files(self, head: Plan, state: Resume | None) -> Wait | None:
+        """Return a ``Wait`` if files that no vault has read may complete a state that is newer than this one."""
+        if state is None or self.observed.files_overdue:
+            return None
+        newer = newer_in_files(self.view, head, self.known(head), state)
+        if newer is None:
+            return None
+        reason = f"waiting to learn whether the files in {self.checkpointing.directory} complete step {newer.step}"
+        return Wait(reason=reason, for_state=True, freeze=True)
+
+    def wait_for_pause(self, head: Plan, why: str) -> Wait | None:
+        """Return a ``Wait`` if some workers have not yet stopped at the common step."""
+        moving = () if self.observed.pause_overdue else pausing.moving(self.view, head)
+        if not moving:
+            return None
+        reason = f"{why}; first all workers stop at the same step; waiting for those of {some_names(moving)}"
+        return Wait(reason=reason, pause=True)
+
+    def resume(self, head: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
+        """Return what these nodes can restore, None where states are not kept.
+
+        ``by_itself``: the program starts by itself, and no captured state is used, now or later.
+        """
+        if not self.checkpointing.enabled:
+            return None
+        trusted = newest_trusted(self.view, head) if head is not None else None
+        trusted, known = (0, 0) if by_itself else trusted, self.known(head)
+        return resume(self.view, self.config, head, active, known, trusted=trusted, reshards=self.reshards(head))
+
+    def reshards(self, head: Plan | None) -> bool:
+        """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
+        kept, was_refused = self.checkpointing, head is not None and head.reshard_refused
+        return kept.enabled and not (kept.exact or was_refused) and self.view.group is None
+
+    def made(self, head: Plan, first: blame.FaultWitness | None) -> int:
+        """Return the number of steps that the run has completed."""
+        return max(self.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
+
+    def known(self, head: Plan | None) -> Known:
+        """Return the reports of the vaults, counted only once for each decision."""
+        if not self._known:
+            self._known.append(Known.of(self.view, head))
+        return self._known[0]
