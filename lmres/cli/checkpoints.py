@@ -26,6 +26,7 @@ from lmres.policy.paths import local_path
 DAMAGED = 1
 """The exit code of ``verify``."""
 _WHOLE_NUMBER = between(int, 0, 1e18)
+_WHERE_STEPS_ARE = "DIRECTORY is checkpoint.durable.directory as the policy has it, and --rdzv-id selects a run in it"
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
@@ -80,7 +81,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _WithNotes(CommandOutput):
-    """Adds to the result of an action the notes that a running job has by then."""
+    """Adds to the result of an action the notes that there are by then."""
 
     notes: Sequence[str]
 
@@ -92,16 +93,29 @@ class _WithNotes(CommandOutput):
 
 
 def _act(arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, run_id: str | None) -> int:
-    steps = select(checkpoints.steps(), where=checkpoints.where, run_id=run_id, number=arguments.step)
-    code: int = arguments.action(arguments, output, checkpoints, steps)
+    found = checkpoints.steps()
+    is_astray = not found and isinstance(checkpoints, Directory)
+    if is_astray:
+        output = _WithNotes(json=output.json, notes=[_WHERE_STEPS_ARE])
+    number = None if arguments.action is _list else arguments.step  # the default is one of all steps
+    try:
+        steps = select(found, where=checkpoints.where, run_id=run_id, number=number)
+        code: int = arguments.action(arguments, output, checkpoints, steps)
+    except ConfigError as error:
+        if is_astray:
+            raise ConfigError(f"{error}; {_WHERE_STEPS_ARE}") from error
+        raise
     return code
 
 
 # -- list
 
 
-def _list(_: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]) -> int:
+def _list(
+    arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
+) -> int:
     first = defaults(steps)
+    steps = select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
     facts = [{**_facts(step), "default": any(step is each for each in first)} for step in steps]
     rows = [[*_cells(each), size_text(each["bytes"]), ", ".join(_remarks(each))] for each in facts]
     lines = table([["run", "step", "generation", "ranks", "size", "state"], *rows], width=columns(), shrink=(5,))

@@ -18,6 +18,7 @@ from lmres.errors import ConfigError, DurableError
 WEIGHTS = "model.safetensors"
 """The name that ``from_pretrained`` looks for."""
 _SUFFIX = ".safetensors"
+_OF_TORCH_SAVE = (".pt", ".pth", ".bin", ".ckpt")
 _DCP_INDEX = ".metadata"
 _DCP_DATA = "__*.distcp"
 
@@ -34,6 +35,10 @@ class Target:
     @staticmethod
     def of(path: Path, form: str, *, overwrite: bool) -> Target:
         """Raises ConfigError if the export would replace something, or cannot be there."""
+        if path.suffix in _OF_TORCH_SAVE and not path.is_dir():
+            raise ConfigError(
+                f"--to {path}: an export is no file for torch.load; give a folder, or a name that ends in {_SUFFIX}"
+            )
         is_file = path.suffix == _SUFFIX and not path.is_dir()
         if is_file and form == "dcp":
             raise ConfigError(f"--to {path}: the format dcp is a folder; give a name that does not end in {_SUFFIX}")

@@ -55,6 +55,7 @@ def test_steps_are_listed_as_a_new_job_tries_them(tmp_path, state, capsys):
     ]
     assert main(["checkpoints", "list", str(ck)]) == 0
     assert [line.split()[1] for line in capsys.readouterr().out.splitlines()[1:]] == ["30", "20", "10", "90", "15"]
+    assert [[s["default"] for s in lmres("list", ck, "--step", n)["steps"]] for n in (10, 90)] == [[True], [False]]
     assert lmres("verify", ck)["ok"]
     assert not lmres("verify", ck, "--step", 30, code=1)["ok"]
     found = lmres("export", ck, "--to", tmp_path / "newest")
@@ -86,9 +87,15 @@ def test_no_folder_and_an_empty_one(tmp_path):
     for action in ("list", "verify"):
         lmres(action, tmp_path / "absent", code=64)
     assert lmres("list", tmp_path)["steps"] == []
-    lmres("verify", tmp_path, code=1)
-    lmres("export", tmp_path, "--to", tmp_path / "out", code=64)
+    assert "--rdzv-id selects" in lmres("verify", tmp_path, code=1)["notes"][0]
+    assert "--rdzv-id selects" in lmres("export", tmp_path, "--to", tmp_path / "out", code=64)["error"]
     assert contents(tmp_path) == {}
+
+
+def test_a_name_for_torch_load_is_refused(tmp_path, state):
+    kit.save(tmp_path / "ck", state)
+    assert "torch.load" in lmres("export", tmp_path / "ck", "--to", tmp_path / "model.pt", code=64)["error"]
+    assert not (tmp_path / "model.pt").exists()
 
 
 HARMS = {
