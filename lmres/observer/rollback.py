@@ -142,7 +142,10 @@ def result_of(view: View, request: Rollback, run_id: str) -> RollbackResult | No
         if plan.recovery_step != request.step and plan.recovery_origin < plans[0].origin:
             return _restarted(run_id, plans[0], f"the run could not continue from it: {plan.reason}")
         if worst.level and worst.level not in RESTORED:
-            return _restarted(run_id, plans[0], f"the program went on at the level {worst.level}: {worst.reason}")
+            why = f"the program went on at the level {worst.level}: {worst.reason}"
+            if worst.level == "own_checkpoint":
+                why += f"; move the program's checkpoints after step {request.step} away, and ask again"
+            return _restarted(run_id, plans[0], why)
         total_s = max((s for r in reports if (s := r.phases.get("total_s")) is not None), default=None)
         found = replace(_restarted(run_id, plans[0], ""), generation=plan.generation, reason=worst.reason)
         message = f"the run went back from step {found.from_step} to step {request.step}"

@@ -144,4 +144,5 @@ def test_the_command_fails_if_the_program_prefers_a_newer_checkpoint_of_its_own(
     story = running()
     request, _ = rolled_back(story)
     recovers(story.forms(), "own_checkpoint")
-    assert not result_of(story.view, request, "run").rolled_back
+    result = result_of(story.view, request, "run")
+    assert not result.rolled_back and f"checkpoints after step {request.step} away" in result.message
