@@ -5,7 +5,7 @@ A digest covers a whole part. So a range is known to be right only when the rest
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -14,7 +14,7 @@ import xxhash
 from lmres.errors import DurableError, StateError
 from lmres.gemini.files import layout
 from lmres.gemini.files.place import Place
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import FIRST_RANKS, Copy, Key, StatePart
 
 _LEAST_BUFFER, _MOST_BUFFER = 1 << 20, 64 << 20
 _RANKS_ONE_BY_ONE = 4
@@ -43,20 +43,18 @@ class FilesSource:
         self._directory, self._run_id = directory, run_id
         self._folder = layout.step_folder(layout.run_folder(directory, run_id), key)
         self._copies = {copy.rank: copy for copy in known if copy.key == key}
+        self._writers: frozenset[int] = frozenset()  # as named by the manifests that were read
 
     def copy(self, rank: int) -> Copy:
         if rank not in self._copies:
-            self._scan(rank if len(self._copies) < _RANKS_ONE_BY_ONE else None)
+            self._scan([rank] if len(self._copies) < _RANKS_ONE_BY_ONE else None)
         if rank not in self._copies:
             raise StateError(f"{self._directory} has no state of rank {rank} at {self.key}")
         return self._copies[rank]
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         copy = self.copy(rank)
-        holder = copy if part in copy.has else self._holder(copy)
-        if holder is None:
-            self._scan(None)
-            holder = self._holder(copy)
+        holder = copy if part in copy.has else self._holder(copy) or self._search(copy)
         if holder is None:
             raise StateError(f"{self._directory} has no file with the parameters of rank {rank} at {self.key}")
         layout.read_range(self._folder, holder, part, offset, into)
@@ -64,8 +62,17 @@ class FilesSource:
     def _holder(self, copy: Copy) -> Copy | None:
         return next((c for c in list(self._copies.values()) if "shared" in c.has and c.shared == copy.shared), None)
 
-    def _scan(self, rank: int | None) -> None:
-        found = layout.scan(self._directory, self._run_id, None if rank is None else [rank], only=self.key)
+    def _search(self, copy: Copy) -> Copy | None:
+        """Read more manifests until one has this shared part: of the named writers, of the first ranks, of all."""
+        for ranks in (self._writers, range(FIRST_RANKS), None):
+            self._scan(None if ranks is None else [rank for rank in ranks if rank not in self._copies])
+            if holder := self._holder(copy):
+                return holder
+        return None
+
+    def _scan(self, ranks: Collection[int] | None) -> None:
+        found = layout.scan(self._directory, self._run_id, ranks, only=self.key)
+        self._writers |= found.writers
         self._copies |= {copy.rank: copy for copy in found.images}
         if problem := found.unlisted or found.unreadable:
             raise DurableError(problem)

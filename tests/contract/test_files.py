@@ -205,12 +205,12 @@ def test_a_step_whose_shared_part_is_in_no_file_is_not_complete() -> None:
 def test_a_manifest_from_the_future_is_reported(stack: ExitStack, tmp_path: Path, with_check_sum: bool) -> None:
     manifest = write(tmp_path / "files", 10) / "rank-000001.json"
     if with_check_sum:
-        rewrite(manifest, version=4)
+        rewrite(manifest, version=5)
     else:
-        manifest.write_text('{"version": 4}')
+        manifest.write_text('{"version": 5}')
     held = listed(agent_of(stack, tmp_path, tmp_path / "files"))
     assert str(manifest.parent) in held.unreadable
-    assert "version 4" in held.unreadable
+    assert "version 5" in held.unreadable
 
 
 @pytest.mark.parametrize("has_older", [True, False])

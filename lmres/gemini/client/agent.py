@@ -152,12 +152,17 @@ class Vault:
         """Start to load the snapshots to restore, and return at once. Events report the result."""
         self._call(messages.Load(prepare), CALL_S)
 
-    def save(self, step: int, origin: int, ranks: Sequence[int], sharing: Sequence[int] = ()) -> None:
+    def save(
+        self, step: int, origin: int, ranks: Sequence[int], sharing: Sequence[int] = (), shared_by: Sequence[int] = ()
+    ) -> None:
         """Start to write these snapshots to files, or to wait for copies on other hosts. ``saved`` reports the result.
 
-        ``sharing``: ranks whose shared part is written by another rank.
+        ``sharing``, ``shared_by``: see ``messages.SetAside``.
         """
-        self._call(messages.SaveSnapshots(key=Key(step, origin), ranks=tuple(ranks), sharing=tuple(sharing)), CALL_S)
+        order = messages.SaveSnapshots(
+            key=Key(step, origin), ranks=tuple(ranks), sharing=tuple(sharing), shared_by=tuple(shared_by)
+        )
+        self._call(order, CALL_S)
 
     def set_aside(self, order: messages.SetAside) -> None:
         """Start to write a state that the run gives up. Call it before ``prepare`` and ``assign`` drop that state."""

@@ -31,6 +31,8 @@ Versions of the manifest:
 2. The shared part is in the file of another rank.
 3. ``has`` names the parts in the files of the rank, and ``history`` the history. The history of a step of an older
    version is not known. So only a run that continues from a step of the same origin removes it.
+4. ``shared_by`` names the rank that writes the shared part. It is only a hint: a reader searches if that rank does not
+   have the part. This version is written only if that rank is none of the first (``inventory.FIRST_RANKS``).
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, overload
+from typing import Annotated, Any, Literal, overload
 
 import msgspec
 import xxhash
@@ -52,13 +54,13 @@ from lmres.errors import DurableError, RecordError
 from lmres.gemini.files.place import Place as Place  # noqa: PLC0414
 from lmres.gemini.files.place import Url, place_of
 from lmres.gemini.files.storage import Storage, storage_of
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, Trust
+from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, StatePart, Trust
 
 MAX_PROBLEMS = 50
 SET_ASIDE = "set-aside"
 BANNED = "banned"
 DRAFT = ".draft-"
-_VERSIONS = (1, 2, 3)
+_VERSIONS = (1, 2, 3, 4)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
 _MAX_MANIFEST_BYTES = 64 << 10
@@ -71,6 +73,7 @@ class Scanned:
     """The result of a scan. ``images``: newest key first, then by rank. ``problems``: a line for each skipped file.
 
     ``unlisted``, ``unreadable``: see ``inventory.Holdings``. ``damaged``: names a snapshot that was complete once.
+    ``writers``: the ranks that these manifests name as having their shared parts.
     """
 
     images: tuple[Copy, ...] = ()
@@ -78,6 +81,7 @@ class Scanned:
     unlisted: str = ""
     unreadable: str = ""
     damaged: str = ""
+    writers: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,12 +157,16 @@ class _Manifest3(_Manifest):
     has: tuple[str, ...]
 
 
+class _Manifest4(_Manifest3):
+    shared_by: Annotated[int, msgspec.Meta(ge=0)]
+
+
 class _UnknownFormat(RecordError):
     """Another version of lmres may be able to read it."""
 
 
-def encode_manifest(run_id: str, image: Copy) -> bytes:
-    """Return the manifest, in the lowest version that describes the snapshot."""
+def encode_manifest(run_id: str, image: Copy, shared_by: int | None = None) -> bytes:
+    """Return the manifest, in the lowest version that will do. ``shared_by``: the rank that writes the shared part."""
     manifest = _Manifest(
         format="lmres-image",
         version=1 if "shared" in image.has else 2,
@@ -174,11 +182,13 @@ def encode_manifest(run_id: str, image: Copy) -> bytes:
     fields = msgspec.to_builtins(manifest)
     if image.history:
         fields |= {"version": 3, "history": image.history, "has": image.has}
+    if shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in image.has:
+        fields |= {"version": 4, "history": image.history, "has": image.has, "shared_by": shared_by}
     return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
 
 
-def _decode_manifest(data: bytes) -> tuple[str, Copy]:
-    """Return the run id and the snapshot that a manifest describes. Raises ``RecordError`` if it is not valid."""
+def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
+    """Return the run id, the snapshot and ``shared_by`` of a manifest. Raises ``RecordError`` if it is not valid."""
     try:
         fields = json.loads(data)
         version = fields["version"]
@@ -191,7 +201,7 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy]:
     try:
         if fields.pop("check", None) != _check(fields):
             raise ValueError("its check sum is wrong")
-        manifest = msgspec.convert(fields, _Manifest3 if version == 3 else _Manifest)
+        manifest = msgspec.convert(fields, _Manifest4 if version == 4 else _Manifest3 if version == 3 else _Manifest)
         has: tuple[str, ...] = PART_NAMES if version == 1 else ("own", "log")
         history = 0
         if isinstance(manifest, _Manifest3):
@@ -213,7 +223,7 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy]:
         )
     except (KeyError, ValueError, RecursionError) as error:
         raise RecordError(f"its manifest of version {version} is not valid: {error!s:.200}") from None
-    return manifest.run_id, image
+    return manifest.run_id, image, manifest.shared_by if isinstance(manifest, _Manifest4) else None
 
 
 def _check(fields: dict[str, object]) -> str:
@@ -233,6 +243,7 @@ class _Reader:
     unlisted: str = ""
     unreadable: str = ""
     damaged: str = ""
+    writers: set[int] = field(default_factory=set)
     _unfinished: set[Place] = field(default_factory=set)
 
     def steps(self, run: Place) -> dict[Key, Place]:
@@ -307,10 +318,13 @@ class _Reader:
             self.problems.append(f"rank {rank} in {folder} is not completely written: skipped")
             return None
         try:
-            return _read_manifest(self.storage, folder, self.run_id, key, rank)
+            image, shared_by = _read_manifest(self.storage, folder, self.run_id, key, rank)
         except (OSError, RecordError) as error:
             self._note(f"rank {rank} in {folder}", error)
             return None
+        if shared_by is not None:
+            self.writers.add(shared_by)
+        return image
 
     def _note(self, what: str, error: OSError | RecordError) -> None:
         text = f"{what} cannot be read: {error}"
@@ -365,6 +379,7 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
         unlisted=reader.unlisted,
         unreadable=reader.unreadable,
         damaged=reader.damaged,
+        writers=frozenset(reader.writers),
     )
 
 
@@ -431,14 +446,18 @@ def _opened(folder: Place, image: Copy, part: str) -> Iterator[tuple[Storage[Any
 
 def open_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy]:
     """Return the run id and the snapshot that a manifest names, wherever it is. Raises OSError or RecordError."""
+    return _load_manifest(storage, path)[:2]
+
+
+def _load_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy, int | None]:
     if storage.size(path) > _MAX_MANIFEST_BYTES:
         raise RecordError(f"its manifest has more than {_MAX_MANIFEST_BYTES} bytes")
     return _decode_manifest(storage.read_small(path))
 
 
-def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, rank: int) -> Copy:
-    """Return the snapshot of a rank. Raises OSError or RecordError if it is not complete."""
-    its_run, image = open_manifest(storage, folder / manifest_name(rank))
+def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, rank: int) -> tuple[Copy, int | None]:
+    """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError if it is not complete."""
+    its_run, image, shared_by = _load_manifest(storage, folder / manifest_name(rank))
     if its_run != run_id:
         raise RecordError(f"it belongs to the run {its_run!r:.100}")
     if (image.key, image.rank) != (key, rank):
@@ -446,7 +465,7 @@ def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, 
     for name in data_files(image):
         _check_size(storage, folder / name, image)
         storage.check_readable(folder / name)
-    return image
+    return image, shared_by
 
 
 def _check_size(storage: Storage[Any], path: Place, image: Copy) -> None:

@@ -55,6 +55,7 @@ def write_image(
     run_id: str,
     image: Copy,
     fds: Mapping[str, int],
+    shared_by: int | None = None,
     cancel: threading.Event | None = None,
     moved: Callable[[int], None] = lambda _: None,
 ) -> Place | None:
@@ -64,15 +65,17 @@ def write_image(
     thread may replace it by that of a copy, and then reuse the first memory, which must stay open. Raises
     ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
     ``moved`` is told after every few megabytes how many bytes have been read from the memory, the log last.
+    ``shared_by``: the rank that writes the shared part, if that is another one.
     """
     folder = step_folder(run_folder(directory, run_id), image.key)
+    manifest = encode_manifest(run_id, image, shared_by)
     if isinstance(folder, Url):
-        return _Uploader(image, cancel or threading.Event(), moved).write(folder, run_id, fds)
+        return _Uploader(image, cancel or threading.Event(), moved).write(folder, run_id, fds, manifest)
     writer = _Writer(folder, image, cancel or threading.Event(), moved)
     try:
         make_folder(folder)
         writer.check_room()
-        writer.write(fds, encode_manifest(run_id, image))
+        writer.write(fds, manifest)
     except _Cancelled:
         return None
     except OSError as error:
@@ -187,12 +190,12 @@ class _Memory:
 class _Uploader(_Memory):
     """Writes one snapshot to a URL."""
 
-    def write(self, folder: Url, run_id: str, fds: Mapping[str, int]) -> Url | None:
+    def write(self, folder: Url, run_id: str, fds: Mapping[str, int], manifest: bytes) -> Url | None:
         """Files that are complete stay after a failure, since another host may be writing the same snapshot. Without a
         manifest they do not count, and they are removed with their step."""
         bucket, image = Bucket(folder), self._image
-        manifest = folder / manifest_name(image.rank)
-        draft = folder / f"{DRAFT}{manifest.name}.0"
+        path = folder / manifest_name(image.rank)
+        draft = folder / f"{DRAFT}{path.name}.0"
         try:
             if not bucket.is_atomic:
                 if scan(folder.parent.parent, run_id, [image.rank], image.key).images:
@@ -202,7 +205,7 @@ class _Uploader(_Memory):
                 bucket.upload(folder / name, self.length(parts), self.filler(parts, fds))
             if self._cancel.is_set():
                 return None
-            bucket.put(manifest, encode_manifest(run_id, image))
+            bucket.put(path, manifest)
             if not bucket.is_atomic:
                 bucket.remove(draft)
         except _Cancelled:

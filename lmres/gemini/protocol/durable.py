@@ -17,8 +17,8 @@ from typing import TypeAlias
 
 from lmres.gemini.protocol.inventory import Key, sharing_ranks
 
-Sharing: TypeAlias = tuple[tuple[Key, tuple[int, ...]], ...]
-"""For each key, the ranks of one vault whose shared part is written by another rank."""
+Sharing: TypeAlias = tuple[tuple[Key, tuple[tuple[int, int], ...]], ...]
+"""For each key, the ranks of one vault whose shared part is written by another rank, each with that rank."""
 _MAX_ABANDONED = 4
 
 
@@ -70,7 +70,7 @@ class FileOrders:
     _writers: set[str] = field(default_factory=set)
     _busy: set[str] = field(default_factory=set)
     _shared: dict[Key, dict[str, Mapping[int, str]]] = field(default_factory=dict)
-    _sharing: dict[Key, dict[str, tuple[int, ...]]] = field(default_factory=dict)
+    _sharing: dict[Key, dict[str, tuple[tuple[int, int], ...]]] = field(default_factory=dict)
     _failed: dict[Key, tuple[str, str]] = field(default_factory=dict)  # with the first node and its problem
     _abandoned: tuple[Key, ...] = ()
     _settled: Key = Key(-1, -1)  # noqa: RUF009  # failures up to this key are dealt with
@@ -126,7 +126,10 @@ class FileOrders:
         by_node = self._shared.get(key, {})
         sharing = sharing_ranks({rank: digest for digests in by_node.values() for rank, digest in digests.items()})
         self._sharing = {other: ranks for other, ranks in self._sharing.items() if other in self.persist}
-        self._sharing[key] = {node_id: tuple(sorted(sharing.intersection(ranks))) for node_id, ranks in by_node.items()}
+        self._sharing[key] = {
+            node_id: tuple((rank, sharing[rank]) for rank in sorted(ranks) if rank in sharing)
+            for node_id, ranks in by_node.items()
+        }
 
     def _announce(self, everywhere: frozenset[Key]) -> None:
         written = max(everywhere.intersection(self.persist), default=None)

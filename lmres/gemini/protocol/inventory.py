@@ -20,7 +20,7 @@ the origin of that start. A run that goes on without its state begins another hi
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
@@ -30,6 +30,8 @@ Trust = Literal["unverified", "verified"]
 
 MAX_COPIES = 2000
 """The most copies that one vault reports, so that the record fits into one value of the store."""
+FIRST_RANKS = 8
+"""A reader of files looks for a shared part at this many lowest ranks. Only a higher rank that writes one is named."""
 _MAX_WHOLE = 200
 """The most complete steps in files that one vault reports."""
 _MAX_OWN = 4
@@ -226,14 +228,24 @@ def donor_of(rank: int, old_world_size: int) -> int:
     return rank % old_world_size
 
 
-def sharing_ranks(shared: Mapping[int, Hashable]) -> frozenset[int]:
-    """Return the ranks whose files lack the shared part, since a lower rank has the same. ``shared``: by rank.
+def sharing_ranks(shared: Mapping[int, Hashable]) -> dict[int, int]:
+    """Return in order the ranks whose files lack the shared part, each with the lower rank that has the same.
 
     The lowest of all replicas writes it, whichever of them are given. So writers that know different ranks, or write
     at different times, complete each other. A step whose ranks all have files has all parts.
     """
     lowest = {shared[rank]: rank for rank in sorted(shared, reverse=True)}
-    return frozenset(shared.keys() - lowest.values())
+    return {rank: lowest[part] for rank, part in sorted(shared.items()) if lowest[part] != rank}
+
+
+def named_writers(sharing: Mapping[int, int]) -> tuple[int, ...]:
+    """Return the writers of ``sharing_ranks`` in its order; nothing if a reader finds them all without being told."""
+    return tuple(sharing.values()) if max(sharing.values(), default=0) >= FIRST_RANKS else ()
+
+
+def writers_by_rank(sharing: Sequence[int], named: Sequence[int]) -> dict[int, int]:
+    """Return what ``named_writers`` has said about these ranks."""
+    return dict(zip(sharing, named, strict=False))
 
 
 def newest_first(copies: Iterable[Copy]) -> list[Key]:

@@ -325,9 +325,12 @@ class FreezeSnapshots(_Message):
 
 
 class SaveSnapshots(_Message):
+    """``sharing``, ``shared_by``: see ``SetAside``."""
+
     key: Key
     ranks: tuple[Count, ...]
     sharing: tuple[Count, ...]
+    shared_by: tuple[Count, ...] = ()
 
 
 class GetSnapshots(_Message):
@@ -337,8 +340,9 @@ class GetSnapshots(_Message):
 class SetAside(_Message):
     """Write these snapshots to the first of the ``directories`` that takes them.
 
-    ``sharing``: ranks whose shared part is written by another rank. ``for_good``: the files are never pruned.
-    ``within_s``: the time for each directory. ``is_abandoned``: the run goes back, and the next job must too.
+    ``sharing``: ranks whose shared part is written by another rank. ``shared_by``: their ``inventory.named_writers``.
+    ``for_good``: the files are never pruned. ``within_s``: the time for each directory. ``is_abandoned``: the run goes
+    back, and the next job must too.
     """
 
     key: Key
@@ -348,6 +352,7 @@ class SetAside(_Message):
     for_good: bool
     within_s: Number
     is_abandoned: bool = False
+    shared_by: tuple[Count, ...] = ()
 
 
 class Limit(_Message):

@@ -86,7 +86,8 @@ class GroupVerdict:
       that all ranks use the same steps.
     - ``persist``: the last two keys to write to files; two, because a vault may be that far behind. They stay in memory
       until they are written.
-    - ``sharing``: which of its ranks write these keys without the shared part. Only this differs between vaults.
+    - ``sharing``: which of its ranks write these keys without the shared part, and which rank writes it for each. Only
+      this differs between vaults.
     - ``in_files``: the newest key that all vaults have written. ``is_failing``: a later write has failed.
     - ``delete``: keys whose files are no longer needed, or will never be complete.
     - ``kept``: keys older than the safe one that must not be overwritten.

@@ -77,7 +77,7 @@ class Persister:
             self._in_files, self._is_announced = verdict.in_files or self._in_files, verdict.is_failing
         for key in reversed(verdict.persist):
             if not self._jobs and key not in self.durable and (self._begun is None or key > self._begun):
-                self._begin(key, ranks, dict(verdict.sharing).get(key, ()))
+                self._begin(key, ranks, dict(dict(verdict.sharing).get(key, ())))
         self._keep_for_good(verdict.last_finite)
         for job in self._jobs:
             if job.copy.key != verdict.safe or any(rank.last_step > job.copy.step for rank in ranks):
@@ -225,7 +225,7 @@ class Persister:
 
     # -- one key
 
-    def _begin(self, key: Key, ranks: Sequence[LocalRank], sharing: Collection[int]) -> None:
+    def _begin(self, key: Key, ranks: Sequence[LocalRank], told: Mapping[int, int]) -> None:
         slots = [(rank, index) for rank in ranks for index, sealed in rank.table.sealed() if sealed == key]
         copies = {slot: copy for slot in slots if (copy := slot[0].slots[slot[1]].copy) is not None}
         keepers = {copy.shared: slot for slot, copy in copies.items() if "shared" in slot[0].slots[slot[1]].segments}
@@ -233,14 +233,15 @@ class Persister:
         if self._services.options.durable_directory is None or not is_complete:
             return
         here = sharing_ranks({copy.rank: copy.shared for copy in copies.values() if copy.shared.length})
+        sharing = {**here, **told}
         self._begun, self._has_failed = key, False
         self._moved()
         for slot, copy in copies.items():
-            image = copy.for_files(here.union(sharing))
+            image = copy.for_files(sharing)
             sources = {"own": slot} | ({"shared": keepers[copy.shared]} if "shared" in image.has else {})
             job = _Job(self._services, image, sources, self._moved, spare=2 * len(slots))
             self._jobs.append(job)
-            self._services.writing.run(job.write, partial(self._written, job))
+            self._services.writing.run(partial(job.write, sharing.get(copy.rank)), partial(self._written, job))
         self._services.loop.call(self._on_change)  # the hub is to know that this vault is busy
         self._services.loop.after(_LOOK_S, partial(self._watch, self._jobs[0].copy.key))
 
@@ -383,12 +384,18 @@ class _Job:
             self._fds.update({name: segment.fd for name, segment in aside.items()})
             self._unpin()
 
-    def write(self) -> layout.Place | None:
+    def write(self, shared_by: int | None) -> layout.Place | None:
         """Write the files, in a thread."""
         directory, run_id = self._services.options.durable_directory, self._services.options.run_id
         assert directory is not None
         return write_image(
-            directory, run_id=run_id, image=self.copy, fds=self._fds, cancel=self._cancel, moved=self._note
+            directory,
+            run_id=run_id,
+            image=self.copy,
+            fds=self._fds,
+            shared_by=shared_by,
+            cancel=self._cancel,
+            moved=self._note,
         )
 
     def _note(self, read: int) -> None:

@@ -25,7 +25,7 @@ from lmres.errors import DurableError, StateError, VaultError
 from lmres.gemini.files import layout
 from lmres.gemini.memory import MemoryRefused, Segment
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart, whole_in_files
+from lmres.gemini.protocol.inventory import FIRST_RANKS, Copy, Key, StatePart, whole_in_files
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.vault.fetch import Fetch, Fetched
@@ -38,15 +38,15 @@ MEMORY_S = 10.0
 _MEMORY_POLL_S = 0.1
 _PROGRESS_S = 1.0
 _POLL_S = 0.005
-_RANKS_AT_ONCE = 8
 _new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
 
 
 class DurableFiles:
     """The snapshots in the run's files, read only as far as they are needed. Any thread.
 
-    The local ranks come first, then the other ranks of that step from 0 on, since the lowest replica has written the
-    shared part. The whole directory is read last. A snapshot may come twice. ``listed``: all, if they are known.
+    The local ranks come first, then those that their manifests name as writers of the shared parts. Then come the other
+    ranks of that step from 0 on, since the lowest replica has written such a part. The whole directory is read last. A
+    snapshot may come twice. ``listed``: all, if they are known.
     """
 
     def __init__(self, directory: str | None, run_id: str, prepare: Prepare, listed: Sequence[Copy] | None) -> None:
@@ -54,25 +54,28 @@ class DurableFiles:
         self._run_id = run_id
         self._prepare = prepare
         self._lock = threading.Lock()
-        self._found: dict[Collection[int] | None, Sequence[Copy]] = {} if listed is None else {None: listed}
+        self._found: dict[Collection[int] | None, layout.Scanned] = {}
+        if listed is not None:
+            self._found[None] = layout.Scanned(images=tuple(listed))
 
     def __call__(self) -> Iterator[Copy]:
         """Raises DurableError if the directory cannot be read at present."""
         if None not in self._found:
             own = self._read(self._prepare.ranks)
-            yield from own
-            for first in range(0, own[0].world_size if own else 0, _RANKS_AT_ONCE):
-                yield from self._read(range(first, first + _RANKS_AT_ONCE))
-        yield from self._read(None)
+            yield from own.images
+            yield from self._read(own.writers).images
+            for first in range(0, own.images[0].world_size if own.images else 0, FIRST_RANKS):
+                yield from self._read(range(first, first + FIRST_RANKS)).images
+        yield from self._read(None).images
 
-    def _read(self, ranks: Collection[int] | None) -> Sequence[Copy]:
+    def _read(self, ranks: Collection[int] | None) -> layout.Scanned:
         with self._lock:
             if ranks not in self._found and self._directory is not None:
                 found = layout.scan(self._directory, self._run_id, ranks, None if ranks is None else self._prepare.key)
                 if found.unlisted or (found.unreadable and not found.images):
                     raise DurableError(found.unlisted or found.unreadable)
-                self._found[ranks] = found.images
-            return self._found.get(ranks, ())
+                self._found[ranks] = found
+            return self._found.get(ranks, layout.Scanned())
 
 
 @dataclass(frozen=True, slots=True)

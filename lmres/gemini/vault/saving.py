@@ -17,14 +17,14 @@ import errno
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
 
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import ban_after, write_image
-from lmres.gemini.protocol.inventory import Copy, Key, newest_first
+from lmres.gemini.protocol.inventory import Copy, Key, newest_first, writers_by_rank
 from lmres.gemini.vault.persisting import WRITERS
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
@@ -69,17 +69,21 @@ class Saver:
         self._cancel = threading.Event()
         self._threads: Threads | None = None
         self._begun: tuple[Key, frozenset[int]] | None = None
+        self._shared_by: dict[int, int] = {}
         self._lock = threading.Lock()
         self._has_made_room: bool | None = None
 
-    def save(self, key: Key, ranks: Collection[int], sharing: Collection[int] = ()) -> None:
+    def save(
+        self, key: Key, ranks: Collection[int], sharing: Sequence[int] = (), shared_by: Sequence[int] = ()
+    ) -> None:
         """Start to save, and return at once. Repeating the same request does nothing.
 
-        ``sharing``: ranks whose shared part is written by another rank.
+        ``sharing``, ``shared_by``: see ``messages.SetAside``.
         """
         if self._begun == (key, frozenset(ranks)):
             return
         self._begun = key, frozenset(ranks)
+        self._shared_by = writers_by_rank(sharing, shared_by)
         directory = self._services.options.durable_directory
         wanted = frozenset(ranks) - frozenset(self._on_disk(key) if directory is not None else ())
         limit_s = SEAL_S + self._round_s()
@@ -174,8 +178,8 @@ class Saver:
                 if place is None:
                     raise DurableError(f"the {name} part of rank {image.rank} is no longer in this vault")
                 fds[name] = place.segment.fd
-            run_id = self._services.options.run_id
-            return write_image(directory, run_id=run_id, image=image, fds=fds, cancel=self._cancel)
+            run_id, shared_by = self._services.options.run_id, self._shared_by.get(image.rank)
+            return write_image(directory, run_id=run_id, image=image, fds=fds, shared_by=shared_by, cancel=self._cancel)
 
     def _make_room(self, directory: str, image: Copy) -> bool:
         """Remove the steps of this history before the newest complete one, once. Return whether there were any."""

@@ -20,7 +20,7 @@ from functools import partial
 from lmres.errors import DurableError, VaultError
 from lmres.gemini.files.write import mark_banned, mark_set_aside, write_image
 from lmres.gemini.memory import Segment, copy_bytes
-from lmres.gemini.protocol.inventory import Copy, sharing_ranks
+from lmres.gemini.protocol.inventory import Copy, sharing_ranks, writers_by_rank
 from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.vault.persisting import WRITERS
 from lmres.gemini.vault.services import Services
@@ -90,26 +90,28 @@ class SetAsideJob:
         """Begin to write to the next directory."""
         number, order, loop = len(self._problems), self._order, self._services.loop
         directory, self._cancel = order.directories[number], threading.Event()
-        write = partial(self._write_to, directory, self._shaped(is_first=number == 0), self._cancel)
+        write = partial(self._write_to, directory, *self._shaped(is_first=number == 0), self._cancel)
         self._running += 1
         Threads(loop, "aside", 1).run(write, partial(self._written, number))
         late = f"writing to {directory} did not end within {order.within_s:.0f} s"
         loop.after(order.within_s, partial(self._tried, number, late))
 
-    def _shaped(self, *, is_first: bool) -> list[Copy]:
-        """Return the snapshots to write, without the shared parts that another rank brings to the same directory."""
+    def _shaped(self, *, is_first: bool) -> tuple[list[Copy], dict[int, int]]:
+        """Return the snapshots to write, without the shared parts that another rank brings to the same directory, and
+        for each rank that other one."""
         images = [image for _, (image, _) in sorted(self._images.items())]
         here = sharing_ranks({image.rank: image.shared for image in images if "shared" in image.has})
         sharing = self._order.sharing if is_first else here
-        return [image.for_files(sharing) if "shared" in image.has else image for image in images]
+        shared_by = writers_by_rank(self._order.sharing, self._order.shared_by) if is_first else here
+        return [image.for_files(sharing) if "shared" in image.has else image for image in images], shared_by
 
-    def _write_to(self, directory: str, images: list[Copy], cancel: threading.Event) -> None:
+    def _write_to(self, directory: str, images: list[Copy], shared_by: dict[int, int], cancel: threading.Event) -> None:
         """Write the snapshots, in a thread. Raises DurableError."""
         options = self._services.options
 
         def write(image: Copy) -> None:
-            fds = self._images[image.rank][1]
-            if not write_image(directory, run_id=options.run_id, image=image, fds=fds, cancel=cancel):
+            fds, writer = self._images[image.rank][1], shared_by.get(image.rank)
+            if not write_image(directory, run_id=options.run_id, image=image, fds=fds, shared_by=writer, cancel=cancel):
                 raise DurableError("it was cancelled")
 
         if self._order.is_abandoned and directory == options.durable_directory:

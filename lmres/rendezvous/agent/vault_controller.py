@@ -394,7 +394,7 @@ class VaultController:
             vault = self._supervisor.vault
             if vault is None:
                 raise VaultError("the vault is gone and its snapshots are lost")
-            vault.save(order.step, order.origin, order.ranks, order.sharing)
+            vault.save(order.step, order.origin, order.ranks, order.sharing, order.shared_by)
         except LmresError as error:
             self._report_saved(str(error))
 

@@ -169,7 +169,8 @@ class Plan:
     - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
-    - ``sharing``: those of these ranks whose shared part is in the files of another rank.
+    - ``sharing``: those of these ranks whose shared part is in the files of another rank. ``shared_by``: that rank for
+      each of them, if readers need to be told (``inventory.named_writers``).
     - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore. If
       the state is of another number of ranks: slot of the old group to the nodes that have its snapshots.
 
@@ -180,7 +181,7 @@ class Plan:
     - ``generations``: for each group of the run, the newest plan that concerns it.
     """
 
-    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused", "growth_refused", "newcomers", "rollback")
+    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused", "growth_refused", "newcomers", "rollback", "shared_by")
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
     plan_id: str
@@ -214,6 +215,7 @@ class Plan:
     rollback: bool | None = None
     writers: dict[str, str] = field(default_factory=dict)
     sharing: tuple[int, ...] = ()
+    shared_by: tuple[int, ...] = ()
     holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
     parts: tuple[Plan, ...] = ()
     generations: tuple[int, ...] = ()

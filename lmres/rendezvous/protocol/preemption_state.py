@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
+from lmres.gemini.protocol.inventory import writers_by_rank
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
@@ -102,7 +103,14 @@ class PreemptionState:
         if me in left and part is not None:
             ranks = tuple(sorted(int(rank) for rank, node in part.writers.items() if node == me))
             sharing = tuple(rank for rank in ranks if rank in part.sharing)
-            self.save = Save(step=part.recovery_step, origin=part.recovery_origin, ranks=ranks, sharing=sharing)
+            named = writers_by_rank(part.sharing, part.shared_by)
+            self.save = Save(
+                step=part.recovery_step,
+                origin=part.recovery_origin,
+                ranks=ranks,
+                sharing=sharing,
+                shared_by=tuple(named[rank] for rank in sharing if rank in named),
+            )
         self.reason = f"{head.reason}; still writing: {some_names(left)}"
         return None
 

@@ -146,13 +146,14 @@ class Pause:
 class Save:
     """Let the vault save the state of one step and these ranks outside this host, before the agent ends.
 
-    ``sharing``: ranks whose shared part is in the file of another rank.
+    ``sharing``: ranks whose shared part is in the file of another rank. ``shared_by``: see ``Plan``.
     """
 
     step: int
     origin: int
     ranks: tuple[int, ...]
     sharing: tuple[int, ...] = ()
+    shared_by: tuple[int, ...] = ()
 
 
 Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | InspectWorkers | Pause | Save

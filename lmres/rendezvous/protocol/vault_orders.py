@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from lmres.gemini.protocol.inventory import Doubt, GroupShape, Holdings, Key, donor_of, group_shape, topology_text
+from lmres.gemini.protocol.inventory import (
+    Doubt,
+    GroupShape,
+    Holdings,
+    Key,
+    donor_of,
+    group_shape,
+    named_writers,
+    topology_text,
+)
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Assignment, OldGroup, Prepare, SetAside, VaultPeer
 from lmres.gemini.protocol.placement import PlacedHost, placement
@@ -173,10 +182,12 @@ def setting_aside(
     if not mine:
         return None
     sizes = {c.rank: c.shared.length + c.own.length + c.log.length for c in copies}
+    sharing = sharing_of(held, key, writers)
     return SetAside(
         key=key,
         ranks=mine,
-        sharing=sharing_of(held, key, writers),
+        sharing=tuple(sharing),
+        shared_by=named_writers(sharing),
         directories=directories[1:] if plan.writers else directories,  # the run's own must end with the writers' step
         for_good=plan.action != "stop",  # after a stop, the next run continues from it
         within_s=write_limit_s(sum(sizes.values()) * len(mine) // (len(sizes) if vault_plan.is_large else count)),

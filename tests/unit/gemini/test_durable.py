@@ -22,7 +22,8 @@ def test_the_lowest_replica_writes_a_shared_part():
     group = hub("a", "b", "c", durable_interval=1)
     digests = {"a": {4: "x", 5: "z"}, "b": {0: "x", 1: "y"}, "c": {2: "y", 3: "z"}}
     tell(group, 1, **{name: Writing(shared={key(1): of_node}) for name, of_node in digests.items()})
-    assert [group.verdict_for(name).sharing for name in "abc"] == [((key(1), (4, 5)),), (), ((key(1), (2,)),)]
+    told = [dict(group.verdict_for(name).sharing).get(key(1)) for name in "abc"]
+    assert told == [((4, 0), (5, 3)), None, ((2, 1),)]
 
 
 def test_a_verdict_does_not_grow_with_the_group():
@@ -30,7 +31,7 @@ def test_a_verdict_does_not_grow_with_the_group():
         group = hub(*(f"n{n}" for n in range(hosts)), durable_interval=1)
         pairs = {f"n{n}": {rank: str(rank // 2) for rank in range(8 * n, 8 * n + 8)} for n in range(hosts)}
         tell(group, 1, **{name: Writing(shared={key(1): digests}) for name, digests in pairs.items()})
-        assert group.verdict_for("n1").sharing == ((key(1), (9, 11, 13, 15)),)
+        assert group.verdict_for("n1").sharing == ((key(1), ((9, 8), (11, 10), (13, 12), (15, 14))),)
         return len(messages.encode(messages.Verdict(1, group.verdict_for("n1"))))
 
     assert size(2) == size(2000)

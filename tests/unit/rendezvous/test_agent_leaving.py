@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, UNHURRIED_MS, Notice
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, UNHURRIED_MS, Notice, with_files
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.records import Hold, Paused, Saved, StopRequest
 from lmres.rendezvous.protocol.rounds import Leave, Outcome, Save
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
+from tests.unit.gemini.test_set_aside import copy as copy_of
 from tests.unit.rendezvous.kit import KEYS, Node, let, put
 from tests.unit.rendezvous.test_agent_holdings import crash, let_tell, nodes_of
 
@@ -91,6 +93,19 @@ def head(node: Node) -> Plan:
 
 def ends(*nodes: Node) -> list[Any]:
     return [n.outcome.end.exit_code if n.outcome is not None and n.outcome.end is not None else None for n in nodes]
+
+
+@pytest.mark.parametrize(("ranks", "named"), [(8, ()), (12, (0, 0, 0, 4, 4, 4, 8, 8, 8))])
+def test_a_stop_names_the_writers_of_shared_parts_if_one_is_a_late_rank(
+    engine: StoreEngine, ranks: int, named: tuple[int, ...]
+) -> None:
+    copies = tuple(replace(copy_of(r), shared=StatePart(digest=str(r // 4) * 32, length=9)) for r in range(ranks))
+    held = Holdings(node_id="a", incarnation="i", generation=1, address="a", port=1, copies=copies)
+    state = Resume(step=7, from_origin=1, source={}, trust="verified", origin=2, words="")
+    homes = dict.fromkeys(range(ranks), "a")
+    plan = with_files(head(running(engine)[0]), state, (held,), homes=homes, silent=(), directory="/files", made=7)
+    assert (plan.sharing, plan.shared_by) == (tuple(rank for rank in range(ranks) if rank % 4), named)
+    assert ("shared_by" in encode(plan)) == bool(named)
 
 
 def test_a_job_that_is_told_to_end_writes_the_step_at_which_all_ranks_pause(engine: StoreEngine) -> None:

@@ -129,6 +129,7 @@ def test_the_largest_plan_for_4096_hosts_is_well_under_the_limit_of_a_value(reco
         holders={str(slot): (members[slot - 2048].node_id,) for slot in range(4096)},
         writers={str(rank): members[rank // RANKS].node_id for rank in range(4096 * RANKS)},
         sharing=tuple(range(1, 4096 * RANKS)),
+        shared_by=tuple(rank // 2048 * 2048 + rank % RANKS for rank in range(1, 4096 * RANKS)),
     )
     text = packed(plan)
     assert len(text) < 0.6 * MAX_VALUE_BYTES and decode(Plan, text) == plan

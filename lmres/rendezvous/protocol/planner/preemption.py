@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import PART_NAMES, Holdings, Key, StatePart
+from lmres.gemini.protocol.inventory import PART_NAMES, Holdings, Key, StatePart, named_writers, sharing_ranks
 from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.resume import Resume
 from lmres.rendezvous.protocol.records import Saved, StopRequest
@@ -238,6 +238,7 @@ def with_files(
         why = f"no host has all parts of rank {some_names(scattered)}"
         return replace(plan, reason=f"{plan.reason}; the state of step {key.step} is not written: {why}")
     lost = f", of {made} made," if made > key.step else ""
+    sharing = sharing_of(held, key, writers)
     return replace(
         plan,
         reason=f"{plan.reason}; the state of step {key.step}{lost} goes to {directory}",
@@ -245,25 +246,17 @@ def with_files(
         recovery_origin=key.origin,
         trust=state.trust,
         writers={str(rank): node for rank, node in writers.items() if node is not None},
-        sharing=sharing_of(held, key, writers),
+        sharing=tuple(sharing),
+        shared_by=named_writers(sharing),
     )
 
 
-def sharing_of(held: Iterable[Holdings], key: Key, ranks: Iterable[int]) -> tuple[int, ...]:
-    """Return the ranks whose shared part equals that of a lower rank, as all vaults report. It is written only once.
-
-    These are replicas in data-parallel training.
-    """
+def sharing_of(held: Iterable[Holdings], key: Key, ranks: Iterable[int]) -> dict[int, int]:
+    """Return the ``sharing_ranks`` among those of these ranks whose shared part all vaults report alike."""
     parts: dict[int, set[StatePart]] = {}
     for copy in (c for h in held for c in h.copies if (c.step, c.origin) == key):
         parts.setdefault(copy.rank, set()).add(copy.shared)
-    found, seen = [], set[StatePart]()
-    for rank in sorted(parts.keys() & ranks):
-        (part, *others) = parts[rank]
-        if part in seen and not others:
-            found.append(rank)
-        seen |= parts[rank] if not others else set()
-    return tuple(found)
+    return sharing_ranks({rank: parts[rank].pop() for rank in parts.keys() & ranks if len(parts[rank]) == 1})
 
 
 def writers_of(held: Collection[Holdings], key: Key, homes: Mapping[int, str]) -> dict[int, str | None]:
