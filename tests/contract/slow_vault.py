@@ -2,12 +2,13 @@
 
 ``link``, ``digest``, ``disk``: this work stands still. ``trickle``: the link brings a chunk every 0.1 s. ``tight``: the
 host has no more memory to give. ``brief``: a restore does not wait long for memory, nor a write for the disk; it counts
-when the vault starts. ``full``: writes fail.
+when the vault starts. ``full``: writes fail. ``keeps``: old steps may not be removed.
 With ``SLOW_DIGEST_S`` in the environment, each digest of a captured part takes that long.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from lmres.errors import DurableError
+from lmres.gemini.files.folder import Folder
 from lmres.gemini.files.write import write_image
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.gemini.vault import fetch, persisting, ranks, restoring, saving
@@ -57,6 +59,12 @@ def main(argv: list[str]) -> None:
             raise DurableError("No space left on device")
         return write_image(*arguments, **named)
 
+    def remove(*arguments: Any, **named: Any) -> None:
+        if (folder / "keeps").exists():
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        remove_folder(*arguments, **named)
+
+    remove_folder, Folder.remove_folder = Folder.remove_folder, remove
     vault.host_room = room
     transfer.CHUNK_BYTES, transfer.STREAMS = CHUNK_BYTES, 1
     transfer._receive = held_by("link", transfer._receive)

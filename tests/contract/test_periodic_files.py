@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.files.write import CHUNK_BYTES, write_image
 from lmres.gemini.memory import Segment, digest_of
 from lmres.gemini.protocol.inventory import Key, StatePart
+from lmres.rendezvous.agent.reporting.reporter import AgentReporter
 from tests.contract.test_large_state import OWN, SIZE, connect, gate, limit_of, reached, stack, started, train
 from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
 from tests.unit.gemini.test_set_aside import copy as copy_of
@@ -101,6 +103,28 @@ def test_failures_give_one_message_and_leave_only_the_last_complete_step(stack: 
     for kind in ("problem", "files_back"):
         assert [len(node.told(kind)) for node in run.group.nodes] == [1, 0, 0]
     assert "No space left" in run.hub.told("problem")[0]["reason"]
+
+
+def test_old_steps_that_may_not_be_removed_give_one_warning(
+    stack: ExitStack, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = Replicas(stack, tmp_path, 2)
+    with gate(run.writer, "keeps"):
+        for step in (2, 4, 6, 8):
+            run.train(step)
+            run.until_in_files(step)
+        until(lambda: run.writer.told("not_removed"), "the refusal is told")
+        assert list(run.written()) == [8, 6, 4, 2]
+    run.train(10)
+    until(lambda: list(run.written()) == [10], "the old steps are removed after all")
+    (told,) = run.writer.told("not_removed")
+    assert not run.hub.told("not_removed") and not run.hub.told("problem") and not run.writer.told("problem")
+
+    reporter = Mock()
+    AgentReporter.vault_event(reporter, "not_removed", told)
+    (record,) = caplog.records
+    assert record.levelname == "WARNING" and "Permission denied" in record.message and str(run.files) in record.message
+    reporter._events.emit.assert_not_called()
 
 
 @pytest.mark.parametrize("buffers", [2.5, 100], ids=["no room to spare", "plenty"])

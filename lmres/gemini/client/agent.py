@@ -14,6 +14,7 @@ Rules:
    - ``saved``, ``set_aside``: the results of ``save`` and ``set_aside``.
    - ``listed``: the directory for files was read, so ``snapshots`` may have another answer now.
    - ``refused``: there is no memory for the ranks. ``no_room``: there is none for the keys that replay needs.
+   - ``not_removed``: old files could not be removed. It comes once.
    - ``covered``, ``corruption``: findings of the hub (``certify``).
    - ``problem``: any other failure.
    - ``gone``: the vault has ended. This is the last event.

@@ -86,8 +86,11 @@ class Scanned:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pruned:
+    """``refused``: the first of the ``problems`` that came from removing, and not from reading."""
+
     removed: tuple[Key, ...]
     problems: tuple[str, ...]
+    refused: str = ""
 
 
 # -- names
@@ -534,6 +537,7 @@ def _remove_steps(
     steps = reader.steps(run)
     problems = [text for text in (reader.unlisted, reader.unreadable) if text]
     removed: list[Key] = []
+    refused: list[str] = []
     for key, folder in steps.items():
         of = None if key in also else ranks
         if (key in also or unwanted(key)) and _may_remove(_Reader(reader.storage, run_id), folder, key, history, of):
@@ -545,6 +549,7 @@ def _remove_steps(
             except FileNotFoundError:
                 pass  # another host has removed it
             except OSError as error:
-                problems.append(f"{folder} cannot be removed: {error}")
-    problems += reader.storage.sweep(run)
-    return Pruned(removed=tuple(removed), problems=tuple(problems[:MAX_PROBLEMS]))
+                refused.append(f"{folder} cannot be removed: {error}")
+    refused += reader.storage.sweep(run)
+    problems += refused
+    return Pruned(removed=tuple(removed), problems=tuple(problems[:MAX_PROBLEMS]), refused=next(iter(refused), ""))

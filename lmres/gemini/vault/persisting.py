@@ -11,6 +11,7 @@ Rules:
 4. A key is durable in this vault when the files of all local ranks are complete.
 5. Only files of the history that this generation continues are removed. Those that this vault does not know of go only
    with an old step, not with a failed one: the steps that it knows may be incomplete on other hosts.
+6. The first removal that fails is told to the agent. Later ones are only in the vault's log.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class Persister:
         self._deleted: set[Key] = set()
         self._to_remove: set[Key] = set()
         self._is_pruning = False
+        self._has_told_refusal = False
         self._on_disk: dict[Key, dict[int, int]] = {}  # for each rank, its history
         self._world_sizes: dict[Key, int] = {}  # of the keys that were listed
         self._changed: set[Key] = set()  # written or removed since the last listing began
@@ -197,6 +199,13 @@ class Persister:
             problems = [str(error)] if error is not None else list(pruned.problems if pruned is not None else ())
             for problem in problems:
                 self._services.log(f"removing old files: {problem}")
+            if pruned is not None and pruned.refused and not self._has_told_refusal:
+                self._has_told_refusal = True
+                reason = (
+                    f"old checkpoints are not removed ({pruned.refused[:_MAX_PROBLEM]}). It is tried again with each"
+                    f" checkpoint, without another warning. If this job may not delete there, {directory} fills up"
+                )
+                self._services.emit("not_removed", {"reason": reason})
             self._prune(directory)
 
         prune = partial(layout.prune, directory, run_id, keep, history=self._history, ranks=ranks, also=also)

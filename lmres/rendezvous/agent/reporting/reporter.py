@@ -201,6 +201,8 @@ class AgentReporter:
             self._events.emit(
                 "protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=fields["reason"]
             )
+        elif kind == "not_removed":  # the state is protected all the same
+            log.warning("vault: %s", fields["reason"])
         elif kind == "copies":
             reason = f": {fields['reason']}" if fields.get("reason") else ""
             log.info("vault: the state has %s of %s copies%s", fields.get("held"), fields.get("wanted"), reason)
