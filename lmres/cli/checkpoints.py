@@ -194,7 +194,7 @@ def _export(
     if isinstance(checkpoints, Directory | RunningJob) and checkpoints.contains(path):
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write: give another place")
     target = Target.of(path, arguments.format, overwrite=arguments.overwrite)
-    step, notes = choose(steps, where=checkpoints.where)
+    step, notes = choose(steps, where=checkpoints.where, is_named=arguments.rdzv_id is not None)
 
     from lmres.export.write import Wanted, export  # imports torch
 

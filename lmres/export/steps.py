@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
 from lmres.errors import ConfigError
-from lmres.gemini.protocol.inventory import Copy, Key, newest_first
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart, newest_first
 from lmres.gemini.reading import StepSource
 
 _REPLICA = re.compile(r"(.*)\.\d+")
@@ -121,11 +122,15 @@ def defaults(steps: Sequence[KeptStep]) -> list[KeptStep]:
     return list(first.values())
 
 
-def choose(steps: Sequence[KeptStep], *, where: str) -> tuple[KeptStep, list[str]]:
-    """Return the one of the selected steps to export, and notes about that choice. Raises ConfigError."""
+def choose(steps: Sequence[KeptStep], *, where: str, is_named: bool) -> tuple[KeptStep, list[str]]:
+    """Return the one of the selected steps to export, and notes about that choice. Raises ConfigError.
+
+    ``is_named``: the user has selected these runs by one id.
+    """
     runs = sorted({step.run_id for step in steps})
+    several = f"{where} has several runs: {first_few(map(repr, runs))}; choose one with --rdzv-id"
     if len(set(map(_job_of, runs))) > 1:
-        raise ConfigError(f"{where} has several runs: {first_few(map(repr, runs))}; choose one with --rdzv-id")
+        raise ConfigError(several)
     usable = defaults(steps)
     if not usable and len({step.key.step for step in steps}) == 1:  # it was asked for, perhaps to find its NaN
         usable = [step for step in steps if step.is_complete][:1]
@@ -133,6 +138,10 @@ def choose(steps: Sequence[KeptStep], *, where: str) -> tuple[KeptStep, list[str
         why = f" (step {steps[0].key.step}: {_unfit(steps[0])})" if steps else ""
         raise ConfigError(f"{where} has no complete step to export{why}")
     chosen = max(usable, key=lambda step: step.key.step)
+    if len(runs) > 1 and not is_named and not _are_replicas(steps, chosen.run_id):
+        raise ConfigError(
+            f"{several}, or give --rdzv-id {shlex.quote(_job_of(runs[0]))} if they are replicas of one job"
+        )
     before = [step for step in steps[: steps.index(chosen)] if step.run_id == chosen.run_id]
     notes = [f"step {step.key.step} is skipped: {_unfit(step)}" for step in before[:_MAX_SHOWN]]
     if not chosen.is_finite:
@@ -140,6 +149,21 @@ def choose(steps: Sequence[KeptStep], *, where: str) -> tuple[KeptStep, list[str
     if len(runs) > 1:
         notes.append(f"the runs {first_few(runs)} count as replicas of one job; --rdzv-id chooses another one")
     return chosen, notes
+
+
+def _are_replicas(steps: Sequence[KeptStep], run_id: str) -> bool:
+    """Return whether this run also has the newest state of each other run, with the same shared parts.
+
+    Names prove nothing (``lr0.1``, ``lr0.3``), nor does an older step: runs may begin alike.
+    """
+
+    def content(step: KeptStep) -> tuple[int, frozenset[tuple[int, StatePart]]]:
+        return step.key.step, frozenset((copy.rank, copy.shared) for copy in step.copies if copy.shared.length)
+
+    own = {content(step) for step in steps if step.run_id == run_id}
+    newest = [content(step) for step in defaults(steps)]
+    is_each_usable = len(newest) == len({step.run_id for step in steps})
+    return is_each_usable and all(parts and (number, parts) in own for number, parts in newest)
 
 
 def _unfit(step: KeptStep) -> str:

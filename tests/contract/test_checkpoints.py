@@ -8,7 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from torch import nn
 
+from lmres.adapters.capture.state import State
 from lmres.cli.main import main
 from lmres.gemini.files import layout
 from tests.contract import export_kit as kit
@@ -66,10 +68,24 @@ def test_steps_are_listed_as_a_new_job_tries_them(tmp_path, state, capsys):
     assert contents(ck) == before
 
 
+@pytest.mark.parametrize("newest", [5, 6], ids=["at the same step", "at different steps"])
+def test_runs_are_no_replicas_by_their_names(tmp_path, state, newest):
+    ck = tmp_path / "ck"
+    for run in ("lr0.1", "lr0.3"):
+        kit.save(ck, state, run=run, step=1)
+    kit.save(ck, State(roots=(nn.Linear(2, 2),)), run="lr0.1", step=5)
+    kit.save(ck, state, run="lr0.3", step=newest)
+    error = lmres("export", ck, "--to", tmp_path / "no", code=64)["error"]
+    assert "'lr0.1', 'lr0.3'" in error and "--rdzv-id lr0 " in error and not (tmp_path / "no").exists()
+    assert exported(tmp_path, ck, "--rdzv-id", "lr0.3") == ("lr0.3", newest)
+    assert lmres("export", ck, "--rdzv-id", "lr0", "--to", tmp_path / "any")["step"] == newest
+
+
 def test_a_run_is_chosen_by_its_id_or_its_folder(tmp_path, state):
     ck = tmp_path / "ck"
     kit.save(ck, state, run="job.0", step=4)
     kit.save(ck, state, run="job.1", step=6)
+    kit.save(ck, state, run="job.1", step=4)
     (ck / "lost+found").mkdir()
     assert exported(tmp_path, ck) == ("job.1", 6)
     older, _ = (kit.save(ck, state, run="other/1", step=step) for step in (1, 2))

@@ -107,8 +107,9 @@ def test_the_replicas_of_quorum_mode_count_as_one_job(tmp_path: Path) -> None:
         assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [0, 0], run.logs()
     steps = [step for step in lmres("verify", files)["steps"] if step["complete"]]
     assert {step["run_id"] for step in steps} == {f"{run.cluster.run_id}.{group}" for group in range(2)}
-    lmres("export", files, "--to", tmp_path / "out", code=64)
-    found = lmres("export", files, "--to", tmp_path / "out", "--model", "Sequential", "--format", "dcp")
+    job = (files, "--rdzv-id", run.cluster.run_id)  # the replicas may have written different steps
+    lmres("export", *job, "--to", tmp_path / "out", code=64)
+    found = lmres("export", *job, "--to", tmp_path / "out", "--model", "Sequential", "--format", "dcp")
     assert found["step"] == max(step["step"] for step in steps)
     state = kit.of_dcp(tmp_path / "out")
     assert state["model"].keys() > state["optimizer"]["state"].keys() > {"0.weight", "4.bias"}
