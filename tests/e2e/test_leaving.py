@@ -175,8 +175,8 @@ def test_all_replicas_are_saved_when_the_stores_host_is_evicted(tmp_path: Path, 
 def test_the_others_go_on_if_the_replica_of_the_stores_host_fails_for_good(tmp_path: Path, restarts: int) -> None:
     with training(tmp_path, env=IN_CONTAINERS, max_restarts=restarts) as run:
         run.agents.start("a", env={"FAILS_AFTER": "25"}).wait_event("agent_joined")
-        for node in [run.agents.start(name) for name in "bs"]:
-            node.wait_event("agent_joined")
+        for name in "bs":  # the one that joins last is the standby
+            run.agents.start(name).wait_event("agent_joined")
         (heir,) = run.agents.nodes["s"].wait_event("generation_started")["pids"]
         wait_until("steps of the standby", lambda: run.pid(0) == heir)
         run.stop()
