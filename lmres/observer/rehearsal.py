@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from lmres.observer.awaiting import await_result, withdraw
 from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.run import RunSnapshot, recoveries, run_policy, run_state
 from lmres.policy.messages import shown
@@ -18,8 +19,6 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Declined, Rehearsal
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Compare, Put
-
-_WAIT_MS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,7 +52,7 @@ def rehearse(
 
     After ``timeout_s`` a rehearsal that has not begun is withdrawn.
     """
-    run_id, keys, end_s = observer.run.run_id, observer.keys, clock() + timeout_s
+    run_id, end_s = observer.run.run_id, clock() + timeout_s
     snapshot = observer.read()
     if run_is_over(snapshot.view):
         raise NoSuchRun(f"the run {shown(run_id)} is over: {run_state(snapshot.view).reason}")
@@ -63,17 +62,16 @@ def rehearse(
     if obstacle := rehearsal.obstacle(snapshot.view, head, Checkpointing.of(run_policy(snapshot.view.config))):
         return refused(run_id, obstacle)
     snapshot, request = _ask(observer, head.generation, reason)
-    while (result := result_of(snapshot.view, request, run_id)) is None:
-        if clock() >= end_s:
-            why = f"it has not begun within {timeout_s:g} s; it needs workers that make steps, and no other change"
-            view = _withdraw(observer, request, why).view
-            return result_of(view, request, run_id) or _unfinished(view, request, run_id, f"within {timeout_s:g} s")
-        try:
-            observer.wait((keys.ctl, keys.reg, keys.reports), _WAIT_MS)
-            snapshot = observer.read_changes(snapshot)
-        except NoSuchRun as error:
-            return _unfinished(snapshot.view, request, run_id, f"before the run was out of reach ({error})")
-    return result
+    why = f"it has not begun within {timeout_s:g} s; it needs workers that make steps, and no other change"
+    return await_result(
+        observer,
+        snapshot,
+        lambda view: result_of(view, request, run_id),
+        lambda view, when: _unfinished(view, request, run_id, when),
+        is_late=lambda: clock() >= end_s,
+        give_up=lambda: withdraw(observer, request.generation, Declined(number=request.number, reason=why)),
+        limit=f"within {timeout_s:g} s",
+    )
 
 
 def _ask(observer: Observer, generation: int, reason: str) -> tuple[RunSnapshot, Rehearsal]:
@@ -93,19 +91,6 @@ def _ask(observer: Observer, generation: int, reason: str) -> tuple[RunSnapshot,
     request = snapshot.view.get(Rehearsal)
     assert request is not None
     return snapshot, request
-
-
-def _withdraw(observer: Observer, request: Rehearsal, why: str) -> RunSnapshot:
-    """Decline the request, unless a plan has followed it."""
-    fenced = observer.keys.of(Declined, request.number), observer.keys.of(Plan, request.generation + 1)
-
-    def change(snapshot: RunSnapshot) -> tuple[Put, tuple[Compare, ...]] | None:
-        if any(snapshot.view.mod_revision(key) for key in fenced):
-            return None
-        put = Put(key=fenced[0], value=encode(Declined(number=request.number, reason=why)))
-        return put, tuple(Compare(key=key, mod_revision=0) for key in fenced)
-
-    return observer.update(change)[0]
 
 
 def result_of(view: View, request: Rehearsal, run_id: str) -> RehearsalResult | None:

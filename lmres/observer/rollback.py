@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
 from lmres.errors import VaultError
+from lmres.observer.awaiting import await_result, withdraw
 from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.run import RunSnapshot, recoveries, run_policy, run_state
 from lmres.observer.vaults import RunVaults
@@ -21,8 +22,6 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Rollback, RollbackDeclined
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Compare, Put
-
-_WAIT_MS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,26 +72,18 @@ def roll_back(
         if request.step != step:
             return _refused(run_id, step, f"a rollback to step {request.step} is under way ({request.reason})")
         try:
-            return _await(observer, snapshot, request, lambda: clock() >= end_s, f"within {timeout_s:g} s")
+            return await_result(
+                observer,
+                snapshot,
+                lambda view: result_of(view, request, run_id),
+                lambda view, when: _unfinished(view, request, run_id, when),
+                is_late=lambda: clock() >= end_s,
+                give_up=lambda: _withdraw(observer, request, f"it has not begun within {timeout_s:g} s"),
+                limit=f"within {timeout_s:g} s",
+            )
         except KeyboardInterrupt:
             _withdraw(observer, request, "the command was interrupted")
             raise
-
-
-def _await(
-    observer: Observer, snapshot: RunSnapshot, request: Rollback, is_late: Callable[[], bool], limit: str
-) -> RollbackResult:
-    run_id, keys = observer.run.run_id, observer.keys
-    while (result := result_of(snapshot.view, request, run_id)) is None:
-        if is_late():
-            view = _withdraw(observer, request, f"it has not begun {limit}").view
-            return result_of(view, request, run_id) or _unfinished(view, request, run_id, limit)
-        try:
-            observer.wait((keys.ctl, keys.reg, keys.reports), _WAIT_MS)
-            snapshot = observer.read_changes(snapshot)
-        except NoSuchRun as error:
-            return _unfinished(snapshot.view, request, run_id, f"before the run was out of reach ({error})")
-    return result
 
 
 def _ask(observer: Observer, generation: int, step: int, reason: str) -> tuple[RunSnapshot, Rollback]:
@@ -113,17 +104,8 @@ def _ask(observer: Observer, generation: int, step: int, reason: str) -> tuple[R
     return snapshot, request
 
 
-def _withdraw(observer: Observer, request: Rollback, why: str) -> RunSnapshot:
-    """Decline the request, unless a plan has followed it."""
-    fenced = observer.keys.of(RollbackDeclined, request.number), observer.keys.of(Plan, request.generation + 1)
-
-    def change(snapshot: RunSnapshot) -> tuple[Put, tuple[Compare, ...]] | None:
-        if any(snapshot.view.mod_revision(key) for key in fenced):
-            return None
-        put = Put(key=fenced[0], value=encode(RollbackDeclined(number=request.number, reason=why)))
-        return put, tuple(Compare(key=key, mod_revision=0) for key in fenced)
-
-    return observer.update(change)[0]
+def _withdraw(observer: Observer, request: Rollback, why: str) -> View:
+    return withdraw(observer, request.generation, RollbackDeclined(number=request.number, reason=why))
 
 
 def result_of(view: View, request: Rollback, run_id: str) -> RollbackResult | None:
