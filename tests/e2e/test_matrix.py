@@ -1,4 +1,4 @@
-"""Other versions of torch and Python (``tests.environments``) pass the tests that kill workers."""
+"""Other versions of torch and Python (``tests.environments``) pass the tests that kill, reshard and export."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ pytestmark = pytest.mark.e2e
 TESTS = (
     "unit/quorum/test_torch_versions.py",
     "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",
+    "contract/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
+    "contract/test_export_groups.py",
     "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
     "e2e/test_quorum.py::test_agents_start_the_replicas_of_a_manager",
