@@ -192,8 +192,8 @@ def test_both_nodes_lost_without_files_is_an_honest_end(tmp_path: Path) -> None:
         assert ends(run.folder) == {}
 
 
-def test_files_of_another_topology_are_refused(tmp_path: Path) -> None:
-    policy = killed_run(tmp_path, "cycle.py", interval_steps=3, steps=8, run_id="shape")
+def test_files_of_another_topology_are_refused_to_an_exact_job(tmp_path: Path) -> None:
+    policy = killed_run(tmp_path, "cycle.py", interval_steps=3, steps=8, run_id="shape") + EXACT_OR_NOT_AT_ALL
     with running(tmp_path / "second", "cycle.py", nnodes="1:1", policy=policy, run_id="shape") as run:
         node = run.cluster.start("a")
         assert node.wait_exit() == 64
