@@ -110,8 +110,10 @@ class S3Server:
         if self._process is not None:
             self._process.kill()
             self._process.wait(30)
-            for port in self._ports:  # it has a socket for each of them there, whatever TMPDIR is
-                for left in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
+            for port in self._ports:
+                with contextlib.suppress(OSError):  # if it is taken already, the next start says so
+                    free_port(port)  # keeps it for that start
+                for left in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):  # there, whatever TMPDIR is
                     left.unlink(missing_ok=True)
 
     @property
