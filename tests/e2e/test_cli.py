@@ -18,7 +18,7 @@ from tests.unit.test_docs import PAGES, commands
 
 pytestmark = pytest.mark.e2e
 
-TESTED_ELSEWHERE = ("bench", "drill", "rehearse", "top")
+TESTED_ELSEWHERE = ("bench", "checkpoints", "drill", "rehearse", "rollback", "top")
 
 
 def lmres(c: Cluster, *argv: str, code: int | None = 0) -> str:
@@ -78,7 +78,7 @@ def look(c: Cluster) -> None:
 
 
 def run_the_commands_of_the_docs(c: Cluster) -> None:
-    """Run them with the names of this run. Those that start workers or need a terminal have tests of their own."""
+    """Run them with the names of this run. Those that start workers, or need files or a terminal, have own tests."""
     folder, ran = c.folder / "docs", set()
     folder.mkdir()
     ours = {"host0:29400": c.endpoint, "FIRST_NODE:29400": c.endpoint, "my-run": c.run_id, "JOB": c.run_id}
