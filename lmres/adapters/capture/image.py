@@ -19,7 +19,7 @@ import json
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -133,24 +133,42 @@ def read(own: memoryview, shared: memoryview) -> Loaded:
         raise CaptureError(f"the saved state cannot be read: {error!r}") from error
 
 
-def _read(own: memoryview, shared: memoryview) -> Loaded:
-    length = int.from_bytes(own[:8], "little") + 8
-    header = json.loads(bytes(own[8:length]))
+class Placed(NamedTuple):
+    """An item in a header. ``begin`` and ``end`` count bytes from the end of the header."""
+
+    dtype: torch.dtype
+    shape: list[int]
+    begin: int
+    end: int
+
+
+def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Placed]]:
+    """Return the meta data as it was written, and the items. Raises CaptureError for a format that is not known."""
+    header = json.loads(text)
     meta = json.loads(header.pop("__metadata__")[META])
     check_format(meta["format"])
     typed = meta.pop("types")
     header.pop(PADDING, None)
+    items = {}
+    for name, entry in header.items():
+        begin, end = entry["data_offsets"]
+        true_type = typed.get(name)
+        dtype = DTYPES[true_type["dtype"] if true_type else _FROM_FORMAT[entry["dtype"]]]
+        items[name] = Placed(dtype, (true_type or entry)["shape"], begin, end)
+    return meta, items
+
+
+def _read(own: memoryview, shared: memoryview) -> Loaded:
+    length = int.from_bytes(own[:8], "little") + 8
+    meta, items = parse_header(bytes(own[8:length]))
     own_tensor, shared_tensor = _as_tensor(own[length:]), _as_tensor(shared)
     border, end_of_all = len(own) - length, len(own) - length + len(shared)
     tensors = {}
-    for name, entry in header.items():
-        begin, end = entry["data_offsets"]
+    for name, (dtype, shape, begin, end) in items.items():
         if end > end_of_all:
             raise CaptureError(f"the saved state is incomplete: '{name}' ends at byte {end} of {end_of_all}")
         part = shared_tensor[begin - border : end - border] if begin >= border else own_tensor[begin:end]
-        true_type = typed.get(name)
-        dtype = DTYPES[true_type["dtype"] if true_type else _FROM_FORMAT[entry["dtype"]]]
-        tensors[name] = _view(part, dtype, (true_type or entry)["shape"])
+        tensors[name] = _view(part, dtype, shape)
     upgrade(meta, tensors)
     return Loaded(meta=meta, tensors=tensors)
 

@@ -16,14 +16,12 @@ from typing import Any
 import torch
 import xxhash
 
-from lmres.adapters.capture.image import META, PADDING
+from lmres.adapters.capture.image import parse_header
 from lmres.adapters.capture.shards import Box, box_of, overlap, shape_of, whole_box, within
-from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, memory_of, quiet
-from lmres.adapters.capture.upgrade import check_format
+from lmres.adapters.capture.tensors import memory_of, quiet
 from lmres.errors import CaptureError, VaultError
 from lmres.gemini.reading import CheckedReader, StepSource
 
-_FROM_FORMAT = {code: name for name, code in FORMAT_NAMES.items()}
 _LEAST_SLAB_BYTES = 1 << 20
 
 
@@ -162,18 +160,14 @@ class StoredStep:
             raise ValueError(f"a header of {length} bytes, in a part of {own_bytes}")
         text = bytearray(length - 8)
         self._reader.read(rank, "own", 8, memoryview(text))
-        header = json.loads(text)
-        meta = json.loads(header.pop("__metadata__")[META])
-        check_format(meta["format"])
-        header.pop(PADDING, None)
-        typed, notes = meta.pop("types"), meta.pop("items") | meta.pop("changing_items")
+        meta, items = parse_header(text)
+        notes = meta.pop("items") | meta.pop("changing_items")
         entries = {}
-        for name, stored in header.items():
-            begin, end = (length + at for at in stored["data_offsets"])
-            true_type = typed.get(name)
+        for name, placed in items.items():
+            begin, end = length + placed.begin, length + placed.end
             entry = entries[sys.intern(name)] = Entry(
-                dtype=DTYPES[true_type["dtype"] if true_type else _FROM_FORMAT[stored["dtype"]]],
-                shape=tuple((true_type or stored)["shape"]),
+                dtype=placed.dtype,
+                shape=tuple(placed.shape),
                 part="shared" if begin >= own_bytes else "own",
                 offset=begin - own_bytes if begin >= own_bytes else begin,
                 spec=self._once(notes.get(name, {}).get("shard")),
