@@ -99,7 +99,7 @@ def part_of(test: str, seed: int = 0) -> str:
         return NEEDS[entry]
     if test.startswith("e2e/"):
         return "guarantees" if test in guaranteed() else "agents"
-    if test.startswith(("contract/", "corpus/", "device/", "sim/test_mutants.py", "sim/quorum/test_mutants.py")):
+    if test.startswith(("contract/", "device/", "sim/test_mutants.py", "sim/quorum/test_mutants.py")):
         return "contracts"
     return "seeds" if seed >= QUICK_SEEDS.get(test.partition("::")[0], math.inf) else "quick"
 
