@@ -28,6 +28,7 @@ PARTS = {
     "browser": "the dashboard in Chromium",
     "frameworks": "other training frameworks",
     "current_frameworks": "Megatron Core and TorchTitan in versions that need Python 3.12",
+    "corpus": "all programs of tests/corpus, also those of other libraries, each with failures at some steps",
     "modes": "every mode of every framework under real agents",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
     "install": "the wheel and a git URL, installed with pip into a new environment; needs a package index",
@@ -37,6 +38,7 @@ PARTS = {
 
 NEEDS = {
     "contract/quorum/test_links.py": "namespaces",
+    "corpus/test_all.py": "corpus",
     "e2e/every_mode.py": "modes",
     "e2e/test_current_frameworks.py": "current_frameworks",
     "e2e/test_etcd.py::test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced": "namespaces",
@@ -97,7 +99,7 @@ def part_of(test: str, seed: int = 0) -> str:
         return NEEDS[entry]
     if test.startswith("e2e/"):
         return "guarantees" if test in guaranteed() else "agents"
-    if test.startswith(("contract/", "device/", "sim/test_mutants.py", "sim/quorum/test_mutants.py")):
+    if test.startswith(("contract/", "corpus/", "device/", "sim/test_mutants.py", "sim/quorum/test_mutants.py")):
         return "contracts"
     return "seeds" if seed >= QUICK_SEEDS.get(test.partition("::")[0], math.inf) else "quick"
 

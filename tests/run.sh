@@ -11,8 +11,8 @@
 #
 # JOBS is the number of tests that run at a time (default 2); give each a core. Tests of detection run last, one at a
 # time. The last line counts all tests. A test whose program is missing is skipped and names the package; as root,
-# .ci/run takes the same arguments and installs these first. The parts frameworks and modes install other training
-# frameworks into the environment; the parts matrix and current_frameworks build further environments in it
+# .ci/run takes the same arguments and installs these first. The parts frameworks, modes and corpus install other
+# training frameworks into the environment; the parts matrix and current_frameworks build further environments in it
 # (tests/environments.py). REPORTS names a folder that gets the results as JUnit files.
 # PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting and lint.
 set -uo pipefail
@@ -45,13 +45,13 @@ check() { # NAME COMMAND...
 }
 
 # shellcheck disable=SC2317 # check calls it
-install_frameworks() { # on top of the first environment, which has torch and lmres
-    local folder=$VENV/frameworks purelib
-    local lists=("$ROOT/tests/frameworks.txt" "$ROOT/tests/frameworks_alone.txt")
+install_on_top() { # NAME BELOW: an environment for tests/NAME.txt and tests/NAME_alone.txt, which sees the one below
+    local folder=$VENV/$1 purelib
+    local lists=("$ROOT/tests/$1.txt" "$ROOT/tests/$1_alone.txt")
     cat "${lists[@]}" | cmp -s - "$folder/installed.txt" && return
     "$VENV/bin/python" -m venv --clear --without-pip "$folder" || return 1
     purelib='import sysconfig; print(sysconfig.get_path("purelib"))'
-    printf 'import site; site.addsitedir("%s")\n' "$("$VENV/bin/python" -c "$purelib")" \
+    printf 'import site; site.addsitedir("%s")\n' "$("$2/bin/python" -c "$purelib")" \
         >"$("$folder/bin/python" -c "$purelib")/first.pth"
     local install=("$VENV/bin/python" -m pip --python "$folder/bin/python" install -qq --no-input --no-cache-dir
         --no-compile --disable-pip-version-check)
@@ -128,8 +128,11 @@ trap 'rm -rf "$reports"' EXIT
 if has quick; then
     check_source
 fi
-if has frameworks || has modes; then
-    check "frameworks" install_frameworks
+if has frameworks || has modes || has corpus; then
+    check "frameworks" install_on_top frameworks "$VENV"
+fi
+if has corpus; then
+    check "libraries" install_on_top libraries "$VENV/frameworks"
 fi
 if has seeds; then
     export LMRES_SIM_SEEDS=${LMRES_SIM_SEEDS:-2000}

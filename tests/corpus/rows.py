@@ -1,0 +1,211 @@
+"""The table of the corpus. ``Row`` explains the columns."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from tests.corpus.row import Row
+from tests.e2e.test_frameworks import IMPORTED
+
+
+def each(group: str, program: str, variants: str = "", **columns: Any) -> list[Row]:
+    """Return a row for each variant of the arguments. Commas separate them."""
+    return [Row(group=group, command=f"{program} {words.strip()}".strip(), **columns) for words in variants.split(",")]
+
+
+def small(program: str, variants: str = "", **columns: Any) -> list[Row]:
+    return each("small", program, variants, **columns)
+
+
+def hops(program: str, variants: str = "", *, steps: range = range(1, 13), **columns: Any) -> list[Row]:
+    """Return the rows of an endless loop: at these steps, and at an age after the changes that some of them make."""
+    young = {"steps": steps, "env": {"STEPS": str(steps.stop + 8)}}
+    old = {"steps": (300, 600, 1100), "first": (1100,), "interval": 100, "env": {"STEPS": "1230"}}
+    old["expected"] = columns.pop("old", "exact")
+    name = f"hops/{program}"
+    return [*each("small", name, variants, **young, **columns), *each("old", name, variants, **old, **columns)]
+
+
+def streams(variants: str, group: str = "small", **columns: Any) -> list[Row]:
+    """These make 150 steps. The short passes of some end after 11 to 60 of them."""
+    return each(group, "streams.py", variants, steps=(*range(1, 73), *range(118, 141)), first=(140,), **columns)
+
+
+def framework(program: str, variants: str = "", **columns: Any) -> list[Row]:
+    """Their last line lists their files, so most of them need the earlier ones."""
+    usual = {"ranks": 2, "needs_files": True, "steps": range(1, 17), "imports": IMPORTED.get(program, ())}
+    return each("frameworks", program, variants, python="frameworks", **usual | columns)
+
+
+def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: int = 0, **columns: Any) -> list[Row]:
+    """Return the rows of a program of this folder. ``edge``: the last step of an epoch that is not the last one.
+    ``save``: a step after which the program saves."""
+    kills = [(edge + 1, edge + 3), (edge,), *[(save,)] * (save not in (0, edge))]
+    usual = {"steps": range(1, edge + 6), "first": (28, edge), "kills": kills}
+    return each(group, program, variants, way="killed", **usual | columns)
+
+
+PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_edited odd_environment odd_file odd_library
+    odd_once odd_pending odd_rows odd_setting odd_shown odd_thread"""
+
+# fmt: off
+SMALL = [
+    *(row for ranks in (1, 2, 3, 4) for row in small("epochs.py", ranks=ranks, steps=range(1, 18))),
+    *small("epochs.py", "--workers 1 --epochs 2, --workers 2", ranks=2, steps=range(1, 10)),
+    *small("cycle.py", ranks=2),
+    *small("averages.py", ranks=2),
+    *small("env_step.py", "--env, --session, --print", ranks=2, env={"KIT_SESSION": "1"}),
+    *small("own_checkpoint.py", ".", ranks=1),
+    *small("replicated.py", "gan, lbfgs, by_hand", ranks=2),
+    *small("sharded.py", "fsdp2", ranks=2),
+    *small("sharded.py", "hsdp", ranks=4),
+    *small("compiled.py", "around, inside"),
+    *small("faulty.py", "--steps 16, --steps 24 --own own.pt"),
+    *small("stumbles.py", ranks=2),
+    *small("spikes.py", "16", ranks=2),
+    *small("other_way.py", expected="state"),
+    *small("zero_grad.py", "before, after, end, zeros, never"),
+    *small("no_sync.py", ranks=2),
+    *small("no_sync.py", ranks=3),
+    *small("loaders.py", """plain, skip, zip, prefetch, ahead, persistent, iterable, iterable_workers, buckets, batches,
+        replacement, weighted, generator, generator_workers, collate, numpy, numpy_workers, curriculum,
+        random_split"""),
+    *small("evaluates.py"),
+    *small("evaluates_often.py", "0, 1", steps=range(1, 41)),
+    *small("evaluates_only.py", expected="unprotected"),
+    *small("catches.py"),
+    *small("beside.py"),
+    *small("drops.py"),
+    *small("metrics.py"),
+    *small("gan.py"),
+    *small("schedules.py", "onecycle, lambda, object, sequential, chained, cyclic, restarts, swa, by_hand"),
+    *small("models.py", """tied, counting, layerdrop, output, averaged, teacher, hook, unfreeze, freeze, contrastive,
+        penalty, queue, metric"""),
+    *small("writes.py", needs_files=True),
+    *small("project/train.py"),
+    *small("holds.py"),
+    *small("groups.py", "turns, late, unused, static", ranks=3),
+    *small("groups.py", "hook", ranks=2, expected="unprotected"),
+    *small("gradients.py", "norms, inputs, averaged, noise, fused", ranks=2),
+    *small("steps.py", "class, subclass, instance, method, hooks, scaled"),
+    *small("hooks.py"),
+    *small("no_optimizer.py", "own, grad"),
+    *small("across.py", "once, twice"),
+    *small("across.py", "never", expected="unprotected"),
+    *small("snapshot.py"),
+    *small("checkpoints.py", "epochs 0, epochs 1, steps 0, steps 1, ahead 0, place 0", varies=["*/last.pt"]),
+    *small("first_rank.py", ranks=2),
+    *small("keeps.py", "averages, cached, deep, features, inference, rows"),
+    *small("keeps.py", "made, table", expected="state"),
+    *small("redirected.py", ranks=2),
+    *small("folds.py"),
+    *small("shadows.py"),
+    *small("unusual.py", """wrapper, frozen, closure, rollback, skips_bad, replaced, evolution, by_clock, direct, lazy,
+        lbfgs, lbfgs_reads, scripted, traced, phases"""),
+    *small("unusual.py", "unseeded", is_seeded=False, expected="bitwise"),
+    *small("counts_work.py", env={"LEDGER": "/dev/null"}),
+    *small("changes.py", """, --schedule cosine, --schedule onecycle, --schedule table, --compiled, --saves full,
+        --saves half, --saves weights"""),
+    *small("pretrained.py"),
+    *small("stops.py", "one_read_more, one_read_less"),
+    *small("stops.py", "optimizer, counter, entropy, draws, text, tensor, batch, loss_scale, memory", expected="state"),
+    *small("stops.py", "rank", ranks=2, expected="state"),
+    *small("stops.py", "later, bad_batch, hidden_now, hidden_later", steps=(8,), expected="continues"),
+    *small("stops.py", "shape, shorter", steps=(8,), expected="refused"),
+    *small("long_log.py", ", --saves", steps=(20, 27, 30), expected="bitwise"),
+    *small("talks.py", ", --large, --pipeline", ranks=2),
+    *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),
+    *small("new_place.py", ", late", env={"OUT": "out", "DATA": "data"}, needs_files=True),
+    *small("new_names.py", env={"STAMP": "120000"}, again={"STAMP": "120500"}, needs_files=True, varies=["*-120500.*"]),
+    *small("hidden_position.py", "step-{}/state, step-{}/model/state, state-{}", env={"BEGIN": "0"}),
+    *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
+    *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
+    *streams("""map 2 999, map 1 16, map 2 30 persistent, map 0 500 strides, stream 0 999, stream 0 11, stream 0 60,
+        stream 2 35, stream 2 30 persistent, stream 0 500 strides, stream 0 999 named, padded 1 999, sticky 0 130,
+        buffered 0 999, buffered 0 50, aging 1 999, stateless 0 100"""),
+    *hops("epochs.py", steps=range(96, 108)),
+    *hops("workers.py", ", --persistent"),
+    *hops("stream.py", ", --workers"),
+    *hops("odd_rank.py", ranks=2),
+    *hops("odd_hole.py", old="continues"),
+    *(row for name in PLAIN_HOPS.split() for row in hops(f"{name}.py")),
+]
+
+FAILING = [
+    *own("failing", "dated_folder.py", save=11, needs_files=True, varies=["out/*"]),
+    *own("failing", "half_checkpoint.py", save=20),
+    *own("failing", "kept_param_groups.py", save=20),
+    *own("failing", "numbered_folder.py"),
+    *own("failing", "padded_batches.py", ranks=2),
+    *own("failing", "copied_by_subprocess.py", save=24),
+    *own("failing", "framework_ema.py", edge=24),
+    *own("failing", "front_end.py", edge=24),
+    *own("failing", "identity_stage.py", ranks=2),
+    *own("failing", "mapped_predictions.py", edge=24, needs_files=True),
+    *own("failing", "runner_with_hooks.py", edge=24),
+    *own("failing", "shared_counter.py", edge=24),
+    *own("failing", "sqlite_metrics.py", save=24),
+    *own("failing", "uuid_log.py", needs_files=True, varies=["logs/*"]),
+]
+
+EFFECTS = [
+    *own("effects", "posts.py", ", epochs", server="http"),
+    *own("effects", "scored_by_script.py"),
+    *own("effects", "two_phases.py", edge=24, save=17),
+    *own("effects", "rounds.py"),
+    *own("effects", "best_at_the_head.py", save=11),
+    *own("effects", "bucket.py", "file, buffer", server="s3"),
+]
+
+NATIVE = [
+    *own("native", "native.py", "--mode ddp, --mode ddp --workers 2, --mode fsdp2", ranks=2, edge=16),
+    *own("native", "native.py", "--mode hsdp --epochs 5, --mode tp --epochs 5", ranks=4, edge=12),
+    *own("native", "native_ema.py", ", --perm global, --scale 1e36 --factor 1000", ranks=2, edge=24),
+]
+
+DATASETS = ("datasets", "torchdata.stateful_dataloader")
+LLAMA = ("transformers.trainer", "transformers.models.llama.modeling_llama", "deepspeed")
+
+
+def program_of(tested: str, **columns: Any) -> dict[str, Any]:
+    """Return the columns of a program of this folder that has the same imports as that one of the tests."""
+    return {"python": "frameworks", "imports": IMPORTED[tested], "ranks": 2, **columns}
+
+
+FRAMEWORKS = [
+    *framework("with_accelerate.py", "., . --bf16 --no-workers, . --bare --no-workers"),
+    *own("frameworks", "accelerate_loop.py", **program_of("with_accelerate.py", edge=10)),
+    *framework("with_transformers.py", """., . --stock, . --bare --no-workers, . --bf16 --no-workers --subclass,
+        . --bare --no-workers --count, . --wide --no-workers"""),
+    *framework("with_transformers.py", ". --bf16 --deepspeed", ranks=1),
+    *own("frameworks", "trainer_loop.py", **program_of("with_transformers.py", edge=10)),
+    *framework("padded_trainer.py", "--trainer, --zero3", imports=LLAMA),
+    *framework("with_lightning.py", """., . --bf16 --no-checkpoints, . --long --metric, . --no-validation,
+        . --no-validation --drop, . --no-validation --hidden, . --wide""", varies=["*tfevents*"]),
+    *framework("with_fabric.py", "."),
+    *framework("lightning_table.py", "--flush=4, --flush=8, --flush=8 --save=3, --no-steps, --no-steps --save=9",
+        ranks=1, imports=IMPORTED["with_lightning.py"]),
+    *own("frameworks", "lightning_loop.py", "--epochs 4, --epochs 4 --ckpt 5",
+        **program_of("with_lightning.py", edge=8, save=11)),
+    *framework("with_deepspeed.py", """. --stage=0 --precision=bf16, . --stage=1 --precision=fp16,
+        . --stage=2 --offload=torch, . --stage=3 --precision=bf16, . --stage=3, . --pipe=2"""),
+    *framework("with_deepspeed.py", ". --precision=fp16 --load, . --stage=3 --load", ranks=1),
+    *own("frameworks", "deepspeed_loop.py", "--stage 0, --stage 1 --save 9, --stage 2, --stage 3, --pipe 2",
+        **program_of("with_deepspeed.py", edge=12, save=9)),
+    *framework("with_megatron.py", """, --tensor=2, --pipeline=2, --distributed-optimizer --overlap,
+        --half=bf16 --distributed-optimizer --experts=4, --half=fp16 --pipeline=2 --chunks=2"""),
+    *framework("with_torchtitan.py", """, --folder=outputs, --tensor=2 --steps=8, --steps=11 --count,
+        --steps=11 --data=whole --workers=1, --steps=11 --data=forgetful"""),
+    *framework("with_torchtitan.py", "--replicas=2 --steps=8", ranks=4),
+    *framework("new_board.py", ranks=1, imports=DATASETS, env={"OUT": "out"}, varies=["*tfevents*"]),
+    *streams("""hf 0 130, hf 2 130 persistent, hf 0 130 stateful, hf_shuffled 0 50, map 0 50 stateful,
+        map 2 50 stateful, map 2 50 stateful persistent, stream 2 130 stateful, stream 0 60 stateful""",
+        "frameworks", python="frameworks", imports=DATASETS),
+    *framework("hops/hf.py", ", --shuffle", ranks=1, imports=DATASETS, env={"STEPS": "30"}),
+]
+# fmt: on
+
+FORKED = [*SMALL, *FAILING, *EFFECTS, *NATIVE, *FRAMEWORKS]
+ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills)]
+assert len({row.name for row in ROWS}) == len(ROWS), "two rows have the same name"

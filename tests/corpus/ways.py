@@ -1,0 +1,270 @@
+"""The three ways to make a program fail, and to compare what follows with a clean run.
+
+``recorded``  One run keeps its states and copies of its folder. Forks continue from them. Fits any program.
+``killed``    A fork dies by SIGKILL, and another continues in its folder, with the same servers. Needs ``fault.py``.
+``agents``    The same under a real torchrun agent, with its vault and its retries.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from lmres.drill.cluster import ClusterError
+from tests.contract.resume_kit import Life, Trial
+from tests.corpus.bench import Bench, Missing, python_of
+from tests.corpus.effects import Left, differences, left_below, left_in
+from tests.corpus.row import LOST, PROGRAMS, Attempt, Result, Row, sample
+from tests.e2e.cluster import cluster
+from tests.e2e.test_frameworks import BEFORE_IMPORTS, TORCHRUN
+
+LEVELS = ("exact", "state", "own_checkpoint", "start")
+STDERR_CHARS = 6000
+
+
+def run(bench: Bench, row: Row, *, count: int = 0, at: Sequence[int] = (), keep: Path | None = None) -> Result:
+    """Run a row from ``count`` of its steps (0: all), or from the steps ``at``. ``keep``: where its folder stays."""
+    began = time.monotonic()
+    folder = Path(tempfile.mkdtemp(prefix="lmres-corpus-", dir=keep))
+    if at:
+        row = replace(row, steps=at, kills=[at])
+    attempts: list[Attempt] = []
+    try:
+        attempts += {"recorded": _recorded, "killed": _killed, "agents": _agents}[row.way](bench, row, folder, count)
+        assert attempts, f"none of the steps {row.steps} was captured"
+    except Missing as missing:
+        return Result(row=row, skipped=str(missing))
+    except Exception:  # one broken row must not hide the others
+        attempts.append(Attempt(where="without a failure", level="failed", stderr=traceback.format_exc()))
+    finally:
+        if keep is None:
+            shutil.rmtree(folder, ignore_errors=True)
+    return Result(row=row, attempts=attempts, seconds=time.monotonic() - began)
+
+
+def _trial(bench: Bench, row: Row, folder: Path) -> Trial:
+    name, *arguments = row.command.split()
+    program = name if row.way == "recorded" else str(PROGRAMS / name)
+    env = {"LIFE_S": "180" if row.python else "60", **(TORCHRUN if row.python else {}), **row.env}
+    return Trial(bench.nursery(row), folder, program, *arguments, ranks=row.ranks, env=env)
+
+
+def _settings(row: Row) -> dict[str, Any]:
+    return {"interval_steps": row.interval, **({"replay_every": 0} if row.interval > 1 else {})}
+
+
+def _captured(life: Life) -> set[int]:
+    """Return the steps that every rank has captured."""
+    return set.intersection(*({note[1] for note in rank if note[0] == "captured"} for rank in life.notes))
+
+
+def _retried(row: Row, resume: Callable[..., Life]) -> tuple[Life, str]:
+    """Resume, and once more if lmres asks for another attempt, as an agent does. Also return a remark about that."""
+    life = resume(settings=_settings(row))
+    if any(note[2] == "ResumeError" for note in life.noted("failure")):
+        return resume(settings={**_settings(row), "failures": 1}), ", second attempt"
+    return life, ""
+
+
+def _attempt(life: Life, step: int, where: str, clean: Life) -> Attempt:
+    """Return what a resumed run has reported and printed."""
+    stderr = "\n".join(f"--- rank {rank}:\n{text[-STDERR_CHARS:]}" for rank, text in enumerate(life.err))
+    found = partial(Attempt, where=where, words=life.last_words, clean_words=clean.last_words, stderr=stderr)
+    if failures := life.noted("failure"):
+        return found(level="refused", reason=f"{failures[0][2]}: {failures[0][1]}")
+    if any(life.codes):
+        return found(level="failed", reason=f"exit codes {life.codes}")
+    try:
+        level, reason = life.level
+    except AssertionError:
+        return found(level="failed", reason=f"the ranks reported no common level: {life.noted('returned')}")
+    return found(level=level, reason=reason, is_newer=level == "own_checkpoint" and _continued_at(life, step) > step)
+
+
+def _continued_at(life: Life, step: int) -> int:
+    return next((note[2] for note in life.noted("returned") if note[1] == "own_checkpoint"), step)
+
+
+# -- recorded ---------------------------------------------------------------------------------------------------------
+
+
+def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
+    trial = _trial(bench, row, folder)
+    clean = trial.clean()
+    keep = sorted({step + more for step in row.steps for more in range(LOST + 1)})
+    recorded = trial.live("record", "record", keep=keep, images=folder / "images", settings=_settings(row))
+    assert not any(recorded.codes), recorded.err
+    clean = clean if row.is_seeded else recorded
+    captured = _captured(recorded)
+    if recorded.noted("off") or not captured:
+        words = {"words": recorded.last_words, "clean_words": clean.last_words}
+        yield Attempt(where="without a failure", level="unprotected", reason=str(recorded.noted("off")), **words)
+        return
+    assert recorded.last_words == clean.last_words, f"lmres changed {clean.last_words} to {recorded.last_words}"
+    wanted, last = _files(clean), max(captured)
+
+    def resume(step: int, files: int | None, **given: Any) -> Life:
+        shutil.rmtree(folder / f"resume{step}", ignore_errors=True)
+        if files is None:
+            return trial.live("resume", f"resume{step}", step=step, images=folder / "images", env=row.again, **given)
+        return trial.resumed(step, files=files, env=row.again, **given)
+
+    # No step follows the last one, so no level is reported for it.
+    for step in sample(row, sorted(captured.intersection(row.steps) - {last}), count):
+        later = max(captured.intersection(range(step, step + LOST + 1)))
+        folders: dict[int | None, str] = {later: f"files of step {later}"}
+        if wanted:  # else all folders are empty
+            folders |= {step: f"files of step {step}"} | ({} if row.needs_files else {None: "empty folder"})
+        for files, words in folders.items():
+            life, remark = _retried(row, partial(resume, step, files, later=files or step))
+            attempt = _attempt(life, step, f"step {step}, {words}{remark}", clean)
+            if attempt.level in LEVELS:
+                lost = () if files == step else None
+                effects = differences(wanted, _files(life), lost=lost, is_whole=files is not None, varies=row.varies)
+                attempt = replace(attempt, steps=max(_captured(life), default=last), effects=effects)
+            yield replace(attempt, clean_steps=last)
+
+
+def _files(life: Life) -> Left:
+    return left_in({f"r{rank}/{name}": data for rank, files in enumerate(life.files) for name, data in files.items()})
+
+
+# -- killed, and agents -----------------------------------------------------------------------------------------------
+
+
+class Place:
+    """The folder and the servers of one run, with the steps after which its last rank dies."""
+
+    def __init__(self, bench: Bench, row: Row, folder: Path, kills: Sequence[int] = ()) -> None:
+        self._bench, self._row, self._folder = bench, row, folder
+        self._address = bench.address(row)
+        self.env = {"WORK": str(folder / "work"), "KILLS": str(folder / "kills"), **self._address}
+        for name in ("work", "kills"):
+            (folder / name).mkdir(parents=True)
+        for step in kills:
+            (folder / "kills" / str(step)).touch()
+
+    def left(self) -> Left:
+        return left_below(self._folder / "work") | self._bench.received(self._address)
+
+    def has_killed(self) -> bool:
+        return not any((self._folder / "kills").iterdir())
+
+
+class Clean:
+    """The run of a program without lmres and without a failure."""
+
+    def __init__(self, bench: Bench, row: Row, folder: Path) -> None:
+        self._row = row
+        place = Place(bench, row, folder / "clean")
+        self.life = _trial(bench, row, folder).live("clean", "clean", env=place.env)
+        assert not any(self.life.codes) and all(self.life.last_words), self.life.err
+        self.steps = len(_steps(row, self.life.out[-1]))
+        self._left = place.left()
+
+    def compare(self, attempt: Attempt, place: Place, lost: Sequence[int], steps: int, *, is_whole: bool) -> Attempt:
+        if attempt.level not in LEVELS:
+            return replace(attempt, clean_steps=self.steps)
+        effects = differences(self._left, place.left(), lost=lost, is_whole=is_whole, varies=self._row.varies)
+        return replace(attempt, steps=steps, clean_steps=self.steps, effects=effects)
+
+
+def _steps(row: Row, out: str) -> list[int]:
+    """Return the steps that the last rank has printed."""
+    return [int(step) for step in re.findall(rf"rank {row.ranks - 1} step (\d+)\n", out)]
+
+
+def _made(printed: Sequence[int], continued_at: int) -> tuple[int, int]:
+    """Return the program's own number of the step that a process continued at, and the steps of the whole run.
+
+    lmres may count fewer steps than a program with several optimizers. The process may print the end of the step that
+    it continued at.
+    """
+    first = printed[0] if printed else 0
+    start = max(continued_at, first - 1)
+    return start, start + len(printed) - (first == start > 0)
+
+
+def _killed(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
+    clean = Clean(bench, row, folder)
+    for wanted in sample(row, [step for step in row.steps if step + LOST <= clean.steps], count):
+        here, kill = folder / f"step{wanted}", wanted + LOST
+        trial, place = _trial(bench, row, here), Place(bench, row, here / "left", [kill])
+        given = {"images": here / "images", "env": place.env}
+        first = trial.live("record", "first", keep=range(kill - 8, kill + 1), settings=_settings(row), **given)
+        assert place.has_killed() and not first.noted("off"), (first.noted("off"), first.err)
+        step = min(wanted, max(_captured(first), default=0) - 1)
+        if step not in _captured(first):
+            continue
+        places = {"the folder of the failure": place}
+        if not row.needs_files and place.left():
+            places["empty folder"] = Place(bench, row, here / "empty")
+
+        def resume(trial: Trial, here: Path, **given: Any) -> Life:
+            shutil.rmtree(here / "second", ignore_errors=True)
+            return trial.live("resume", "second", images=here / "images", **given)
+
+        for words, each in places.items():
+            later = max(_captured(first).intersection(range(step, kill + 1)))
+            life, remark = _retried(row, partial(resume, trial, here, step=step, later=later, env=each.env))
+            attempt = _attempt(life, step, f"step {step}, killed after {kill}, {words}{remark}", clean.life)
+            start, steps = _made(_steps(row, life.out[-1]), _continued_at(life, step))
+            yield clean.compare(attempt, each, range(start + 1, kill + 1), steps, is_whole=each is place)
+
+
+def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
+    clean = Clean(bench, row, folder)
+    name, *arguments = row.command.split()
+    for kills in row.kills[: count or None]:
+        where = f"killed after {' and '.join(map(str, kills))}"
+        here = folder / "-".join(map(str, kills))
+        place = Place(bench, row, here, kills)
+        with cluster(
+            here / "run",
+            program=[str(PROGRAMS / name), *arguments],
+            nnodes="1:1",
+            nproc=row.ranks,
+            max_restarts=len(kills) + 2,
+            env={"STEP_S": "0.03", **row.env, **place.env},
+            python=str(python_of(row)),
+            imported=(*BEFORE_IMPORTS, "torch._dynamo", *row.imports) if row.python else (),
+        ) as agents:
+            node = agents.start("a")
+            try:
+                code: int | str = node.wait_exit(300 if row.python else 120)
+            except ClusterError:
+                code = "no end in time"
+        log, reports = node.log, node.events("recovery_completed")
+        levels = [(each["level"], each["reason"]) for each in reports if each["level"]]
+        levels += [(each["to"], each["reason"]) for each in node.events("resume_degraded")]
+        if code or not levels or not place.has_killed():
+            level, reason = "failed", f"exit code of the agent: {code}; levels: {levels}"
+        else:
+            level, reason = max(levels, key=lambda pair: LEVELS.index(pair[0]))
+        words = [(re.findall(rf"FINAL rank {rank} .*", log) or [""])[-1] for rank in range(row.ranks)]
+        restored = [each["step"] for each in node.events("checkpoint_restored", rank=row.ranks - 1)]
+        own = [each["step"] for each in node.events("resume_degraded", to="own_checkpoint")]
+        attempt = Attempt(
+            where=f"{where}, restored {restored}",
+            level=level,
+            reason=reason,
+            words=words,
+            clean_words=clean.life.last_words,
+            is_newer=bool(own) and all(step in kills for step in own),
+            stderr=log[-2 * STDERR_CHARS :],
+        )
+        starts = [*own, *(each["resume_step"] for each in node.events("generation_started"))]
+        lost, steps, printed = [], 0, _steps(row, log)
+        for kill in kills:
+            printed = printed[printed.index(kill) + 1 :] if kill in printed else []
+            start, steps = _made(printed, max((step for step in starts if step <= kill), default=0))
+            lost += range(start + 1, kill + 1)
+        yield clean.compare(attempt, place, lost, steps, is_whole=True)
