@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import secrets
 import shutil
 import sys
@@ -16,8 +17,12 @@ from pathlib import Path
 from tests.contract.resume_kit import Nursery
 from tests.corpus.effects import Left, left_in
 from tests.corpus.row import Row
+from tests.e2e.forked import LAZY
 from tests.e2e.test_frameworks import nursery_with
 from tests.s3_server import S3Server, running_s3
+
+IMPORTS = ("lmres.adapters.bootstrap.assemble", *[LAZY] * bool(importlib.util.find_spec(LAZY)))
+"""Each fork would spend half of its time on them."""
 
 
 class Missing(Exception):
@@ -45,9 +50,9 @@ class Bench(ExitStack):
         if key not in self._present:
             self._nurseries.close()
             if row.python:
-                nursery = self._nurseries.enter_context(nursery_with(row.imports, key[0]))
+                nursery = self._nurseries.enter_context(nursery_with([*row.imports, *IMPORTS], key[0]))
             else:
-                nursery = Nursery(modules=row.imports)
+                nursery = Nursery(modules=[*IMPORTS, *row.imports])
                 self._nurseries.callback(nursery.close)
             self._present = {key: nursery}
         return self._present[key]

@@ -71,7 +71,7 @@ SMALL = [
     *small("loaders.py", """plain, skip, zip, prefetch, ahead, persistent, iterable, iterable_workers, buckets, batches,
         replacement, weighted, generator, generator_workers, collate, numpy, numpy_workers, curriculum,
         random_split"""),
-    *small("evaluates.py"),
+    *small("evaluates.py", needs_files=True),
     *small("evaluates_often.py", "0, 1", steps=range(1, 41)),
     *small("evaluates_only.py", expected="unprotected"),
     *small("catches.py"),
@@ -114,10 +114,11 @@ SMALL = [
     *small("stops.py", "later, bad_batch, hidden_now, hidden_later", steps=(8,), expected="continues"),
     *small("stops.py", "shape, shorter", steps=(8,), expected="refused"),
     *small("long_log.py", ", --saves", steps=(20, 27, 30), expected="bitwise"),
-    *small("talks.py", ", --large, --pipeline", ranks=2),
+    *small("talks.py", ", --large, --pipeline", ranks=2, again={"LMRES_GENERATION": "1"}),  # else it leaves out sends
     *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),
-    *small("new_place.py", ", late", env={"OUT": "out", "DATA": "data"}, needs_files=True),
-    *small("new_names.py", env={"STAMP": "120000"}, again={"STAMP": "120500"}, needs_files=True, varies=["*-120500.*"]),
+    *small("new_place.py", ", late", env={"OUT": "out", "DATA": "data"}, needs_files=True, varies=["*/log.txt"]),
+    *small("new_names.py", env={"STAMP": "120000"}, again={"STAMP": "120500"}, needs_files=True, varies=["*-120*"],
+        expected="bitwise"),
     *small("hidden_position.py", "step-{}/state, step-{}/model/state, state-{}", env={"BEGIN": "0"}),
     *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
     *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
@@ -206,6 +207,23 @@ FRAMEWORKS = [
 ]
 # fmt: on
 
-FORKED = [*SMALL, *FAILING, *EFFECTS, *NATIVE, *FRAMEWORKS]
+
+def library(program: str, variants: str, *imports: str, **columns: Any) -> list[Row]:
+    """Each makes four epochs of eight steps."""
+    imports = ("tests.corpus.programs.cpu_builds", *imports)
+    usual = {"edge": 16, "first": (19, 16), "env": {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}}
+    return own("libraries", program, variants, python="libraries", imports=imports, **usual | columns)
+
+
+TRL = ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "transformers.models.gpt2.modeling_gpt2")
+LIBRARIES = [
+    *library("mmengine_runner.py", "epochs, iterations", "mmengine.runner", varies=["out/2*", "*/last_checkpoint"]),
+    *library("ignite_engine.py", "", "ignite.engine", "ignite.handlers", save=17),
+    *library("speechbrain_brain.py", ", --checkpoints", "speechbrain", save=17, varies=["*/CKPT.yaml"]),
+    *library("timm_loop.py", "", "timm", save=17),
+    *library("trl_trainer.py", "sft, dpo", *TRL, save=21, varies=["*/trainer_state.json"]),
+]
+
+FORKED = [*SMALL, *FAILING, *EFFECTS, *NATIVE, *FRAMEWORKS, *LIBRARIES]
 ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills)]
 assert len({row.name for row in ROWS}) == len(ROWS), "two rows have the same name"

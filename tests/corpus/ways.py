@@ -98,7 +98,8 @@ def _continued_at(life: Life, step: int) -> int:
 
 def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
     trial = _trial(bench, row, folder)
-    clean = trial.clean()
+    clean = trial.live("clean", "clean")
+    assert not any(clean.codes) and (all(clean.last_words) or any(clean.files)), clean.err
     keep = sorted({step + more for step in row.steps for more in range(LOST + 1)})
     recorded = trial.live("record", "record", keep=keep, images=folder / "images", settings=_settings(row))
     assert not any(recorded.codes), recorded.err
@@ -110,15 +111,21 @@ def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Atte
         return
     assert recorded.last_words == clean.last_words, f"lmres changed {clean.last_words} to {recorded.last_words}"
     wanted, last = _files(clean), max(captured)
+    shutil.copytree(folder / "record", folder / "recorded")
 
     def resume(step: int, files: int | None, **given: Any) -> Life:
-        shutil.rmtree(folder / f"resume{step}", ignore_errors=True)
+        # A restart finds its files under the same names. Other names would be a new place for lmres.
+        shutil.rmtree(folder / "record")
+        (folder / "record").mkdir()
+        if not (folder / f"resume{step}").exists():
+            (folder / f"resume{step}").symlink_to("record")
         if files is None:
             return trial.live("resume", f"resume{step}", step=step, images=folder / "images", env=row.again, **given)
         return trial.resumed(step, files=files, env=row.again, **given)
 
-    # No step follows the last one, so no level is reported for it.
-    for step in sample(row, sorted(captured.intersection(row.steps) - {last}), count):
+    # As a rule no step follows the last capture, so no level would be reported for it.
+    steps = captured.intersection(row.steps)
+    for step in sample(row, sorted(steps - {last} or steps), count):
         later = max(captured.intersection(range(step, step + LOST + 1)))
         folders: dict[int | None, str] = {later: f"files of step {later}"}
         if wanted:  # else all folders are empty
@@ -148,7 +155,7 @@ class Place:
         self._address = bench.address(row)
         self.env = {"WORK": str(folder / "work"), "KILLS": str(folder / "kills"), **self._address}
         for name in ("work", "kills"):
-            (folder / name).mkdir(parents=True)
+            (folder / name).mkdir(parents=True, exist_ok=True)
         for step in kills:
             (folder / "kills" / str(step)).touch()
 
@@ -197,27 +204,29 @@ def _killed(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
     clean = Clean(bench, row, folder)
     for wanted in sample(row, [step for step in row.steps if step + LOST <= clean.steps], count):
         here, kill = folder / f"step{wanted}", wanted + LOST
-        trial, place = _trial(bench, row, here), Place(bench, row, here / "left", [kill])
+        trial, place = _trial(bench, row, here), Place(bench, row, here, [kill])
         given = {"images": here / "images", "env": place.env}
         first = trial.live("record", "first", keep=range(kill - 8, kill + 1), settings=_settings(row), **given)
         assert place.has_killed() and not first.noted("off"), (first.noted("off"), first.err)
         step = min(wanted, max(_captured(first), default=0) - 1)
         if step not in _captured(first):
             continue
-        places = {"the folder of the failure": place}
-        if not row.needs_files and place.left():
-            places["empty folder"] = Place(bench, row, here / "empty")
+        tries_empty = not row.needs_files and bool(place.left())
 
         def resume(trial: Trial, here: Path, **given: Any) -> Life:
             shutil.rmtree(here / "second", ignore_errors=True)
             return trial.live("resume", "second", images=here / "images", **given)
 
-        for words, each in places.items():
+        for is_whole in (True, False)[: 1 + tries_empty]:
+            if not is_whole:  # under the same name, since lmres copies what it finds in an earlier folder
+                (here / "work").rename(here / "work-of-the-failure")
+                place = Place(bench, row, here)
+            words = "the folder of the failure" if is_whole else "empty folder"
             later = max(_captured(first).intersection(range(step, kill + 1)))
-            life, remark = _retried(row, partial(resume, trial, here, step=step, later=later, env=each.env))
+            life, remark = _retried(row, partial(resume, trial, here, step=step, later=later, env=place.env))
             attempt = _attempt(life, step, f"step {step}, killed after {kill}, {words}{remark}", clean.life)
             start, steps = _made(_steps(row, life.out[-1]), _continued_at(life, step))
-            yield clean.compare(attempt, each, range(start + 1, kill + 1), steps, is_whole=each is place)
+            yield clean.compare(attempt, place, range(start + 1, kill + 1), steps, is_whole=is_whole)
 
 
 def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
