@@ -89,7 +89,8 @@ def _level_lines(incident: Incident, width: int) -> list[str]:
         return []
     lost = f", {lost_text(incident.steps_lost)}" if incident.steps_lost is not None else ""
     reason = f": {incident.level_reason}" if incident.level_reason else ""
-    return wrap(f"level {incident.level or 'not known'}{lost}{reason}", width=width, indent="  ", hanging="    ")
+    lines = wrap(f"level {incident.level or 'not known'}{lost}{reason}", width=width, indent="  ", hanging="    ")
+    return [*lines, f"  verified: {incident.verified}"] if incident.result == "recovered" else lines
 
 
 def render_timeline(incident: Incident, width: int) -> list[str]:

@@ -69,9 +69,8 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         text = f"{lag_text(value.lag)}; a step is safe {value.lag.safe_after_s:.2f} s after its capture"
         lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
     lines += wrap(way_back_text(value.way_back), width=width, indent="way back    ", hanging=" " * 12)
-    if (back := value.way_back).now_s is not None:
-        how = "measured" if back.is_measured else "estimated"
-        lines += wrap(f"now {back.now_s:.1f} s to repeat {back.now_steps} steps ({how})", width=width, indent=" " * 12)
+    if value.way_back.unsought:
+        lines += wrap(value.way_back.unsought, width=width, indent=" " * 12)
     return lines
 
 

@@ -58,7 +58,7 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
     lines += [("", ""), *((line, "") for line in _number_lines(view, width))]
     lines += [(line, "") for line in wrap(f"mode {mode_text(status)}", width=width)] if status.replicas else []
     lines += [(cut(f"way back {way_back_text(status.way_back)}", width), "")]
-    for text in unprotected_lines(status.nodes)[:1]:
+    for text in filter(None, (status.way_back.unsought, *unprotected_lines(status.nodes)[:1])):
         lines += [(line, "bold yellow") for line in wrap(cut(text, 3 * width), width=width)]
     lines.append(("", ""))
     newest = _incident_lines(incidents, width)

@@ -121,6 +121,7 @@ function phases(incident) {
   const hidden = nodes.length - MAX_NODES;
   return h("section", null, h("h3", null, "Recovery"),
     known(incident.level_reason) && h("p", null, `Not exact: ${incident.level_reason}`),
+    incident.result === "recovered" && h("p", null, `Verified: ${incident.verified}`),
     nodes.slice(0, MAX_NODES).map((node) => {
       const seen = PHASES.filter((name) => known(node.phases[`${name}_s`]));
       const bar = h("div.bar", {"aria-hidden": "true"}, seen.map((name) => {
@@ -238,6 +239,7 @@ function runParts(view, incidents, trouble) {
         h("small", null, number(run.untrained_batches))],
     ].filter(Boolean)),
     known(back.reason) && h("p.quiet", null, `The last try of the way back was not exact: ${back.reason}`),
+    known(back.unsought) && h("p.warning", null, back.unsought),
     replicaTable(run.replicas),
     nodeTable(view),
     incidentList(incidents),

@@ -14,7 +14,7 @@ import msgspec
 from lmres.observer.run import has_made_no_step, next_decisions, reason_of, recoveries, replica_state
 from lmres.rendezvous.protocol.groups import group_view, group_views
 from lmres.rendezvous.protocol.joining import run_is_over
-from lmres.rendezvous.protocol.levels import RESTORED, lowest
+from lmres.rendezvous.protocol.levels import RESTORED, VERIFIED, lowest
 from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined
 from lmres.rendezvous.protocol.planner.decide import Commit, Wait
 from lmres.rendezvous.protocol.records import Evidence, Gone, LastOutput
@@ -104,6 +104,7 @@ class NodePhases:
     reason: str = ""
     steps_lost: int | None = None
     healed_from: int | None = None
+    verified: str = "none"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +120,8 @@ class Incident:
     state. ``restarted``: they train without it. ``failed``: the next plan came before a step. ``level``: the lowest of
     all nodes, with ``level_reason`` if it is not ``exact``. ``steps_lost``: since the last failure of a generation that
     trained, so it includes the attempts that failed. ``healed_from``: the replica that gave its state.
-    ``newcomers``: nothing has failed; the group has grown by these nodes.
+    ``newcomers``: nothing has failed; the group has grown by these nodes. ``verified``: what all nodes have compared
+    with the run before the failure (``weights``, ``batches`` or ``none``), None until one has reported.
     """
 
     id: int
@@ -152,6 +154,7 @@ class Incident:
     rollback: bool = False
     healed_from: int | None = None
     newcomers: tuple[str, ...] = ()
+    verified: str | None = None
 
     @property
     def kind(self) -> str:
@@ -226,6 +229,9 @@ def planned_incident(
         level=worst.level or None if worst is not None else None,
         level_reason=worst.reason if worst is not None else "",
         steps_lost=max((p.steps_lost for p in phases if p.steps_lost is not None), default=None),
+        verified=max(
+            (p.verified if p.verified in VERIFIED else "none" for p in phases), key=VERIFIED.index, default=None
+        ),
     )
 
 

@@ -211,7 +211,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
             *total_losses(policy, snapshot.store_host),
         ),
         unreadable=unreadable(snapshot),
-        way_back=worst_way_back([way_back(own, step) for own in groups]) if can_return else WayBack(level="none"),
+        way_back=worst_way_back([way_back(own) for own in groups]) if can_return else WayBack(level="none"),
         lag=_lag(nodes),
         mode=mode,
         replicas=_replicas(view, states, nodes, told),

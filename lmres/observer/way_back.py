@@ -1,5 +1,5 @@
-"""How the way back went when a run last tried it: in a recovery, a rehearsal, or a start from files. And how
-long it would take now."""
+"""How the way back went when a run last tried it: in a recovery, a rehearsal, or a start from files. And what
+the next try could not restore."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from lmres.observer.run import has_made_no_step, recoveries
 from lmres.rendezvous.protocol.levels import LEVELS, lowest
-from lmres.rendezvous.protocol.records import WayBackCost
+from lmres.rendezvous.protocol.records import Unsought
 from lmres.rendezvous.protocol.view import View
 
 _WORST_LAST = ("none", "untried", "unknown", *LEVELS, "failed")
@@ -22,8 +22,8 @@ class WayBack:
     - ``failed``: the workers made no step; ``unknown``: they did, but have not reported a level.
 
     ``total_s``: the time until the first step on the slowest node. ``reason``: why the level is not ``exact``.
-    ``now_steps``, ``now_s``: the steps that a way back would repeat now, and their time; None until it is reported.
-    ``is_measured``: that time follows from an earlier way back, and is no estimate.
+    ``unsought``: a sentence on the loop or object that the workers could not restore after a failure; empty if none.
+    ``now_steps``, ``now_s`` and ``is_measured`` are constant: seeking repeats no step. Scripts may read these keys.
     """
 
     level: str = "untried"
@@ -31,18 +31,16 @@ class WayBack:
     total_s: float | None = None
     steps_lost: int | None = None
     reason: str = ""
-    now_steps: int | None = None
-    now_s: float | None = None
+    unsought: str = ""
+    now_steps: int = 0
+    now_s: float = 0.0
     is_measured: bool = False
 
 
-def way_back(view: View, step: int | None = None) -> WayBack:
-    """Return the last try that is over, and the forecast for the run's present ``step``."""
-    cost = next(iter(view.by_node(WayBackCost, view.generation).values()), None)
-    if cost is None:
-        return _last_try(view)
-    steps = cost.steps + (max(0, step - cost.step) if cost.grows and step is not None else 0)
-    return replace(_last_try(view), now_steps=steps, now_s=round(steps * cost.step_s, 3), is_measured=cost.is_measured)
+def way_back(view: View) -> WayBack:
+    """Return the last try that is over, with the first warning of a node about the next one."""
+    warnings = (record.warning for _, record in sorted(view.by_node(Unsought, view.generation).items()))
+    return replace(_last_try(view), unsought=next(filter(None, warnings), ""))
 
 
 def _last_try(view: View) -> WayBack:
@@ -66,7 +64,6 @@ def _last_try(view: View) -> WayBack:
 
 
 def worst_way_back(replicas: Sequence[WayBack]) -> WayBack:
-    """Return the worst of the replicas' last tries, the newest of equal ones, with the longest forecast."""
+    """Return the worst of the replicas' last tries, the newest of equal ones, with the first warning of any."""
     worst = max(replicas, key=lambda tried: (_WORST_LAST.index(tried.level), tried.generation or 0))
-    longest = max(replicas, key=lambda each: -1 if each.now_s is None else each.now_s)
-    return replace(worst, now_steps=longest.now_steps, now_s=longest.now_s, is_measured=longest.is_measured)
+    return replace(worst, unsought=next((each.unsought for each in replicas if each.unsought), ""))

@@ -95,7 +95,8 @@ class Workers(Section):
         False, "Fork the first workers too. For programs that set no environment variables before they import torch."
     )
     resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
-        "auto", "How an unchanged program gets back to its step; exact: end the run if that is not possible."
+        "auto",
+        "How a program gets back to its step; exact: or end the run; framework, hop and fast_forward mean auto.",
     )
 
 

@@ -7,7 +7,7 @@ The phases follow each other, and each ends with an event:
 - stop: the old workers have ended
 - rendezvous: the new group is formed
 - start: the new workers have started, imported their modules and set the program up
-- restore: the loop is fast-forwarded and the state is restored (None if there was none to restore)
+- restore: the loops seek their step and the state is restored (None if there was none to restore)
 - first_step: the workers complete their first optimizer step
 
 A phase that this node can not see is None, for example without the bootstrap in the workers. If the first step is not

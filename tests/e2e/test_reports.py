@@ -86,7 +86,9 @@ def test_a_new_job_says_at_which_level_it_continues_from_files(tmp_path: Path) -
     settings = {"nnodes": "2:2", "policy": policy, "run_id": "again"}
     with running(tmp_path / "one", "unprotected.py", **settings) as run:
         nodes = run.cluster.form("a", "b")
-        wait_until("the forecast in the status", lambda: value_of(run.cluster, "status")["way_back"]["now_steps"])
+        wait_until("a step in the status", lambda: value_of(run.cluster, "status")["step"])
+        for node in nodes:
+            node.wait_event("checkpoint_captured")
         lmres(run.cluster, "stop")
         assert [node.wait_exit() for node in nodes] == [1, 1]
     with running(tmp_path / "two", "unprotected.py", env={"LR": "0.001"}, **settings) as run:

@@ -76,7 +76,7 @@ STATE_WORDS = {
     "state lost": "would have kept states on disk",
     "state could not be restored": "can not be restored",
     "state set aside": "is set aside",
-    "state restored directly": "without repeating the loop",
+    "state restored without seeking": "without seeking",
     "rehearsal": "a rehearsal",
     "rollback": "abandons all later states",
     "some were not heard": "without a report from",

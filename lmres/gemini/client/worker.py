@@ -473,7 +473,7 @@ class WorkerVault:
             self._log = map_writable(fd, length, touch=False)
             self._log_file = Descriptor(os.dup(fd))
         elif not self._log_file.is_same(fd):
-            self._end("the new vault could not take over the log of what the program has read")
+            self._end("the new vault could not take over the log of this rank")
             return
         with self._changed:
             self._disconnected = ""

@@ -2,7 +2,7 @@
 
 Each snapshot covers a prefix of the log. Hashing continues from the last prefix, so only new lines are hashed.
 
-When a vault dies, its successor needs the log, because it has everything that was read since step 0. The worker maps
+When a vault dies, its successor needs the log, because each new snapshot covers it from its start. The worker maps
 the same memory and brings the log to the new vault.
 """
 

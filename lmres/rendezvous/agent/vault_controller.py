@@ -198,12 +198,12 @@ class VaultController:
     def settings(self, plan: Plan) -> ResumeSettings:
         """Return the settings for the workers of this plan."""
         checkpoint = self._context.policy.checkpoint
-        interval = checkpoint.interval_steps
+        interval, resume = checkpoint.interval_steps, self._context.policy.workers.resume
         return ResumeSettings(
             vault=str(self._context.state_dir / SOCKET_NAME),
             run_id=self._context.vault_name(plan.group),
             generation=plan.origin,
-            resume="auto" if self._context.policy.workers.resume == "exact" else self._context.policy.workers.resume,
+            resume="env" if resume == "env" else "none" if resume == "none" else "auto",
             resume_step=plan.recovery_step,
             interval_steps=interval if isinstance(interval, int) else 0,
             overhead_budget=checkpoint.overhead_budget,
@@ -212,7 +212,7 @@ class VaultController:
             steps_made=plan.fallback.steps_made,
             hands_off=plan.fallback.hands_off,
             adapter=self._context.policy.adapter,
-            exact_only=self._context.policy.workers.resume == "exact",
+            exact_only=resume == "exact",
             direct=plan.fallback.direct,
             distrusts_log=plan.failure_class == "silent_corruption" or plan.repeats_abandoned_steps,
             is_new_job=plan.is_new_job,

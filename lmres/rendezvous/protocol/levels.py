@@ -15,7 +15,7 @@ Steps are lost once, in the generation in which training goes on. Attempts that 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeVar
 
 from lmres.rendezvous.protocol.plan import Plan, plain_text
@@ -24,6 +24,8 @@ LEVELS = ("exact", "state", "own_checkpoint", "start")
 """The best comes first."""
 RESTORED = LEVELS[:2]
 """The levels that are called "recovered"."""
+VERIFIED = ("weights", "batches", "none")
+"""What the workers have compared with the run before the failure. The strongest evidence comes first."""
 MAX_REASON = 2000
 NOT_REPORTED = "the workers have not reported where they went on"
 
@@ -36,6 +38,7 @@ class Continuation:
     step: int = 0
     reason: str = ""
     steps_lost: int | None = None
+    verified: str = "none"
 
 
 class HasLevel(Protocol):
@@ -85,6 +88,7 @@ class Attempt:
         """The ranks that have completed a step."""
         self._is_replica = is_replica
         self._said: Continuation | None = None
+        self._verified = "none"
 
     def hear(self, rank: int, message: Mapping[str, Any]) -> None:
         """Take in a message of a worker. The program can write to the same channel, so it may hold anything."""
@@ -96,6 +100,8 @@ class Attempt:
             self.stepped.add(rank)
         elif kind == "returned" and level in LEVELS:
             self._lower(level, step, reason)
+            if message.get("verified") in VERIFIED:  # the ranks have agreed on it, so the newest message counts
+                self._verified = message["verified"]
         elif kind == "began" and (self.made or self._begins_again):
             self._lower("own_checkpoint" if message.get("loaded") is True else "start", step, reason or self._why)
 
@@ -109,7 +115,7 @@ class Attempt:
     def continuation(self) -> Continuation:
         """Where training goes on, as far as is known now."""
         if self._said is not None:
-            return self._said
+            return replace(self._said, verified=self._verified) if self._said.level in RESTORED else self._said
         if self._begins_again:
             reason = f"{self._why}; {NOT_REPORTED}, so all steps count as lost"
             return Continuation(level="start", reason=reason, steps_lost=self.made)

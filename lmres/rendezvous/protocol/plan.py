@@ -132,9 +132,9 @@ class Fallback:
       if it loads one. Empty: no state was given up.
     - ``begins_again``: nothing is restored although the run had made ``steps_made`` steps (0 if not known). Unlike
       ``Plan.steps_made``, this count is 0 in a plan that restores a state: it is the count of steps made again.
-    - ``direct``: the workers restore the state at the first training forward and do not repeat the loop.
+    - ``direct``: the loop could not be found, so the workers restore the state at the first training forward.
     - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
-    - ``failures``: how often the way back has failed in a row.
+    - ``failures``: how often the way back has failed in a row. After one failure, call sites are matched loosely.
     - ``own_failure``: the signature (``Streak``) of the last failure for which no restore is to blame.
     """
 

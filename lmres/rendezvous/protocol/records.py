@@ -545,7 +545,7 @@ class Recovered:
 
     ``level``: the lowest that a worker here has reported (``exact``, ``state``, ``own_checkpoint``, ``start``), empty
     if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known. ``healed_from``: the
-    replica that gave its state.
+    replica that gave its state. ``verified``: what the workers have compared with the earlier run.
     """
 
     OPTIONAL = ("healed_from",)
@@ -558,6 +558,7 @@ class Recovered:
     reason: str = ""
     steps_lost: int | None = None
     healed_from: int | None = None
+    verified: str = "none"
 
 
 @stored("reg/unprotected/{generation}/{node_id}")
@@ -570,21 +571,14 @@ class Unprotected:
     reason: str
 
 
-@stored("reg/way-back/{generation}/{node_id}")
+@stored("reg/unsought/{generation}/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WayBackCost:
-    """A way back to ``step`` would repeat ``steps`` steps of ``step_s`` each. The node of rank 0 writes it.
-
-    ``grows``: each later step adds one. ``is_measured``: the cost is that of an earlier way back, not an estimate.
-    """
+class Unsought:
+    """Which loop or object the workers of a node can not restore, and what a failure then costs. Empty: none now."""
 
     generation: int
     node_id: str
-    step: int
-    steps: int
-    step_s: float
-    grows: bool
-    is_measured: bool
+    warning: str
 
 
 @stored("reg/imports/{node_id}")

@@ -203,7 +203,7 @@ def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
 
 
 def _awaits_way_back(graph: WaitGraph) -> bool:
-    """Return whether a rank is still getting back to its step, which may take any time."""
+    """Return whether a rank still seeks its step. A stream is read up to its place, which may take any time."""
     longest_ms = max((r.observation.quiet_ms for r in graph.ranks.values()), default=0)
 
     def advances(rank: Rank) -> bool:

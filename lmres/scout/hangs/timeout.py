@@ -12,8 +12,9 @@ in a thread whose phases are not recorded.) The policy's ``hang_timeout_s`` sets
   of an epoch. It is two hours before the first forward: a program may prepare its data then, while the other ranks
   wait. The longest pause is kept when workers restart, because the program is the same.
 
-A worker that restores a state repeats what earlier workers have done. If these ran on the same node, it has a shorter
-limit until its first new step is complete (``way_back_ms``).
+A worker that restores a state runs the set-up and a first step, as earlier workers have. If these ran on the same node,
+it has a shorter limit until its first new step is complete (``way_back_ms``). While a loop seeks, it must mark its
+progress, unless it waits for a data loader.
 
 Only pauses of the worker's own work count (``teaches``). Waiting for other ranks, writing files or being stopped says
 nothing about it. If the workers end during an alarm, the pause that caused the alarm counts too, so that a false alarm

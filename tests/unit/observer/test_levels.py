@@ -8,10 +8,10 @@ import pytest
 from lmres.cli import incidents
 from lmres.observer.events import incidents_of_events, parse_event
 from lmres.observer.metrics import Figures
-from lmres.observer.way_back import WayBack, way_back, worst_way_back
+from lmres.observer.way_back import WayBack, worst_way_back
 from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.events import plan_note
-from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected, WayBackCost
+from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected, Unsought
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests.unit.test_cli_run import CRASH, EVIL, KEYS, Run
 
@@ -50,15 +50,33 @@ def test_the_way_back_is_untried_until_a_try_is_over():
     assert Run("a", "b").status().way_back.level == "none"
 
 
-@pytest.mark.parametrize(("grows", "steps"), [(True, 1050), (False, 50)])
-def test_the_time_of_the_way_back_follows_the_step_unless_the_loop_jumps(grows, steps):
+def test_what_can_not_be_restored_is_shown_while_it_holds():
     run = Protected()
-    run.write(WayBackCost(generation=1, node_id="a", step=100, steps=50, step_s=0.1, grows=grows, is_measured=True))
-    found = way_back(run.observer.read().view, 1100)
-    assert (found.now_steps, found.now_s, found.is_measured) == (steps, steps / 10, True)
-    assert "5.0 s" in run.text() and "measured" in run.text()
+    run.write(Unsought(generation=1, node_id="a", warning=""))
+    run.write(Unsought(generation=1, node_id="b", warning="the loop has no source"))
+    found = run.status().way_back
+    assert found == WayBack(unsought="the loop has no source") and found.unsought in run.text()
     assert worst_way_back([WayBack(level="state"), found]) == replace(found, level="state")
-    assert run.restarts().status().way_back.now_s is None
+    assert run.restarts().status().way_back.unsought == ""
+
+
+def test_the_keys_of_the_forecast_stay_and_the_record_of_an_older_agent_is_ignored():
+    run = Protected()
+    key = KEYS.of_record(Unsought(generation=1, node_id="a", warning="")).replace("unsought", "way-back")
+    run.put(key, Ready(generation=1, node_id="a", incarnation="a1", address="", master_port=1, restarts_left=1))
+    status = run.status()
+    assert (status.way_back.now_steps, status.way_back.now_s, status.way_back.is_measured) == (0, 0.0, False)
+    assert not status.unreadable
+
+
+@pytest.mark.parametrize(("other", "verified"), [("weights", "weights"), ("batches", "batches"), (EVIL, "none")])
+def test_an_incident_has_the_weakest_evidence_of_its_nodes(other, verified):
+    run = Protected().restarts()
+    assert run.incidents()[0].verified is None
+    for node, said in (("a", "weights"), ("b", other)):
+        run.write(Recovered(generation=2, node_id=node, cause="x", phases={}, level="exact", verified=said))
+    (incident,) = run.incidents()
+    assert incident.verified == verified and f"  verified: {verified}" in incidents.render_timeline(incident, 100)
 
 
 def test_of_replicas_that_came_back_equally_well_the_newest_try_is_shown():

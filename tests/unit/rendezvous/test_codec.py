@@ -99,7 +99,7 @@ RECORDS: tuple[Any, ...] = (
     records.ProgramImports(node_id="a", incarnation="a.1", names="eJwrLkksSgEABkICEQ=="),
     records.Done(generation=2, node_id="a", incarnation="a.1"),
     records.Unprotected(generation=2, node_id="a", reason="r"),
-    records.WayBackCost(generation=2, node_id="a", step=9, steps=8, step_s=0.5, grows=True, is_measured=False),
+    records.Unsought(generation=2, node_id="a", warning="w"),
     records.Recovered(generation=2, node_id="a", cause="c", phases={"detect_s": 0.25, "stop_s": None}),
     records.Finished(outcome="succeeded", exit_code=0, reason="r", generation=2),
     records.Banned(step=5, origin=2, reason="not finite"),

@@ -164,3 +164,25 @@ def test_a_recovery_begins_with_its_own_fault_and_not_with_an_earlier_report(mon
     agent._first = replace(agent._first, failure_class="process_crash")
     agent.plan(made=30, restores=28).returns("exact", 28)
     assert agent.told("recovery_completed", "decide_s") == [(0.5,)]
+
+
+@pytest.mark.parametrize(
+    ("level", "said", "verified"),
+    [
+        ("exact", {"verified": "weights"}, "weights"),
+        ("state", {"verified": "batches"}, "batches"),
+        ("exact", {}, "none"),
+        ("exact", {"verified": ["weights"]}, "none"),
+        ("own_checkpoint", {"verified": "weights"}, "none"),
+    ],
+)
+def test_a_recovery_says_what_was_compared(level, said, verified):
+    agent = Agent().plan(made=30, restores=28).say("returned", level=level, step=28, **said).say("first_step", step=29)
+    assert agent.told("recovery_completed", "verified") == [(verified,)]
+    assert [record.verified for record in agent.reports.records] == [verified]
+
+
+def test_later_evidence_reaches_the_record():
+    agent = Agent().plan(made=30, restores=28).returns("exact", 28)
+    agent.say("returned", level="exact", step=28, verified="batches").say("returned", level="state", step=29)
+    assert [(record.level, record.verified) for record in agent.reports.records] == [("state", "batches")]

@@ -47,8 +47,8 @@ KEYS = {
     "Sighting": "reg/sighting/{generation}/{node_id}",
     "Stepped": "reg/stepped/{generation}/{node_id}",
     "StopRequest": "reg/stop",
-    "WayBackCost": "reg/way-back/{generation}/{node_id}",
     "Unprotected": "reg/unprotected/{generation}/{node_id}",
+    "Unsought": "reg/unsought/{generation}/{node_id}",
     "VaultAddress": "reg/vault/{node_id}",
 }
 

@@ -19,7 +19,7 @@ from lmres.rendezvous.protocol.exposure import Change, Exposure
 from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Unprotected, VaultSummary, WayBackCost
+from lmres.rendezvous.protocol.records import Unprotected, VaultSummary
 from lmres.scout.consensus import ranks
 
 log = logging.getLogger("lmres")
@@ -50,8 +50,6 @@ class Coverage:
         self._no_vault = ""
         self.record: Unprotected | None = None
         """For the store; None while this generation has always been protected."""
-        self.way_back: WayBackCost | None = None
-        """For the store; what rank 0 has last reported."""
 
     def follow(self, plan: Plan, keeping: VaultSummary | None) -> None:
         """Begin anew with the generation of this plan."""
@@ -80,18 +78,9 @@ class Coverage:
                     finite = f", where step {last} was finite" if 0 < last < step else ""
                     reason = NOT_FINITE.format(step=step, rank=rank, finite=finite)
                     self._report(exposure.end(reason, step), opening="")
-                case "forecast":
-                    self._note_forecast(generation, message)
                 case "protection" if message.get("armed") is not True and "parts" not in message:
                     exposure.end(f"rank {rank}: {message.get('reason', 'unknown')}")
             self._publish()
-
-    def _note_forecast(self, generation: int, message: Mapping[str, Any]) -> None:
-        kinds = {"step": int, "steps": int, "step_s": float, "grows": bool, "is_measured": bool}
-        if all(type(message.get(name)) is kind for name, kind in kinds.items()):
-            fields = {name: message[name] for name in kinds}
-            self.way_back = WayBackCost(generation=generation, node_id=self._context.me.node_id, **fields)
-            self._context.poke()
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         with self._lock:

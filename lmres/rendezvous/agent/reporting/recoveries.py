@@ -128,7 +128,7 @@ class Recoveries:
                 marks.set_up_ms = now_ms()
             if marks is not None and kind == "restored":
                 marks.restored_ms = now_ms()
-                if not self._is_in_loop:  # the fast-forward was shorter than a round
+                if not self._is_in_loop:  # the seeking was shorter than a round
                     took_ms = message.get("duration_ms")
                     marks.set_up_ms = marks.restored_ms - (int(took_ms) if isinstance(took_ms, int | float) else 0)
             if kind == "participation":
@@ -200,6 +200,7 @@ class Recoveries:
         if is_start:
             return
         result = {"exact": now.level == "exact", "level": now.level, "reason": now.reason, "steps_lost": now.steps_lost}
+        result["verified"] = now.verified
         self._context.events.emit("recovery_completed", generation, cause=marks.cause, **result, **healed, **phases)
         if marks.first_step_ms is None and self._context.attach:
             log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
@@ -215,4 +216,4 @@ def _are_in_loop(worker_group: WorkerGroup) -> bool:
 
 
 def _with_level(record: Recovered, now: Continuation) -> Recovered:
-    return replace(record, level=now.level, reason=now.reason, steps_lost=now.steps_lost)
+    return replace(record, level=now.level, reason=now.reason, steps_lost=now.steps_lost, verified=now.verified)

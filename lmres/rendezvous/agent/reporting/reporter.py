@@ -1,7 +1,8 @@
 """Write an agent's events and log lines.
 
 The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
-here. ``recoveries.py`` reports how each recovery went, and ``coverage.py`` when training goes on without protection.
+here. ``recoveries.py`` reports how each recovery went, ``coverage.py`` when training goes on without protection, and
+``unsought.py`` what the workers could not restore after a failure.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.reporting.coverage import Coverage
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
+from lmres.rendezvous.agent.reporting.unsought import UnsoughtReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.records import Participation, VaultSummary
 from lmres.rendezvous.protocol.rounds import End, Note, Outcome
@@ -30,6 +32,7 @@ class AgentReporter:
         self._events = context.events
         self._recoveries = Recoveries(context)
         self._coverage = Coverage(context)
+        self._unsought = UnsoughtReporter(context)
         self._followed = 0
         self._shown = ""
         self._standing = ""
@@ -40,7 +43,7 @@ class AgentReporter:
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the store."""
-        more = (self._recoveries.stepped, self._coverage.record, self._coverage.way_back)
+        more = (self._recoveries.stepped, self._coverage.record, self._unsought.record)
         return (*self._recoveries.records, *filter(None, more))
 
     @property
@@ -159,6 +162,7 @@ class AgentReporter:
         kind, generation = message.get("kind"), worker.place.generation
         self._recoveries.worker_note(generation, worker.place.rank, message)
         self._coverage.worker_note(generation, worker.place.rank, message)
+        self._unsought.worker_note(generation, worker.place.rank, message)
         if kind == "attached":
             self._events.emit(
                 "protection_armed",

@@ -179,7 +179,7 @@ def _is_again(signature: str, step: int | None, head: Plan) -> bool:
     """Return whether the last failure had the same signature.
 
     The step is not compared if the program started by itself without our parts, because its first step is then not
-    known. After a direct restore the loop begins anew, so it comes to the same place that many steps later.
+    known. Without seeking (``direct``) the loop begins anew, so it comes to the same place that many steps later.
     """
     what = signature.rpartition(_STEP)[0]
     if signature == head.streak.signature:

@@ -3,8 +3,9 @@
 ======== ========================================================= ====================================================
 failures what the workers do                                       when
 ======== ========================================================= ====================================================
-0, 1     repeat the loop up to the state's step and restore it     after every failure, and once more if that has failed
-2        restore the same state at the first forward (``direct``)  the way back has failed twice
+0        seek the state's step in their loops, and restore it      after every failure
+1        the same, but match the call sites loosely                the way back has failed once
+2        restore the same state at the first forward (``direct``)  it has failed twice: the loop could not be found
 3        start as under plain torchrun, from the program's own     ``direct`` has failed too, or the state does not fit
          checkpoint if it has one; the state is set aside in files the program
 ======== ========================================================= ====================================================
@@ -72,7 +73,7 @@ def next_fallback(
     """Return how the workers start after this first cause; None if nothing has failed.
 
     ``streak`` includes this failure. ``state``: step and origin of the newest restorable state. ``limit``: the number
-    of equal failures after which the run ends. ``exact``: the policy allows no direct restore.
+    of equal failures after which the run ends. ``exact``: the policy allows no restore without seeking.
     """
     before = head.fallback
     has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > head.recovery_step

@@ -275,7 +275,7 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
     else:
         parts.append(state.words)
         if back.failures and state.step:
-            how = "without repeating the loop" if back.direct else "in the same way"
+            how = "at the first forward, without seeking" if back.direct else "with a looser search for the loop"
             parts.append(f"the way back has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
     if plan.set_aside is not None:
         parts.append(aside_notice(plan.set_aside))

@@ -1,0 +1,46 @@
+"""What the workers of a node could not restore is logged once, and kept for the status while it holds."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+from lmres.policy.schema import Policy
+from lmres.rendezvous.agent.reporting.unsought import MAX_LOGGED, UnsoughtReporter
+
+CONTINUES = "after a failure the run continues at the level state: "
+
+
+def node(resume="auto"):
+    policy = Policy(schema_version=1)
+    policy = replace(policy, workers=replace(policy.workers, resume=resume))
+    reporter = UnsoughtReporter(SimpleNamespace(policy=policy, me=SimpleNamespace(node_id="a"), poke=lambda: None))
+
+    def say(reason, rank=0, generation=1):
+        reporter.worker_note(generation, rank, {"kind": "unsought", "reason": reason})
+        return reporter.record and (reporter.record.generation, reporter.record.warning.removeprefix(CONTINUES))
+
+    return say
+
+
+def test_one_line_for_all_ranks_and_generations(caplog):
+    say = node()
+    assert say("no source", rank=1) == say("no source on rank 0") == (1, "no source")
+    assert say("no source", generation=2) == say("late", generation=1) == (2, "no source")
+    assert caplog.messages == [CONTINUES + "no source"]
+
+
+def test_it_ends_when_no_rank_has_a_reason():
+    say = node()
+    assert say("") is say(None) is None
+    assert say("map") == say("recursion", rank=1) == (1, "map")
+    assert say("") == (1, "recursion") and say("", rank=1) == (1, "")
+
+
+def test_a_program_can_neither_fill_nor_forge_the_log(caplog):
+    say = node()
+    for number in range(2 * MAX_LOGGED):
+        assert say(f"object\n{number}") == (1, f"object {number}")
+    assert len(caplog.messages) == MAX_LOGGED
+
+
+def test_a_run_that_must_be_exact_would_end():
+    assert node("exact")("map") == (1, "after a failure the run ends, because workers.resume is exact: map")
