@@ -1,6 +1,7 @@
-"""Send any Python object from one member of a group to another.
+"""Send a Python object from one member of a group to another.
 
 Its tensors are not pickled. Their bytes follow one another, large ones directly from the memory that they have.
+The rest is loaded by ``unpickling``, which runs no code from it.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import torch
 
 from lmres.adapters.capture.tensors import as_bytes, bytes_of, quiet
 from lmres.errors import NotTrusted
+from lmres.quorum.collectives import unpickling
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
@@ -103,22 +105,13 @@ class _Packer(pickle.Pickler):
             is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of all those
             self._append(bytes_of(tensor.detach().cpu() if is_strided else tensor.detach()))
         shape, dtype = ((self.size - start,), torch.uint8) if isinstance(found, Joined) else (found.shape, found.dtype)
-        self.places.append((start, shape, dtype))
+        self.places.append((start, tuple(shape), dtype))
         self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8))
 
     def _append(self, piece: torch.Tensor) -> None:
         if piece.numel():
             self.pieces.append(piece)
             self.size += piece.numel()
-
-
-class _Unpacker(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, tensors: list[torch.Tensor]) -> None:
-        super().__init__(file)
-        self._tensors = tensors
-
-    def persistent_load(self, index: Any) -> torch.Tensor:
-        return self._tensors[index]
 
 
 def _blocks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
@@ -200,8 +193,7 @@ class IncomingObject:
     fit there. All calls raise GroupBroken, and TooSlow if a part does not come. ``within_s``: the limit for each,
     also the first.
 
-    Raises NotTrusted if the sender does not know the secret: gloo accepts any connection, and unpickling runs what was
-    sent."""
+    Raises NotTrusted if the sender does not know the secret: gloo accepts any connection."""
 
     def __init__(
         self,
@@ -218,7 +210,7 @@ class IncomingObject:
         digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
         if not hmac.compare_digest(digest, _digest(secret, head)):
             raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
-        self._body, self._places, sizes = pickle.loads(head)
+        self._body, self._places, sizes = unpickling.loads(head)
         self.size: int = sum(sizes)
         self._memory = _fitting(memory, self.size)
         self._parts: deque[torch.Tensor] = deque(self._memory.split(sizes))
@@ -227,9 +219,9 @@ class IncomingObject:
 
     def content(self, *, copied_below: int = 0) -> Any:
         """Return the object. Its tensors have their values only after ``wait``. Those of fewer bytes than
-        ``copied_below`` are copied now."""
+        ``copied_below`` are copied now. Raises NotLoadable."""
         tensors = (_tensor(self._memory, *place) for place in self._places)
-        return _Unpacker(io.BytesIO(self._body), [t.clone() if t.nbytes < copied_below else t for t in tensors]).load()
+        return unpickling.loads(self._body, [t.clone() if t.nbytes < copied_below else t for t in tensors])
 
     def wait(self, tensors: Iterable[torch.Tensor] | None = None) -> None:
         """Wait for these tensors of ``content``, by default for all. The next ones arrive meanwhile."""

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import pytest
@@ -33,6 +34,7 @@ from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.collectives.unpickling import NotLoadable
 from lmres.quorum.epoch import Holds
 from lmres.quorum.healing.sender import give
 from lmres.quorum.membership.heartbeat import Heartbeat
@@ -145,6 +147,22 @@ def test_objects_with_tensors_are_sent() -> None:
     assert [each.to_dense().tolist() for each in received["sparse"]] == [tied.tolist(), (-tied).tolist()]
     assert received["empty"].shape == (0, 3)
     assert (received["step"], received["name"]) == (7, ("a", None))
+
+
+def test_an_object_that_would_run_code_is_refused(tmp_path: Path) -> None:
+    class Hostile:
+        def __reduce__(self) -> Any:
+            return os.mkdir, (str(tmp_path / "made"),)
+
+    def work(group: GlooGroup) -> None:
+        if group.rank == 0:
+            transport.send(group, 1, {"weights": torch.ones(2), "extra": Hostile()})
+            return
+        with pytest.raises(NotLoadable, match="mkdir"):
+            transport.receive(group, 0)
+
+    on_all(2, work)
+    assert not (tmp_path / "made").exists()
 
 
 def test_a_part_of_a_state_does_not_hold_the_memory_of_the_whole() -> None:
