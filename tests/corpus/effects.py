@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import Any
 
 Left = dict[str, str | list[str]]
+TIMES = re.compile(r'(_runtime|_per_second)": ')
+"""The lines in which Transformers saves how fast it was."""
 
 
 def left_in(files: Mapping[str, bytes]) -> Left:
@@ -70,7 +72,7 @@ def _content(data: bytes) -> str | list[str]:
             return _saved(data)
     if b"\0" not in data:
         with contextlib.suppress(UnicodeDecodeError):
-            return data.decode().splitlines()
+            return [line for line in data.decode().splitlines() if not TIMES.search(line)]
     return hashlib.sha256(data).hexdigest()
 
 
@@ -92,8 +94,10 @@ def _saved(data: bytes) -> str:
     def plain(value: Any) -> Any:
         if isinstance(value, torch.Tensor):
             return str(value.dtype), value.tolist()
+        if isinstance(value, str) and value.startswith("/"):  # each run has a folder of its own
+            return Path(value).name
         if isinstance(value, dict):
-            return sorted((repr(key), plain(each)) for key, each in value.items())
+            return sorted((repr(plain(key)), plain(each)) for key, each in value.items())
         return [plain(each) for each in value] if isinstance(value, list | tuple) else value
 
     try:

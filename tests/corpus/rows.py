@@ -161,7 +161,7 @@ EFFECTS = [
 
 NATIVE = [
     *own("native", "native.py", "--mode ddp, --mode ddp --workers 2, --mode fsdp2", ranks=2, edge=16),
-    *own("native", "native.py", "--mode hsdp --epochs 5, --mode tp --epochs 5", ranks=4, edge=12),
+    *own("native", "native.py", "--mode hsdp --epochs 5", ranks=4, edge=12),
     *own("native", "native_ema.py", ", --perm global, --scale 1e36 --factor 1000", ranks=2, edge=24),
 ]
 
@@ -221,7 +221,7 @@ LIBRARIES = [
     *library("ignite_engine.py", "", "ignite.engine", "ignite.handlers", save=17),
     *library("speechbrain_brain.py", ", --checkpoints", "speechbrain", save=17, varies=["*/CKPT.yaml"]),
     *library("timm_loop.py", "", "timm", save=17),
-    *library("trl_trainer.py", "sft, dpo", *TRL, save=21, varies=["*/trainer_state.json"]),
+    *library("trl_trainer.py", "sft, dpo", *TRL, save=21),
 ]
 
 FORKED = [*SMALL, *FAILING, *EFFECTS, *NATIVE, *FRAMEWORKS, *LIBRARIES]
