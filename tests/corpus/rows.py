@@ -196,8 +196,9 @@ FRAMEWORKS = [
         **program_of("with_deepspeed.py", edge=12, save=9)),
     *framework("with_megatron.py", """, --tensor=2, --pipeline=2, --distributed-optimizer --overlap,
         --half=bf16 --distributed-optimizer --experts=4, --half=fp16 --pipeline=2 --chunks=2"""),
-    *framework("with_torchtitan.py", """, --folder=outputs, --tensor=2 --steps=8, --steps=11 --count,
+    *framework("with_torchtitan.py", """, --tensor=2 --steps=8, --steps=11 --count,
         --steps=11 --data=whole --workers=1, --steps=11 --data=forgetful"""),
+    *framework("with_torchtitan.py", "--folder=../r0/outputs", varies=["*/.metadata"]),  # all ranks need one folder
     *framework("with_torchtitan.py", "--replicas=2 --steps=8", ranks=4),
     *framework("new_board.py", ranks=1, imports=DATASETS, env={"OUT": "out"}, varies=["*tfevents*"]),
     *streams("""hf 0 130, hf 2 130 persistent, hf 0 130 stateful, hf_shuffled 0 50, map 0 50 stateful,
