@@ -32,8 +32,7 @@ class Session:
 
         The program may begin its loop at this step. If it does not, lmres brings it there.
         """
-        # Reading the variable like this counts as a read of the program (``resume.reads_env``); ``get`` does not.
-        return int(os.environ["LMRES_RESUME_STEP"]) if "LMRES_RESUME_STEP" in os.environ else 0
+        return int(os.environ.get("LMRES_RESUME_STEP", "0"))
 
     @property
     def generation(self) -> int:
@@ -43,7 +42,7 @@ class Session:
     def protected(self) -> bool:
         """Whether the training state is being captured."""
         attachment = self._inner.attachment
-        return attachment is not None and attachment.engine.checkpointer is not None
+        return attachment is not None and attachment.engine.is_protected
 
     def mark_progress(self) -> None:
         """Report progress during long work without optimizer steps, so that it is not taken for a hang."""
@@ -65,10 +64,10 @@ class Session:
             raise ValueError(f"add_state({name!r}): this name is already used for another object")
 
     def checkpoint(self) -> None:
-        """Capture the state at the next training forward. Call this in the same step on all ranks."""
+        """Capture the state before the next step. Call this in the same step on all ranks."""
         attachment = self._inner.attachment
         if attachment is not None:
-            attachment.checkpointer.capture_next = True
+            attachment.checkpointer.capture_soon()
 
 
 def check_addable(name: str, obj: Any) -> None:

@@ -36,6 +36,7 @@ COMMON = Path(__file__).parent.parent / "e2e" / "programs" / "state"
 LIFE_S = 240
 REPLAY_EVERY = 2
 LOG_BYTES = 1 << 24
+HASHES_BYTES = 1 << 17
 
 Mode = Literal["clean", "record", "resume"]
 
@@ -90,7 +91,7 @@ class Nursery:
         later: int = 0,
     ) -> Life:
         """Run a program in ``folder``. ``keep``: the steps to save in ``images``; ``step``: the step to resume.
-        ``settings``: fields of ``ResumeSettings``. ``later``: a saved step up to which the vault still has the log."""
+        ``settings``: fields of ``ResumeSettings``. ``later``: a saved step up to which the vault still has the hashes of steps."""
         for rank in range(ranks):
             (folder / f"r{rank}").mkdir(parents=True, exist_ok=True)
         job = {
@@ -374,11 +375,9 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
     from lmres.adapters.bootstrap.assemble import build
     from lmres.adapters.resume.settings import ResumeSettings
-    from lmres.adapters.resume.variables import frames
     from lmres.adapters.runtime import agent_link as worker
     from lmres.errors import LmresError
 
-    frames._users[__file__] = False
     notes = (Path(job["folder"]) / f"notes{rank}").open("a", buffering=1)
 
     def note(kind: str) -> Callable[..., None]:
@@ -397,7 +396,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         off=note("off"),
         armed=note("armed"),
         replays=note("replays"),
-        forecast=note("forecast"),
+        unsought=note("unsought"),
         pause_at=lambda: 0,
     )
     settings = ResumeSettings(
@@ -460,6 +459,7 @@ class FileVault:
         self.memories: tuple[memoryview, ...] = ()
         self._turn = 0
         self.round_s = 0.0
+        self.interval = self.replay_interval = 0
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)
@@ -490,6 +490,7 @@ class FileVault:
             ("shared", grant.shared[:shared_length]),
             ("own", grant.own[:own_length]),
             ("log", self.log[:log_length]),
+            ("hashes", self.log[-HASHES_BYTES:]),
         ):
             (self._images / f"{step}-{name}{self._rank}").write_bytes(data)
 
@@ -509,8 +510,9 @@ class FileVault:
     def restored(self, step: int, later: int, ranks: int) -> Any:
         saved = SavedStep(self._images, step)
         shared, own, log = (saved.part(self._rank % saved.ranks, name) for name in ("shared", "own", "log"))
-        whole = (self._images / f"{later}-log{self._rank}").read_bytes() if later else log
-        self.log[: len(whole)] = whole
+        self.log[: len(log)] = log
+        if later:
+            self.log[-HASHES_BYTES:] = (self._images / f"{later}-hashes{self._rank}").read_bytes()
         return SimpleNamespace(
             step=step,
             source="local",

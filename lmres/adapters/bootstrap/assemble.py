@@ -4,59 +4,65 @@ from __future__ import annotations
 
 import atexit
 import os
-import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
+from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin, own
-from lmres.adapters.resume import reads_env
 from lmres.adapters.resume.checkpointer import Checkpointer
+from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.findings import Findings
+from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.limits import Limits
-from lmres.adapters.resume.patches import (
-    caches,
-    checkpoint_loads,
-    collectives,
-    compilers,
-    compute,
-    cycles,
-    loaders,
-    orders,
-    scalars,
-    steps,
-)
+from lmres.adapters.resume.loaders.passes import Passes
+from lmres.adapters.resume.outputs import tensorboard
+from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
+from lmres.adapters.resume.patches import compute, steps
 from lmres.adapters.resume.pause import PAUSE_ROUNDS
 from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.writes import outputs, suppress, tensorboard
+from lmres.adapters.resume.verdict import Verdict
+from lmres.adapters.resume.way_back import Failure, WayBack
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.untraced import untraced
-from lmres.adapters.spi.engine import Position
-from lmres.errors import ResumeError, StateError
 
-PROGRESS_EVERY_S = 5.0
 LIMIT_S = 30.0
 """The longest that one internal call may block the program. A large state gets more, as in a pause."""
 
 
+@dataclass(slots=True)
 class Attachment:
     """Holds what was installed in this process."""
 
-    def __init__(self, engine: ResumeEngine, checkpointer: Checkpointer, suppressor: suppress.Suppressor) -> None:
-        self.engine = engine
-        self.checkpointer = checkpointer
-        self.suppressor = suppressor
+    engine: ResumeEngine
+    checkpointer: Checkpointer
+    way_back: WayBack | None
 
     def settle(self) -> None:
-        """Clean up after the program has failed: restore its output, and finish the current capture. A capture shows
-        whether the state is finite, and that must be known before the failure is reported."""
-        if self.engine.skipping:
-            self.suppressor.say(f"lmres: the program failed during fast-forward, after step {self.engine.steps}")
-        self.engine.end_return()
+        """Clean up after the program has failed, and finish the current capture. A capture shows whether the state is
+        finite, and that must be known before the failure is reported."""
+        self._stop_seeking()
         self.engine.before_step()
-        if self.engine.checkpointer is not None and not graphs.is_recording():
+        if self.engine.is_protected and not graphs.is_recording():
             self.checkpointer.settle()
+
+    def start_at_step(self) -> None:
+        """Note that the program starts its loop at the step to resume by itself."""
+        self.checkpointer.is_at_forwards = True
+        if self.way_back is not None:
+            self.way_back.starts_at_step()
+
+    def leave_child(self) -> None:
+        """Switch protection off in a forked child, which is not the worker."""
+        self._stop_seeking()
+        self.engine.step_aside()
+        atexit.unregister(self.engine.ended)
+
+    def _stop_seeking(self) -> None:
+        if self.way_back is not None and self.engine.way_back is not None:
+            self.way_back.stop()
+            self.engine.way_back = None
 
 
 def build(
@@ -66,102 +72,49 @@ def build(
     report: Reporter,
     on_step: Callable[[int], None],
     *,
-    on_failure: Callable[[ResumeError | StateError], None],
+    on_failure: Callable[[Failure], None],
     on_aside: Callable[[], None] | None = None,
-    is_replica: bool = False,
 ) -> Attachment:
     """Install everything. ``vault`` is a ``WorkerVault``; ``restored`` is the state it gave for this worker start.
-    ``ResumeEngine`` describes the callbacks. Raises StateError when the state cannot be read, and
-    ReshardRefused."""
-    builtin.register()
-    findings, inner_step = Findings(), steps.InnerStep()
-    resume = "auto" if settings.resume == "hop" else settings.resume
-    after_step: list[Callable[[int], None]] = []
 
-    def on_step_with_hops(step: int) -> None:
+    ``on_failure`` gets why the way back has failed, and ends the process. With ``on_aside``, protection ends after the
+    first step after the restore, and it is called. Raises StateError and ReshardRefused."""
+    builtin.register()
+
+    def stepped(step: int) -> None:
         on_step(step)
-        for call in after_step:
-            call(step)
+        if on_aside is not None and restored is not None:
+            engine.step_aside()
+            on_aside()
 
     engine = ResumeEngine(
         resume_step=settings.resume_step if restored is not None else 0,
-        resume=resume,
-        on_step=on_step_with_hops if settings.resume == "hop" else on_step,
+        on_step=stepped,
         on_problem=report.off,
-        on_failure=on_failure,
-        on_aside=on_aside,
         limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
-        has_failed=settings.failures > 0,
-        is_replica=is_replica,
     )
-    for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step, ResumeEngine.read):
+    for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step):
         untraced(ours.__code__, all_below=True)
-    if resume in ("auto", "framework"):
-        reads_env.watch(engine)
-    scalars.install(engine)
+    inner_step = steps.InnerStep()
     forwards = compute.install(engine, inner_step)
+    steps.install(engine, inner_step)
+    tensorboard.install(engine)
+    contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
+    saves, evidence = OwnCheckpoints(engine), Evidence(vault.log)
+    verdict = Verdict(evidence, settings, report, on_failure)
+    checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, evidence, verdict)
+    engine.protect_with(checkpointer)
+    attachment = Attachment(engine, checkpointer, None)
+    if restored is not None:
+        engine.way_back = attachment.way_back = WayBack(
+            *(engine, contents, saves, verdict, evidence, settings, restored, report),
+            on_arrival=checkpointer.reserve_like,
+            fail=on_failure,
+        )
     for framework in builtin.FRAMEWORKS:
         framework.install(engine, forwards)
-    steps.install(engine, inner_step)
-    collectives.install(engine)
-    orders.install(engine, findings)
-    caches.install(engine)
-    tensorboard.install(engine)
-    noted = loaders.install(engine)
-    cycles.install(noted)
-    compilers.install(engine)
-    suppressor = suppress.Suppressor(engine)
-    noted.followers.set_up(takes=settings.resume != "hop", uses=not settings.failures, say=suppressor.say)
-    if engine.resume_step or settings.steps_made:
-        checkpoint_loads.watch(engine)
-    checkpointer = Checkpointer(engine, settings, vault, restored, noted, report, findings)
-    checkpointer.prepare()
-    outputs.Outputs(engine, suppressor, findings)
-    engine.protect_with(checkpointer)
-    if settings.resume == "hop":
-        from lmres.adapters.hop.hopper import Hopper
-
-        after_step.append(Hopper(engine, noted, findings, has_failed=settings.failures > 0).stepped)
     if settings.adapter is not None:
         own.add(settings.adapter, engine, forwards)
     atexit.register(engine.ended)
-    os.register_at_fork(after_in_child=lambda: _pass_through(engine))
-    ResumeReporter(engine, suppressor)
-    return Attachment(engine, checkpointer, suppressor)
-
-
-def _pass_through(engine: ResumeEngine) -> None:
-    """Switch protection off in a forked child, which is not the worker."""
-    engine.step_aside()
-    atexit.unregister(engine.ended)
-
-
-class ResumeReporter:
-    """Logs the progress of fast-forward on standard error: its start, a line every few seconds, and its end."""
-
-    def __init__(self, engine: Position, suppressor: suppress.Suppressor) -> None:
-        self._engine = engine
-        self._suppressor = suppressor
-        self._began = self._told = 0.0
-        self._first = 0
-        engine.hooks.began.append(self._begin)
-        engine.hooks.ended.append(self._end)
-        engine.hooks.skipped.append(self._skipped)
-
-    def _begin(self) -> None:
-        self._began = self._told = time.monotonic()
-        self._first = self._engine.steps
-        self._suppressor.say(
-            f"lmres: returning to step {self._engine.resume_step}: the program's loop repeats the steps from"
-            f" {self._first} on without computing them, and its output is suppressed"
-        )
-
-    def _skipped(self, step: int) -> None:
-        now = time.monotonic()
-        if now - self._told >= PROGRESS_EVERY_S:
-            self._told = now
-            self._suppressor.say(f"lmres: returning to step {self._engine.resume_step}: step {step} reached")
-
-    def _end(self) -> None:
-        steps = self._engine.steps - self._first
-        self._suppressor.say(f"lmres: {steps} steps skipped in {time.monotonic() - self._began:.2f} s")
+    os.register_at_fork(after_in_child=attachment.leave_child)
+    return attachment

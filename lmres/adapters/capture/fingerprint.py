@@ -1,6 +1,7 @@
 """Compute a quick number from the values of a program's parameters.
 
-It identifies the past step that a loaded checkpoint belongs to. It hashes a few elements at fixed positions of a few
+It shows whether a repeated step gives the same result, and which step a loaded checkpoint belongs to. It
+hashes a few elements at fixed positions of a few
 parameters, which nearly every optimizer step changes. It is not a digest, and proves nothing.
 """
 
@@ -48,7 +49,7 @@ class Sample:
             parts = [core(local(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
             self._sources = [_sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
-            self._parts, self._count = parts, len(parameters)
+            self._parts = parts
             self._seed = zlib.crc32(repr([len(parameters), *(part.numel() for part in parts)]).encode())
             # Each device gathers its own elements, and has zeros in the places of the others.
             total = sum(map(_aligned_size, self._sources))
@@ -70,13 +71,6 @@ class Sample:
     def number(self) -> int:
         result = self.read()
         return result if isinstance(result, int) else result.number()
-
-    def first_release_number(self) -> int:
-        """Return the number that the release ``f634b89`` has logged for these parameters."""
-        hashed = xxhash.xxh3_64(b"%d" % self._count)
-        for part in self._parts:
-            hashed.update(b"%d," % part.numel() + trace(part))
-        return hashed.intdigest()
 
     def read(self) -> int | Late:
         """Return the number, or a ``Late`` one for parameters on a device, so that the program does not wait."""
@@ -112,19 +106,20 @@ def _number(gathered: torch.Tensor, seed: int) -> int:
 
 def trace(tensor: torch.Tensor) -> bytes:
     """Return some elements of one tensor as bytes. Raises CaptureError if it cannot be captured."""
-    with quiet():
-        return as_bytes(_traced(tensor).cpu())
+    return as_bytes(sampled(tensor).cpu())
 
 
 def guess_trace(tensor: torch.Tensor, expected: bytes, on_wrong: Callable[[], object]) -> Guess:
     """Guess the ``trace`` of a tensor on a device. Raises CaptureError if it cannot be captured."""
     with quiet():
-        evidence = [Arriving(_traced(tensor))]
+        evidence = [Arriving(sampled(tensor))]
     return Guess(evidence=evidence, confirms=lambda found: as_bytes(found) == expected, on_wrong=on_wrong)
 
 
-def _traced(tensor: torch.Tensor) -> torch.Tensor:
-    return _sample_of(core(local(tensor, "a tensor")), MAX_TRACE_ELEMENTS).contiguous()
+def sampled(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the elements of a ``trace``, on the tensor's device."""
+    with quiet():
+        return _sample_of(core(local(tensor, "a tensor")), MAX_TRACE_ELEMENTS).resolve_conj().contiguous()
 
 
 def _aligned_size(source: torch.Tensor) -> int:

@@ -486,8 +486,13 @@ class _Restore:
 
 def _renamed(items: Mapping[str, str], here: Mapping[str, Any]) -> dict[str, str]:
     """Return the items by the names that they have here, if those differ only in the names of wrappers."""
-    names = {_WRAPPERS.sub("", name): name for name in here}
-    return {names.get(_WRAPPERS.sub("", name), name): item for name, item in items.items()}
+    names = {unwrapped(name): name for name in here}
+    return {names.get(unwrapped(name), name): item for name, item in items.items()}
+
+
+def unwrapped(name: str) -> str:
+    """Return the name of a parameter without those of the wrappers around its model."""
+    return _WRAPPERS.sub("", name)
 
 
 def _memory(tensor: torch.Tensor) -> tuple[Any, ...]:

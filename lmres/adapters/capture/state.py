@@ -8,8 +8,8 @@ from typing import Any, TypeAlias
 
 import torch
 
-FORMAT = 4
-"""Of the image, its notes and the log. Any change of them needs a new number, and a step in ``upgrade``."""
+FORMAT = 5
+"""Of the image and its notes. Any change of them needs a new number, and a step in ``upgrade``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

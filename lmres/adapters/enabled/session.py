@@ -46,7 +46,7 @@ def enable(
     optimizers = [_innermost(each) for each in _all_of(torch.optim.Optimizer, "optimizer", optimizer)]
     worker = attached.current()
     if worker is not None and worker.attachment is not None:
-        worker.attachment.engine.expect_jump()  # the program starts its loop at ``resume_step`` itself
+        worker.attachment.start_at_step()
         return Session(worker)
     if Session.enabled is not None:
         raise ValueError("lmres.enable was already called: name all models and optimizers in one call")

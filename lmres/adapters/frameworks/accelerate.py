@@ -1,8 +1,7 @@
 """Accelerate: it wraps the program's objects, and the program keeps its own loop. That needs no adapter.
 
-But ``save_state`` with automatic names refuses to write a checkpoint that exists. A program that returns to its step
-would meet the checkpoints that it wrote before the restart. So during fast-forward they are only counted. A checkpoint
-from a step that is repeated is removed before it is written again.
+But ``save_state`` with automatic names refuses to write a checkpoint that exists. So a checkpoint from a step that is
+repeated is removed before it is written again, and on the way back none is written.
 """
 
 from __future__ import annotations
@@ -46,15 +45,13 @@ def _count_saves(engine: Engine, fit: Fit, kind: Any) -> None:
             project, folder = self.project_configuration, output_dir
             if project.automatic_checkpoint_naming:
                 folder = Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration}")
-            if engine.is_returning:
-                project.iteration += 1
+            if engine.phase == "seek":
                 return Path(folder)
             if project.automatic_checkpoint_naming and engine.resume_step:
                 with engine.ours:
                     if engine.is_lost(folder):
                         shutil.rmtree(folder, ignore_errors=True)  # other ranks may do the same
                     self.wait_for_everyone()
-        with engine.ours:
-            return original(self, output_dir, *args, **kwargs)
+        return original(self, output_dir, *args, **kwargs)
 
     kind.save_state = save_state

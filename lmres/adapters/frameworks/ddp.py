@@ -1,8 +1,7 @@
 """Torch's ``DistributedDataParallel``: every rank has all parameters, and gradients are averaged in buckets.
 
 * DDP orders its buckets after the first backward. With three or more ranks this order affects the last bits of the
-  sums, so the steps until then cannot be skipped.
-* A forward with gradients arms the reducer. Without its backward, later gradients would be wrong.
+  sums, so it is part of the state (``ddp_buckets``).
 * A communication hook may keep a state (PowerSGD). That state is not captured.
 """
 
@@ -13,6 +12,7 @@ from typing import Any, ClassVar
 
 from torch.nn.parallel import DistributedDataParallel
 
+from lmres.adapters.frameworks import ddp_buckets
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
 from lmres.system.torch_names import NEWEST, OLDEST
@@ -44,16 +44,15 @@ class Ddp(Framework):
 
         DistributedDataParallel.register_comm_hook = register_comm_hook
 
-    def needs_real_step(self, module: Any) -> bool:
-        orders = module.static_graph or not module.find_unused_parameters  # otherwise it never orders its buckets
-        return orders and not getattr(module, "_has_rebuilt_buckets", True)
+    def internals(self, module: Any) -> Any:
+        order = ddp_buckets.bucket_order(module)
+        return [order, True] if order is not None else [ddp_buckets.coming_bucket_order(module), False]
 
-    def needs_backward(self, module: Any) -> bool:
-        return True
-
-    def forward_skipped(self, module: Any, *, with_gradients: bool) -> None:
-        """Set whether the next forward broadcasts the buffers. A module's ``__setattr__`` is slow."""
-        vars(module)["require_forward_param_sync"] = with_gradients and module.require_backward_grad_sync
+    def restore_internals(self, module: Any, state: Any) -> None:
+        order, is_agreed = state
+        if order is not None:
+            ddp_buckets.restore_bucket_order(module, order, is_agreed=is_agreed)
+        ddp_buckets.move_gradients_into_buckets(module)
 
     def inner(self, root: Any) -> Any:
         return root.module

@@ -1,35 +1,34 @@
 """DeepSpeed: its engine runs the backward and the optimizer step.
 
-Around them the engine reduces gradients, distributes them over the ranks (ZeRO) and updates several copies of the
-parameters. These parts can not be skipped one by one. So fast-forward skips ``backward`` and ``step`` as a whole, and
-does only what the program can see of a step: the counters, the learning rate, the scale of the loss, the norm of the
-gradients, and whether the step was skipped because of an overflow. One call of ``step`` at the end of an accumulation
-counts as one optimizer step, however many parts DeepSpeed makes of it.
+One call of ``step`` at the end of an accumulation counts as one optimizer step, however many parts DeepSpeed makes of it.
 
 With bf16 and fp16 the optimizer has its own parameters in float32. They are captured too.
 
 With stage 3 a parameter may be empty or complete between two steps, and changes its memory at any time. So the part
 that this rank holds (``ds_tensor``) is captured. The optimizer has its own parameters only while it steps; they are
-added for the time of a forward, since a state is captured there.
+added for the time of a capture.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar
 
 import torch
 
-from lmres.adapters.resume.patches.wrap import shield, stand_in
+from lmres.adapters.resume.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.variables import names, views
 
 _MODULE = "deepspeed.runtime.engine"
 _ADAM = "deepspeed.ops.adam.cpu_adam"
-_NO_LINE = 0
-_NORM = "type of DeepSpeed's norm"
+_OF_ONE_PROCESS = ("runtime.zero", "runtime.config", "runtime.swap_tensor", "utils", "monitor", "profiling", "comm")
+_STATE = ("loss_scaler", "overflow", "_global_grad_norm", "optimizer")
+"""What the optimizers of ZeRO keep between two steps, beside their parameters."""
 
 
 class DeepSpeed(Framework):
@@ -45,8 +44,12 @@ class DeepSpeed(Framework):
         def patch(change: Callable[[Engine, Fit, Any], None]) -> None:
             self.after_import(engine, _MODULE, lambda module: change(engine, self.fit, module.DeepSpeedEngine))
 
-        for change in (_show_parameters, _hide_first_step, _skip_backward, _count_steps, _keep_norm):
+        for change in (_hide_first_step, _count_steps):
             patch(change)
+        names.LEFT_OUT.update(f"deepspeed.{name}" for name in _OF_ONE_PROCESS)
+        self.after_import(
+            engine, "deepspeed.runtime.base_optimizer", lambda module: views.show_only(module.ZeROOptimizer, _STATE)
+        )
         powers = _Powers(engine.optimizers, self.fit)
         self.after_import(
             engine,
@@ -74,41 +77,27 @@ class DeepSpeed(Framework):
             return int(module.global_steps)
         return None
 
+    @contextlib.contextmanager
+    def shown(self, module: Any) -> Iterator[None]:
+        optimizer = module.optimizer
+        is_hidden = hasattr(optimizer, "_set_fp32_optimizer_param_groups") and not any(
+            each["params"] for each in optimizer.optimizer.param_groups
+        )
+        if is_hidden:
+            optimizer._set_fp32_optimizer_param_groups()
+        try:
+            yield
+        finally:
+            if is_hidden:
+                optimizer._clear_fp32_optimizer_param_groups()
+
     def inner(self, root: Any) -> Any:
         return root.module
-
-
-def _show_parameters(engine: Engine, fit: Fit, kind: Any) -> None:
-    call = kind.__call__ if "__call__" in vars(kind) else None
-
-    def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:
-        hide = None
-        if engine.outside():
-            with fit.tried():
-                if engine.checkpointer is not None and (problem := _problem_of(self)):
-                    engine.refuse(problem)
-            with fit.tried():
-                if hasattr(self.optimizer, "_set_fp32_optimizer_param_groups"):
-                    hide = self.optimizer._clear_fp32_optimizer_param_groups
-                    self.optimizer._set_fp32_optimizer_param_groups()
-        try:
-            return (call or torch.nn.Module.__call__)(self, *args, **kwargs)
-        finally:
-            if hide is not None:
-                with fit.tried():
-                    hide()
-
-    kind.__call__ = __call__
 
 
 def _hide_first_step(engine: Engine, fit: Fit, kind: Any) -> None:
     """Some of DeepSpeed's optimizers begin with a step."""
     shield(engine, kind, "_configure_optimizer", must_exist=True)
-
-
-def _skip_backward(engine: Engine, fit: Fit, kind: Any) -> None:
-    taking(kind.backward, "loss")
-    stand_in(engine, kind, "backward", lambda self, loss, *args, **settings: loss, must_exist=True)
 
 
 def _problem_of(engine: Any) -> str:
@@ -128,33 +117,22 @@ def _problem_of(engine: Any) -> str:
 def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
     step = taking(kind.step, "lr_kwargs")
 
-    def outcome(self: Any) -> Any:
-        with fit.tried():
-            return _outcome(self)
-        return None
-
     @functools.wraps(step)
     def counted(self: Any, lr_kwargs: Any = None, *args: Any, **kwargs: Any) -> Any:
-        is_last = optimizer = result = None
+        is_last = optimizer = None
         if engine.outside():
+            with fit.tried():
+                if engine.is_protected and (problem := _problem_of(self)):
+                    engine.refuse(problem)
             with fit.tried():
                 optimizer = _innermost(self.optimizer)
                 is_last = self.is_gradient_accumulation_boundary() or not _counts_micro_steps(self)
         if is_last is None:
             return step(self, lr_kwargs, *args, **kwargs)
-        if engine.skipping:
-            logged = engine.read(outcome, (self,), _NO_LINE) if is_last else None
-            with fit.tried():
-                self.micro_steps += 1
-                if logged is not None:
-                    _pass_over(self, lr_kwargs, *logged)
-        else:
-            if is_last:
-                engine.before_step()
-            with engine.ours:
-                result = step(self, lr_kwargs, *args, **kwargs)
-            if is_last and engine.logging and (logged := engine.read(outcome, (self,), _NO_LINE)) is not None:
-                _, engine.learned[_NORM], _ = logged
+        if is_last:
+            engine.before_step()
+        with engine.ours:
+            result = step(self, lr_kwargs, *args, **kwargs)
         if is_last:
             engine.attempted(optimizer)
         return result
@@ -162,58 +140,10 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
     kind.step = counted
 
 
-def _keep_norm(engine: Engine, fit: Fit, kind: Any) -> None:
-    """Provide a norm of the gradients after a checkpoint was loaded, where DeepSpeed has none. If the program returns
-    to the step of this checkpoint, the captured norm needs a place."""
-    load = kind.load_checkpoint
-
-    @functools.wraps(load)
-    def load_checkpoint(self: Any, *args: Any, **kwargs: Any) -> Any:
-        result = load(self, *args, **kwargs)
-        with fit.tried():
-            if engine.resume_step and engine.phase != "live" and self.global_steps:
-                _set_norm(self, engine.learned.get(_NORM))
-        return result
-
-    kind.load_checkpoint = load_checkpoint
-
-
 def _counts_micro_steps(engine: Any) -> bool:
     """Return False if the program calls ``step`` only at the end of an accumulation."""
     is_managed = getattr(engine, "managed_gradient_accumulation", None)  # older versions have only this way
     return is_managed is None or bool(is_managed())
-
-
-def _outcome(engine: Any) -> tuple[bool, float | str | None, int]:
-    """Return whether the last step was skipped because of an overflow, the norm of its gradients (if that is a tensor,
-    only its type), and the number of samples until now."""
-    norm = engine.get_global_grad_norm()
-    norm = str(norm.dtype).removeprefix("torch.") if torch.is_tensor(norm) else norm
-    return bool(getattr(engine.optimizer, "overflow", False)), norm, engine.global_samples
-
-
-def _pass_over(engine: Any, lr_kwargs: Any, overflows: bool, norm: Any, samples: int) -> None:
-    """Leave DeepSpeed's engine as its ``step`` would, without parameters and gradients."""
-    optimizer = engine.optimizer
-    _set_norm(engine, norm)
-    engine.global_steps += 1
-    engine.global_samples = samples
-    engine._step_applied = not overflows
-    if hasattr(optimizer, "overflow"):
-        optimizer.overflow = overflows
-    if hasattr(optimizer, "_update_scale"):  # that of the loss
-        optimizer._update_scale(overflows)
-    if overflows:
-        engine.skipped_steps += 1
-    elif engine.lr_scheduler is not None:
-        engine.lr_scheduler.step(**(lr_kwargs or {}))
-
-
-def _set_norm(engine: Any, norm: float | str | None) -> None:
-    norm = torch.zeros((), dtype=getattr(torch, norm), device=engine.device) if isinstance(norm, str) else norm
-    engine._global_grad_norm = norm
-    if hasattr(engine.optimizer, "_global_grad_norm"):
-        engine.optimizer._global_grad_norm = norm
 
 
 def _innermost(optimizer: Any) -> Any:

@@ -1,7 +1,7 @@
 """The table of Lightning's ``CSVLogger``: it continues after a restart, and has each row once.
 
 1. A new process would remove the table. A process that returns to its step keeps it.
-2. Fast-forward writes nothing, because these rows are already there.
+2. The way back writes nothing, because these rows are already there.
 3. The number of written rows is captured with the state. Later rows are from lost steps. The first write after a
    restart replaces them, from the row on that it repeats. In doubt a row stays.
 """
@@ -12,10 +12,9 @@ import contextlib
 import csv
 import functools
 import weakref
-from collections.abc import Iterable
 from typing import Any
 
-from lmres.adapters.spi.engine import Memory
+from lmres.adapters.spi.engine import NO_REPEAT, Memory
 from lmres.adapters.spi.fit import Fit
 
 
@@ -72,11 +71,9 @@ def _continue_table(engine: Memory, writer: Any) -> None:
     writer.metrics_keys = columns  # perhaps with columns of lost steps
     written, kept = engine.learned.get(name, len(rows)), len(rows)
     # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
-    if not engine.is_followed and (engine.started_at or 0) <= engine.resume_step:
+    if not engine.is_followed and NO_REPEAT not in engine.learned:
         first = writer.metrics[0]
-        # Values may be times. But after the program's own checkpoint, the step may be counted anew.
-        compared = first if engine.started_at else ["step"]
-        kept = next((at for at in range(written, len(rows)) if _repeats(first, compared, columns, rows[at])), kept)
+        kept = next((at for at in range(written, len(rows)) if _repeats(first, columns, rows[at])), kept)
     if kept < len(rows):
         with files.open(f"{path}.new", "w", newline="") as table:  # a failure now must not damage the table
             csv.writer(table).writerows([columns, *rows[:kept]])
@@ -84,7 +81,7 @@ def _continue_table(engine: Memory, writer: Any) -> None:
     engine.learned[name] = max(written, kept)
 
 
-def _repeats(metrics: dict[str, Any], compared: Iterable[str], columns: list[str], row: list[str]) -> bool:
-    """Return whether the row has the same names, and the same values for the ``compared`` ones."""
+def _repeats(metrics: dict[str, Any], columns: list[str], row: list[str]) -> bool:
+    """Return whether the row has the same names, and the same step. Other values may be times."""
     filled = {column: text for column, text in zip(columns, row, strict=False) if text}
-    return filled.keys() == metrics.keys() and all(filled[name] == str(metrics[name]) for name in compared)
+    return filled.keys() == metrics.keys() and filled["step"] == str(metrics["step"])

@@ -2,9 +2,6 @@
 
 * Gradients are summed up in buffers beside the parameters, not in ``grad``. The program sets them to zero before each
   step, so they are not part of the state.
-* Fast-forward skips the exchange of gradients and parameters as a whole, because Megatron counts the gradients that
-  a backward has delivered. The rest of an optimizer step runs: it changes nothing without torch's own step.
-* Pipelines run the backward in C++, and free an output once it has been sent. A faked output must stay as it is.
 * Dropout in parallel layers has its own random generators.
 * With float16, a step whose gradients overflow ends before torch's own step. It counts too.
 * Forwards sum up the losses that balance the experts, until the program logs them.
@@ -15,21 +12,20 @@
 from __future__ import annotations
 
 import functools
-import importlib
-import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar
 
 import torch
 
-from lmres.adapters.resume.patches.wrap import stand_in
-from lmres.adapters.resume.variables.frames import leave_out
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.variables import names
+from lmres.adapters.variables.scopes import leave_out
 
 _EXPERTS = "megatron.core.transformer.moe"
+_OF_ONE_PROCESS = ("distributed", "timers", "dist_checkpointing", "process_groups_config")
 
 
 class Megatron(Framework):
@@ -37,7 +33,6 @@ class Megatron(Framework):
     packages: ClassVar = {"megatron.core": "megatron-core"}
     versions = ("0.16", "0.21")
     cost = "exactness"
-    counters = frozenset({"_seen_checkpoints_cnt", "num_checkpoints_memory_reported"})  # of Megatron-LM
 
     def manages(self, module: Any) -> bool:
         return "bucket_groups" in vars(module)
@@ -45,17 +40,13 @@ class Megatron(Framework):
     def install(self, engine: Engine, forwards: Forwards) -> None:
         self.after_import(engine, "megatron.core", leave_out)
         patches: dict[str, Callable[[Engine, Any], None]] = {
-            "distributed.param_and_grad_buffer": _skip_exchange,
-            "pipeline_parallel.schedules": _skip_backwards,
             "tensor_parallel.random": self._keep_state,
             "optimizer.optimizer": lambda engine, module: _count_overflows(engine, self.fit, module),
             "distributed.fsdp.mcore_fsdp_adapter": _refuse_fsdp,
         }
         for name, patch in patches.items():
             self.after_import(engine, f"megatron.core.{name}", functools.partial(patch, engine))
-        # The package has a reference of its own, if it was imported before.
-        for name in ("megatron.core.dist_checkpointing.serialization", "megatron.core.dist_checkpointing"):
-            self.after_import(engine, name, functools.partial(_hold_back_saves, engine), cost="position")
+        names.LEFT_OUT.update(f"megatron.core.{name}" for name in _OF_ONE_PROCESS)
 
     def release(self, module: Any) -> None:
         """Let the next forward gather the parameters on all ranks, also on those that have made one for its shapes."""
@@ -69,12 +60,6 @@ class Megatron(Framework):
         with self.fit.tried():
             for buffer in [*module.buffers, *module.expert_parallel_buffers]:
                 yield from (data for data in (buffer.grad_data, buffer.param_data) if data is not None)
-
-    def order_problem(self, loader: Any) -> str:
-        """Recognize Megatron-LM's sampler. It skips the samples from before the checkpoint, but keeps its length."""
-        if getattr(loader.batch_sampler, "consumed_samples", 0):
-            return "its sampler begins after the samples that were consumed before the checkpoint"
-        return ""
 
     def inner(self, root: Any) -> Any:
         return root.module
@@ -121,24 +106,6 @@ class LinearProduct(torch.nn.Module):  # type: ignore[misc]
         return torch.matmul(input_, self.weight.t())
 
 
-def _skip_exchange(engine: Engine, module: Any) -> None:
-    def finish(self: Any, *args: Any, **kwargs: Any) -> None:
-        self.param_gather_dispatched = False  # the next real forward gathers the parameters
-
-    kind = module._ParamAndGradBucketGroup
-    for name, fake in {"start_grad_sync": _nothing, "finish_grad_sync": finish, "start_param_sync": _nothing}.items():
-        stand_in(engine, kind, name, fake, must_exist=True)
-
-
-def _skip_backwards(engine: Engine, module: Any) -> None:
-    for name in ("custom_backward", "deallocate_output_tensor"):
-        stand_in(engine, module, name, _nothing, must_exist=True)
-
-
-def _nothing(*args: Any, **kwargs: Any) -> None:
-    return None
-
-
 def _count_overflows(engine: Engine, fit: Fit, module: Any) -> None:
     for kind in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
         kind.step = _counted(engine, fit, kind.step)
@@ -158,37 +125,6 @@ def _counted(engine: Engine, fit: Fit, original: Any) -> Any:
         return result
 
     return step
-
-
-def _hold_back_saves(engine: Engine, module: Any) -> None:
-    """Save nothing during fast-forward. Megatron writes its files in processes of its own, where nothing is patched."""
-    original = module.save
-
-    @functools.wraps(original)
-    def save(*args: Any, **kwargs: Any) -> Any:
-        if not engine.is_returning:
-            with engine.ours:
-                return original(*args, **kwargs)
-        if not inspect.signature(original).bind(*args, **kwargs).arguments.get("async_sharded_save"):
-            return None  # else the program waits for a save that has nothing to do
-        return _request_class()(None, (), _Ignored())
-
-    module.save = save
-
-
-def _request_class() -> Any:
-    """Return the class of an asynchronous save. Newer versions take it from NVIDIA's resiliency extension."""
-    try:
-        return importlib.import_module("megatron.core.dist_checkpointing.strategies.async_utils").AsyncRequest
-    except ModuleNotFoundError:
-        return importlib.import_module("nvidia_resiliency_ext.checkpointing.async_ckpt.core").AsyncRequest
-
-
-class _Ignored(list[Any]):
-    """What the program wants to do after a save. If it was complete before the restart, that was done then."""
-
-    def append(self, function: Any) -> None:
-        """Do nothing."""
 
 
 def _refuse_fsdp(engine: Engine, module: Any) -> None:

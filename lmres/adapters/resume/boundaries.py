@@ -1,6 +1,6 @@
 """Decide at which boundaries of a live program a state can be captured.
 
-A boundary is the first training forward after an optimizer step. With several optimizers, a forward from before the
+A boundary lies between an optimizer step and the next training forward. With several optimizers, a forward from before the
 boundary may still be needed after it: a GAN computes a fake image once, for the step of its critic and then for the
 step of its generator. A graph cannot be captured, so such a boundary is not restorable. This shows only when the
 backward runs. The state captured there is then discarded, and boundaries after steps of the same optimizer are skipped
@@ -92,13 +92,11 @@ class Boundaries:
 class ForwardUse:
     """A hook on the outputs of one forward, called when a backward uses them. It may run in another thread."""
 
-    __slots__ = ("_born", "_boundaries", "is_over")
+    __slots__ = ("_born", "_boundaries")
 
     def __init__(self, boundaries: Boundaries) -> None:
         self._boundaries = boundaries
         self._born = boundaries.number
-        self.is_over = False
 
     def __call__(self, gradient: Any) -> None:
-        self.is_over = True
         self._boundaries.used(self._born)

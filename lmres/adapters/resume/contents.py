@@ -1,8 +1,5 @@
-"""Collect everything that belongs to a captured state, beside model and optimizer.
-
-These are the tensors, arrays and generators in the program's frames, the arguments of the current forward, the notes of
-the data loaders, and the plain values that a restore compares.
-"""
+"""Collect everything that belongs to a captured state, beside model and optimizer: the graph of the program's variables,
+the route to its loop, and notes about this process."""
 
 from __future__ import annotations
 
@@ -15,37 +12,35 @@ import socket
 import sys
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Iterator, Mapping
+from types import FrameType
 from typing import Any
 
-import msgspec
 import torch
-from torch.nn.parameter import is_lazy
-from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample
-from lmres.adapters.capture.rng import state_of
+from lmres.adapters.capture.program import walk as modules_of
 from lmres.adapters.capture.state import State
-from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.resume import generators, tuning
-from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.registry import WeakRegistry
-from lmres.adapters.resume.variables import frames
-from lmres.adapters.resume.variables.bundles import Bundles, bundle
-from lmres.adapters.resume.variables.constants import Constants
-from lmres.adapters.resume.variables.verify import same
-from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.loaders.passes import Passes
+from lmres.adapters.resume.outputs import places
+from lmres.adapters.resume.registry import KINDS
+from lmres.adapters.resume.route import Route
+from lmres.adapters.spi.registry import framework_of, managed
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.nodes import BESIDE, Kind
+from lmres.adapters.variables.scopes import scopes
+from lmres.adapters.variables.walk import Walk, walk
 from lmres.errors import CaptureError
 
-RNG_NOTES = "states of the generators"
-FIRST_NOTES = "values when the loop began"
-FIRST_SAMPLES = "samples of tensors when the loop began"
-SETUP_NOTES = "settings of the set-up"
-NEWEST_NOTES = "newest entries of the log"
-ARGUMENT = "argument "
-KINDS = ("roots", "optimizers", "schedulers", "scalers")
+GRAPH = "graph of the variables"
+FIRST_GRAPH = "graph at the end of the set-up"
+FIRST_RNG = "generators at the first start"
+ARGUMENTS, LEFT = f"{BESIDE}arguments", f"{BESIDE}left by ended loops"
 LIFE_VARIABLES = (
     "MASTER_ADDR",
     "MASTER_PORT",
@@ -63,182 +58,135 @@ LIFE_VARIABLES = (
 class ProgramContents:
     """Collects the program's state. ``initial_rng``: the packed random generators from the first start."""
 
-    def __init__(self, engine: ResumeEngine, loader_notes: Callable[[], Any], initial_rng: bytes) -> None:
+    def __init__(self, engine: ResumeEngine, passes: Passes, initial_rng: bytes) -> None:
         self.added: dict[str, Any] = {}
         """Objects that the program has added, by name."""
-        self.initial_rng = initial_rng
-        self.first_values: dict[str, Any] = {}
-        self.first_generators: dict[str, str] = {}
-        """A digest of each random generator when the loop began."""
-        self.first_samples: dict[str, str] = {}
-        self.built: dict[str, Any] = {}
-        """The settings of the optimizers and schedulers that the set-up has built."""
-        self.first_objects: set[int] = set()
-        """The ids of the objects that the program held when its loop began."""
+        self.passes, self.initial_rng = passes, initial_rng
+        self.baseline = Baseline()
+        self.set_up: dict[str, Any] = {}
+        """Notes from the end of the set-up."""
+        self.hidden = ""
+        """What the last state holds that changes and cannot be restored."""
         self._engine = engine
-        self._loader_notes = loader_notes
-        self._constants = Constants()
-        self._bundles = Bundles()
-        self._first_notes: dict[str, Any] = {}
+        self._first_graph = b""
+        self._hidden_labels: list[str] = []
         self._sample: tuple[weakref.ref[Any], Sample] | None = None
 
-    def begin(self, held: frames.FrameContents) -> None:
-        """Remember the program's values at the start of its loop."""
-        self.first_samples = self._constants.begin(held.tensors)
-        self.first_samples |= {path: frames.hash_bytes(array.tobytes()) for path, array in held.arrays.items()}
-        self.first_objects = held.seen
-        self._bundles.begin(held.long)
-        self.first_values = held.values
-        self.first_generators = generators.digests(generators.states(held.generators))
-        self.built = tuning.built_settings(self._engine)
-        setup = {"built": self.built, "numbers": command_numbers(), "shapes": self.shapes()}
-        notes = {FIRST_NOTES: held.values, FIRST_SAMPLES: self.first_samples, SETUP_NOTES: setup}
-        self._first_notes = {
-            name: torch.frombuffer(bytearray(to_json(note).encode()), dtype=torch.uint8) for name, note in notes.items()
+    def begin(self, frame: FrameType) -> Walk:
+        """Take the baseline, at the end of the set-up."""
+        self.baseline = Baseline()
+        found = self.walk(scopes(frame, of_set_up=True) | self.beside())
+        self._first_graph = nodes.encode(found.graph)
+        self.set_up = {
+            "built": tuning.built_settings(self._engine.objects),
+            "numbers": command_numbers(),
+            "life": life(),
+            "generators": generators.digests(generators.states({})),
+            "files": places.written_files(),
         }
+        return found
 
-    def shapes(self) -> str:
-        """Return a hash of the shapes of the first model's parameters."""
-        parameters = (each for root in list(self._engine.roots)[:1] for each in root.parameters())
-        return frames.hash_text(repr([tuple(each.shape) for each in parameters if not is_lazy(each)]))
+    def beside(self) -> dict[str, Any]:
+        """Return the objects that lmres knows of, whether a variable holds them or not."""
+        found = {kind: list(getattr(self._engine.objects, kind)) for kind in KINDS} | {"passes": list(self.passes)}
+        return {f"{BESIDE}{kind} {at}": each for kind, things in found.items() for at, each in enumerate(things)}
 
-    def is_constant(self, tensor: Any) -> bool:
-        """Return whether this tensor has not changed since the loop began."""
-        return tensor is not None and tensor in self._constants
+    def walk(self, roots: Mapping[str, Any], guesses: list[Guess] | None = None) -> Walk:
+        objects = self._engine.objects
+        modules = [module for root in objects.roots for _, module in modules_of(root)]
+        kept = [
+            each for m in modules for own in (m._parameters, m._buffers) for each in own.values() if each is not None
+        ]
+        kept += [shard for m in modules for _, shard in framework_of(m).shards(m)]
+        for optimizer in objects.optimizers:
+            kept += [each for group in optimizer.param_groups for each in group["params"]]
+            states = (state for state in optimizer.state.values() if type(state) is dict)
+            kept += [each for state in states for each in state.values() if isinstance(each, torch.Tensor)]
+        scratch = [each for root in objects.roots for each in framework_of(root).scratch(root)]
+        # An added object restores its own memory.
+        held = (value for added in self.added.values() for value in getattr(added, "__dict__", {}).values())
+        left_out = [value for value in held if isinstance(value, bytearray)]
+        found = walk(roots, self.baseline, kept=kept, scratch=scratch, left_out=left_out, guesses=guesses)
+        if torch.cuda.is_initialized():
+            wait_for_streams([each for each in found.objects if issubclass(type(each), torch.cuda.Stream)])
+        return found
 
-    def fingerprint(self) -> int:
-        """Return the fingerprint of the parameters, 0 while some get their size only in the first forward."""
-        sample = self._sampled()
-        return sample.number() if sample is not None else 0
+    @contextlib.contextmanager
+    def shown(self) -> Iterator[None]:
+        """Let the frameworks show all of their state, for a capture or a restore."""
+        with contextlib.ExitStack() as stack:
+            for root in self._engine.objects.roots:
+                stack.enter_context(framework_of(root).shown(root))
+            yield
 
-    def fingerprints(self) -> tuple[int, ...]:
-        """Return the fingerprints that a log may have for the present parameters: it may begin in an older release."""
-        sample = self._sampled()
-        return (sample.number(), sample.first_release_number()) if sample is not None else (0,)
+    def state(
+        self, frame: FrameType, arguments: Arguments | None, notes: Mapping[str, Any], guesses: list[Guess] | None
+    ) -> State:
+        """Return the state at a head, or at a forward with these ``arguments``. ``guesses``: see ``Collector``."""
+        engine, objects = self._engine, self._engine.objects
+        route, left = engine.loops.route(frame)
+        found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
+        self._note_hidden(found.graph)
+        numbers = [number for number, _, _ in objects.optimizers.all()]
+        extra = {
+            "route": Route(route.running if arguments is None else (), route.ended),
+            "is_in_loop": bool(route.running),
+            "set_up": self.set_up,
+            "learned": engine.learned,
+            "lost_times": engine.lost_times,
+            "time": time.time(),
+            "used": {kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
+            "stepped": [at for at, number in enumerate(numbers) if number in engine.rounds.stepped],
+            "evaluation_counts": engine.evaluation_counts,
+            "internals": [[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
+        }
+        written = {GRAPH: nodes.encode(found.graph), FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
+        return State(
+            **{kind: tuple(getattr(objects, kind)) for kind in KINDS},
+            extra_tensors={
+                **{name: tensor.detach() for name, tensor in found.tensors.items()},
+                **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in written.items()},
+            },
+            extra=json.dumps(extra | dict(notes), separators=(",", ":")),
+            states=dict(self.added),
+            parts=found.parts,
+        )
 
-    def read_parameters(self) -> int | Late:
-        """Return the fingerprint, or a ``Late`` one that arrives once a device has computed it."""
-        sample = self._sampled()
-        return sample.read() if sample is not None else 0
+    def _note_hidden(self, graph: nodes.Graph) -> None:
+        first = self.baseline.graph
 
-    def _sampled(self) -> Sample | None:
-        root = next(iter(self._engine.roots), None)
+        def is_hidden(node: nodes.Node) -> bool:
+            has_changed = (
+                node.kind in (Kind.UNKNOWN, Kind.LONG)
+                and node.first is not None
+                and node.data != first[node.first].data
+            )
+            return node.kind is Kind.HIDDEN or has_changed
+
+        labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_hidden(node)})
+        if labels != self._hidden_labels:
+            self._hidden_labels = labels
+            named = (
+                f"{path} (a {node.label.rpartition(':')[2]})"
+                for path, node in nodes.below(graph, [0])
+                if is_hidden(node) and BESIDE not in path[:1]
+            )
+            self.hidden = ", ".join(itertools.islice(named, 3))
+
+    def fingerprint(self) -> int | Late:
+        """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
+        root, sample = next(iter(self._engine.objects.roots), None), self._sample
         if root is None:
-            return None
-        sample = self._sample
+            return 0
         if sample is None or sample[0]() is not root or not sample[1].holds():
             try:
                 sample = self._sample = weakref.ref(root), Sample((root,))
             except CaptureError:
-                return None
-        return sample[1]
-
-    @property
-    def registries(self) -> dict[str, WeakRegistry]:
-        return {kind: getattr(self._engine, kind) for kind in KINDS}
+                return 0
+        return sample[1].read()
 
     def forget(self) -> None:
         self._sample = None
-
-    @property
-    def modules(self) -> list[Any]:
-        """Return all modules in the roots."""
-        return list({id(module): module for root in self._engine.roots for module in root.modules()}.values())
-
-    def walk(self, *, restores: bool = False, waits: bool = True) -> frames.FrameContents:
-        """Walk the program's variables (``frames.walk``). ``waits``: see ``bundle``."""
-        modules = self.modules
-        tensors = [t for m in modules for own in (m._parameters, m._buffers) for t in own.values()]
-        tensors += [p for o in self._engine.optimizers for group in o.param_groups for p in group["params"]]
-        states = [optimizer.state for optimizer in self._engine.optimizers]
-        scratch = [t for root in self._engine.roots for t in framework_of(root).scratch(root)]
-        # An added object restores its own memory.
-        held_by_added = pytree.tree_leaves([getattr(added, "__dict__", {}) for added in self.added.values()])
-        memories = [value for value in held_by_added if isinstance(value, bytearray)]
-        known = set(map(id, [*tensors, *states, *memories]))
-        held = frames.walk(known, set(map(id, modules)), scratch, restores=restores)
-        wait_for_streams(held.streams)
-        held.bundled, samples = self._bundles.collect(held.long, held.seen)
-        held.tensors |= {path: bundle(parts, waits=waits) for path, parts in held.bundled.items()}
-        held.values |= samples
-        return held
-
-    def state(self, held: frames.FrameContents, arguments: tuple[Any, Any], guesses: list[Guess] | None = None) -> Any:
-        """Return the state to capture. ``guesses``: see ``Collector.collect``."""
-        tensors = {path: t for path, t in held.tensors.items() if not (is_freed(t) or self._constants.has(t, guesses))}
-        tensors |= {path: torch.from_numpy(a) for path, a in held.arrays.items() if is_usable(a)}
-        own = {id(t) for t in tensors.values()}
-        tensors |= {n: t for n, t in tensors_of(arguments).items() if id(t) not in own}
-        of_torch = {p: g for p, g in held.generators.items() if isinstance(g, torch.Generator)}
-        notes = msgspec.msgpack.encode((self.initial_rng, self._loader_notes()))
-        first, values, journal = self.first_values, held.values, self._engine.journal
-        newest = {NEWEST_NOTES: journal.newest()} if journal is not None and journal.fixed else {}
-        extra = {
-            "changed": {
-                p: v for p, v in values.items() if p not in first or (v is not first[p] and not same(v, first[p]))
-            },
-            "gone": [p for p in first if p not in values],
-            "tensors": {path: [list(t.shape), str(t.dtype)] for path, t in tensors.items()},
-            "offsets": {path: at for path, t in tensors.items() if (at := offset_of(t))},
-            "generators": sorted(of_torch),
-            "python_generators": {path: state_of(g) for path, g in held.generators.items() if path not in of_torch},
-            "first_generators": self.first_generators,
-            "iterators": self._engine.iterators,
-            "started_at": self._engine.started_at or 0,
-            "log": journal.extent if journal is not None else None,
-            "learned": self._engine.learned,
-            "lost_times": self._engine.lost_times,
-            "time": time.time(),
-            "life": life(),
-            "living": {kind: [pair[:2] for pair in each.all()] for kind, each in self.registries.items()},
-        }
-        return State(
-            roots=tuple(self._engine.roots),
-            optimizers=tuple(self._engine.optimizers),
-            schedulers=tuple(self._engine.schedulers),
-            scalers=tuple(self._engine.scalers),
-            generators=tuple(of_torch[p] for p in sorted(of_torch)),
-            extra_tensors={
-                **{path: t.detach() for path, t in tensors.items()},
-                RNG_NOTES: torch.frombuffer(bytearray(notes), dtype=torch.uint8),
-                **self._first_notes,
-                **{name: torch.frombuffer(note, dtype=torch.uint8) for name, note in newest.items()},
-            },
-            extra=to_json(extra),
-            states=dict(self.added),
-            parts={path: parts for path, parts in held.bundled.items() if guesses is not None and parts[0].is_cuda},
-        )
-
-
-def tensors_of(arguments: tuple[Any, Any]) -> dict[str, Any]:
-    leaves = pytree.tree_leaves(arguments)
-    return {f"{ARGUMENT}{i}": leaf for i, leaf in enumerate(leaves) if torch.is_tensor(leaf)}
-
-
-def offset_of(tensor: Any) -> int:
-    """Return where a view begins within its base, 0 for other tensors."""
-    return int(tensor.storage_offset()) if type(tensor) is torch.Tensor and tensor._base is not None else 0
-
-
-def is_usable(array: Any) -> bool:
-    """Return whether torch can share the array's memory."""
-    return bool(array.flags.writeable) and array.dtype.isnative and all(s >= 0 for s in array.strides)
-
-
-def to_json(values: Any) -> str:
-    """Return plain values as JSON, which keeps numbers exact. Tuples become lists."""
-
-    def spell(value: Any) -> Any:
-        if isinstance(value, complex):
-            return {"real": value.real, "imag": value.imag}
-        raise TypeError(f"a {type(value).__name__} is not a plain value")
-
-    return json.dumps(values, separators=(",", ":"), default=spell)
-
-
-def from_json(text: str | bytes) -> Any:
-    """Return the values that ``to_json`` has written."""
-    return json.loads(text, object_hook=lambda found: complex(**found) if found.keys() == {"real", "imag"} else found)
 
 
 def command_numbers() -> dict[str, float]:

@@ -1,7 +1,7 @@
 """Measure what protection costs this worker.
 
 * Captures and replays are timed, because the program waits for them.
-* Each step pays for the patches around module calls and tensor reads. One patch is faster than a clock reading, so the
+* Each step pays for the patches around module calls and steps. One patch is faster than a clock reading, so the
   calls are counted, and multiplied by the usual cost of one.
 * The copying thread, the vault and the agent use processor time. It costs the program only the part for which no
   processor was idle.
@@ -19,18 +19,14 @@ from lmres.adapters.runtime.agent_link import agent_pid
 
 INNER_CALL_S = 0.6e-6
 """What the patches add to the call of a module inside another one."""
-OUTER_CALL_S = 6e-6
-READ_S = 2e-6
-OUTER_CALLS = 6
-"""In a usual step: forward, backward, clipping, optimizer, a collective, a batch."""
-READ_BYTES = 7
-"""The size of most values in the log."""
+STEP_S = 60e-6
+"""What they add to a usual step, with the looks at its stack."""
 _CPUCLOCK_SCHED = 2
 
 
-def patches_s(*, steps: int, modules: int, log_bytes: int) -> float:
+def patches_s(*, steps: int, modules: int) -> float:
     """Return about how many seconds the patches added to these steps."""
-    return steps * (modules * INNER_CALL_S + OUTER_CALLS * OUTER_CALL_S) + log_bytes / READ_BYTES * READ_S
+    return steps * (modules * INNER_CALL_S + STEP_S)
 
 
 class Meter:

@@ -1,11 +1,11 @@
 """Agree with the other ranks through torch's store, without a collective.
 
-Often only rank 0 loads the program's checkpoint, and the other ranks get the parameters from rank 0. A worker on a new
-host has no log that identifies the step. All ranks must count their steps from the same one, so rank 0 decides.
+Often only rank 0 loads the program's checkpoint, and the other ranks get the parameters from rank 0. All ranks must count their steps from the same one, so rank 0 decides.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
@@ -14,13 +14,41 @@ import torch
 
 from lmres.errors import ResumeError
 
-BEGINS, LEVEL = "lmres/begins", "lmres/level"
+BEGINS, LEVEL, SAVED = "lmres/begins", "lmres/level", "lmres/saved"
+LATE_BY = 1.1
 WAIT = timedelta(seconds=20)
 
 
 def decides() -> bool:
     """Return whether this process decides for itself: it is rank 0, or has not joined a process group."""
     return _rank() in (0, None)
+
+
+def has_others() -> bool:
+    return _rank() is not None and torch.distributed.get_world_size() > 1
+
+
+class Saves:
+    """Tells all ranks to capture after rank 0 has saved. They cannot finish their next step without rank 0, so the
+    announcement is there before that one ends. A rank asks only after a step that has taken unusually long, as one does
+    that waits for a save. ``step``: the last that was announced."""
+
+    def __init__(self) -> None:
+        self.step = -1
+        self._last_s = self._usual_s = 0.0
+
+    def announce(self, step: int) -> None:
+        if _rank() == 0 and has_others() and step != self.step:
+            self.step = step
+            _store().set(SAVED, str(step))
+
+    def stepped(self) -> None:
+        now_s = time.monotonic()
+        took_s, self._last_s = now_s - (self._last_s or now_s), now_s
+        is_late = took_s > self._usual_s * LATE_BY
+        self._usual_s = min(took_s, self._usual_s * 1.05) if self._usual_s else took_s
+        if is_late and _rank() and _store().check([SAVED]):
+            self.step = int(_store().get(SAVED))
 
 
 def tell(step: int) -> None:

@@ -6,12 +6,15 @@ A program may create new ones for each fold or trial, and the old ones must be f
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any
+
+KINDS = ("roots", "optimizers", "schedulers", "scalers")
 
 
 class WeakRegistry:
-    """Numbers objects in the order in which they appeared, which is the same after a restart."""
+    """Numbers objects in the order in which they appeared."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -35,12 +38,11 @@ class WeakRegistry:
         self._used[number] = step
         return number
 
-    def use_known(self, thing: Any, step: int) -> bool:
-        """Note the step of an object's use, if it is known. Return whether it is."""
-        number = self._numbers.get(id(thing))
-        if number is not None:
-            self._used[number] = step
-        return number is not None
+    def reset(self, things: Sequence[Any], used: Sequence[int]) -> None:
+        """Know exactly these objects from now on, in this order. ``used``: the step of each one's last use."""
+        self._numbers, self._found, self._used = {}, {}, {}
+        for thing, step in zip(things, used, strict=True):
+            self.use(thing, step)
 
     def _drop(self, key: int, number: int) -> None:
         self._numbers.pop(key, None)
@@ -82,3 +84,13 @@ class Roots(WeakRegistry):
         if root is not None:
             self._parts[module] = weakref.ref(root)
         return root is not None
+
+
+@dataclass(frozen=True, slots=True)
+class ProgramObjects:
+    """One registry for each of the ``KINDS``."""
+
+    roots: Roots = field(default_factory=Roots)
+    optimizers: WeakRegistry = field(default_factory=WeakRegistry)
+    schedulers: WeakRegistry = field(default_factory=WeakRegistry)
+    scalers: WeakRegistry = field(default_factory=WeakRegistry)

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE
 
-Resume = Literal["auto", "framework", "hop", "env", "fast_forward", "none"]
+Resume = Literal["auto", "env", "none"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,10 +22,10 @@ class ResumeSettings:
     by itself. ``hands_off``: protection ends once the program is back at its step. ``adapter``: the user's own one, as
     ``package.module:Class``.
     ``exact_only``: fail rather than continue at the level ``state``. ``direct``: restore the state at the first
-    training forward, wherever the loop is, because repeating the loop has failed. ``distrusts_log``: the steps after
+    training forward, wherever the loop is, because seeking has failed. ``distrusts_log``: the steps after
     ``resume_step`` may have been computed wrongly before the restart, so their results prove nothing.
     ``is_new_job``: this job found the state in files, and has not made a step yet. ``failures``: how often the
-    way back has failed in a row; after a failure it takes no shortcut that may be wrong. ``is_managed``: the program's
+    way back has failed in a row; after a failure it finds a loop whatever calls lead to it. ``is_managed``: the program's
     ``lmres.quorum.Manager`` captures and restores the state, so the engine is not installed.
     """
 

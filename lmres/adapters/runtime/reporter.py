@@ -47,14 +47,14 @@ class Reporter:
             }
         )
 
-    def returned(self, level: str, step: int, reason: str) -> None:
-        """Report the level that the way back has reached, once a new step is made. ``reason``: what differs."""
-        self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000]})
+    def returned(self, level: str, step: int, reason: str, verified: str) -> None:
+        """Report the level that the way back has reached, once a new step is made. ``reason``: what differs.
+        ``verified``: what was equal to the step from before the restart."""
+        self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000], "verified": verified})
 
-    def forecast(self, step: int, steps: int, step_s: float, grows: bool, is_measured: bool) -> None:
-        """Report what a way back to this step would cost. ``records.WayBackCost`` describes the values."""
-        cost = {"steps": steps, "step_s": step_s, "grows": grows, "is_measured": is_measured}
-        self._send({"kind": "forecast", "step": step, **cost})
+    def unsought(self, reason: str) -> None:
+        """Report why a way back would reach only the level ``state``; an empty text if there is no reason any more."""
+        self._send({"kind": "unsought", "reason": reason[:2000]})
 
     def began(self, step: int, *, loaded: bool) -> None:
         """Report where the program begins by itself."""

@@ -17,11 +17,8 @@ from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, FIRST, FIRST_AT
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from typing import Any
-
-COUNTS_STEPS = "_lmres_counts_steps"
-"""An attribute of our hook, which has nothing to do in a skipped step."""
 
 
 def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounter:
@@ -39,18 +36,18 @@ def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounte
 class Rounds:
     """Count training steps, however many optimizers the program has."""
 
-    __slots__ = ("_stepped", "count")
+    __slots__ = ("count", "stepped")
 
-    def __init__(self, count: int = 0) -> None:
+    def __init__(self, count: int = 0, stepped: Iterable[int] = ()) -> None:
         self.count = count
-        self._stepped: set[int] = set()
+        self.stepped = set(stepped)
 
     def add(self, optimizer: int) -> bool:
         """Record that an optimizer has stepped. Return whether this began a new step."""
-        if self._stepped and optimizer not in self._stepped:
-            self._stepped.add(optimizer)
+        if self.stepped and optimizer not in self.stepped:
+            self.stepped.add(optimizer)
             return False
-        self._stepped = {optimizer}
+        self.stepped = {optimizer}
         self.count += 1
         return True
 
@@ -102,7 +99,6 @@ class StepCounter:
 
         # This is what ``torch.compiler.disable`` sets, without its import. A compiled step must not trace the hook.
         count_step._torchdynamo_disable = True  # type: ignore[attr-defined]
-        setattr(count_step, COUNTS_STEPS, True)
         return count_step
 
     def _rise(self, step: int, moment: int) -> None:

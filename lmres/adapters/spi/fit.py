@@ -17,12 +17,12 @@ from lmres.adapters.runtime.interrupts import pass_on
 Cost = Literal["logs", "jump", "exactness", "position", "protection"]
 COSTS: dict[Cost, str] = {
     "logs": "after a failure its logs may not continue where they were",
-    "jump": "after a failure its loop repeats the steps instead of jumping",
+    "jump": "nothing is lost",
     "exactness": "a restore reaches only the level state",
-    "position": "after a failure its loop begins again with the restored state, at the level state",
+    "position": "a restore reaches only the level state",
     "protection": "the state is not captured",
 }
-"""What is lost without a part of an adapter. ``position``: without the part, a repeated loop could damage files."""
+"""What is lost without a part of an adapter."""
 
 MISFITS = (AttributeError, ImportError, LookupError, TypeError)
 """The errors that come of a name that is gone, or of other arguments."""

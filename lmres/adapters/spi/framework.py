@@ -3,8 +3,8 @@
 The defaults describe plain PyTorch, so a framework's file contains only what differs. There are four groups:
 
 1. *Detection*: which modules the framework manages.
-2. *Steps*: where a step begins, and what happens in a forward that fast-forward skips.
-3. *State*: where the parameters are, and which orders of data cannot be restored. Names of tensors, optimizers and so
+2. *Steps*: where a step begins and ends.
+3. *State*: where the parameters are, and what only the framework's own interface gives. Names of tensors, optimizers and so
    on come from torch's own objects.
 4. *Replay*: how a part of the model can be computed a second time to compare replicas.
 
@@ -23,18 +23,15 @@ small trainer. Most adapters only patch some functions, with these means:
                                                  of a library in C. ``object`` has ``state_dict`` and
                                                  ``load_state_dict``. Call it before the first training forward, with
                                                  the same names in every run
-``engine.skipping``                              true during fast-forward, when steps are repeated without computing
+``engine.phase``                                 ``"setup"``, ``"seek"`` on the way back to the step, or ``"live"``
 ``engine.outside()``                             whether the program makes this call, and not lmres or torch
-``with engine.ours:``                            run code of the framework whose reads of tensors need not be logged
+``with engine.ours:``                            run code of the framework whose forwards and steps do not count
 ``engine.learned["key"]``                        a plain value from outside, such as a free name for a folder. It is
                                                  there again after a restart, before the program begins
 ``engine.is_lost(path)``                         whether a file was written in steps that are repeated now
 ``with any_source():``                           mark broadcasts of tensors that are the same on every rank, so that
                                                  quorum mode continues without the source (``adapters.any_source``)
 ``engine.refuse("reason")``                      end protection, because something cannot be restored
-``checkpoints.saved(engine, path)``              note a checkpoint of the framework, at which it could begin after a
-                                                 failure
-``checkpoints.to_begin_with(engine)``            the newest of these from before the step to restore, or None
 ================================================ =====================================================================
 
 If a patch of your adapter fails, no state is captured or restored, and the program trains on. Give ``after_import`` a
@@ -48,6 +45,7 @@ import re
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from importlib import metadata
 from types import ModuleType
 from typing import Any, ClassVar
@@ -69,9 +67,6 @@ class Framework:
     """The oldest and the newest version (``"2.4"``) for which the adapter was written. Others are tried."""
     cost: Cost = "protection"
     """What is lost if a patch does not fit the installed version, unless the patch has a cost of its own."""
-
-    counters: ClassVar[frozenset[str]] = frozenset()
-    """Variables that count what a process has done, such as its checkpoints. They get their captured values back."""
 
     @functools.cached_property
     def fit(self) -> Fit:
@@ -151,18 +146,6 @@ class Framework:
         if engine.checkpointer is not None:
             engine.checkpointer.states[name] = state
 
-    def needs_real_step(self, module: Any) -> bool:
-        """Return whether the next step must not be skipped, because the framework still prepares something in it that
-        affects the last bits of later results."""
-        return False
-
-    def needs_backward(self, module: Any) -> bool:
-        """Return whether each forward with gradients must be followed by its backward before the next one."""
-        return False
-
-    def forward_skipped(self, module: Any, *, with_gradients: bool) -> None:
-        """Leave the module as its forward would."""
-
     # -- state ---------------------------------------------------------------------------------------------------------
 
     def shards(self, module: Any) -> Iterable[tuple[Any, Any]]:
@@ -186,10 +169,16 @@ class Framework:
         overflow has skipped. None if it does not count them."""
         return None
 
-    def order_problem(self, loader: Any) -> str:
-        """Return why this data loader, after the program has loaded its own checkpoint, cannot begin again in the order
-        that it had before the restart; empty if it can."""
-        return ""
+    def shown(self, module: Any) -> AbstractContextManager[None]:
+        """Return a context in which the optimizers hold all of their parameters, for a capture or a restore."""
+        return nullcontext()
+
+    def internals(self, module: Any) -> Any:
+        """Return as JSON what the framework has learned in its steps, if that changes the bits of later ones."""
+        return None
+
+    def restore_internals(self, module: Any, state: Any) -> None:
+        """Restore what ``internals`` has returned. All ranks call it, after the tensors are restored."""
 
     # -- replay --------------------------------------------------------------------------------------------------------
 

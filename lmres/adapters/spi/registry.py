@@ -36,16 +36,6 @@ def model_files(root: Any) -> list[tuple[Any, dict[str, str]]]:
     return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]
 
 
-def counters() -> frozenset[str]:
-    """Return the names of variables that count what a process has done."""
-    return frozenset().union(*(framework.counters for framework in _frameworks))
-
-
-def order_problem(loader: Any) -> str:
-    """Return why a framework cannot give this data loader the order that it had before the restart; empty if it can."""
-    return next(filter(None, (framework.order_problem(loader) for framework in _frameworks)), "")
-
-
 def remarks(roots: Iterable[Any]) -> str:
     """Return the untested versions that the program has imported, and what does not fit in the frameworks that it
     trains with. Call it at the start of a training forward."""

@@ -21,8 +21,6 @@ def build(session: WorkerSession, *, stacks_signal: int = SIGNAL) -> WorkerWatch
     folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
     watch = WorkerWatch(session, folder, lambda reason: report_unwatched(session, reason))
     session.watch = watch
-    if (attachment := getattr(session, "attachment", None)) is not None:
-        watch.way_back = attachment.engine
     phases.install(watch)
     if torch.distributed.is_available():
         collectives = Collectives(watch)

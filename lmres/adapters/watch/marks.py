@@ -86,10 +86,6 @@ class WatchedGroup:
         self.written = self.entered = self.left = self.used = 0
 
 
-class _NoWayBack:
-    is_far = False
-
-
 class WorkerWatch:
     """Record the progress of one worker. Every hook checks ``on`` first."""
 
@@ -102,8 +98,6 @@ class WorkerWatch:
         self.sync: tuple[WatchedGroup, int] | None = None
         """A synchronous operation that has just been entered. The next wait is for it."""
         self.on_detach: list[Callable[[], None]] = []
-        self.way_back: Any = _NoWayBack
-        """While its ``is_far`` is true, skipped forwards, backwards and steps are no phases; a forward is progress."""
         self.parts: list[Any] = []
         """Objects that must live as long as the watch."""
         self.device = DeviceTimeline(session.page, self.started)

@@ -75,14 +75,9 @@ def _layer(original: Any, call: Any) -> Any:
 def _phase(watch: WorkerWatch, original: Any, code: int, *, inside: tuple[int, ...] = ()) -> Any:
     """Return ``original`` so that each call is a phase, except in the phases ``inside`` (by default its own)."""
     codes, main, inside = watch.codes, watch.main, inside or (code,)
-    is_skipped = code in (FORWARD, BACKWARD, OPTIMIZER)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if is_compiling() or not watch.on or codes[-1] in inside or get_ident() != main:
-            return original(*args, **kwargs)
-        if is_skipped and watch.way_back.is_far:
-            if code == FORWARD:
-                watch.progress()
             return original(*args, **kwargs)
         return watch.within(code, original, args, kwargs)
 

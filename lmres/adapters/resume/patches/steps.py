@@ -1,15 +1,13 @@
 """Patch optimizer steps, gradient scalers and schedulers.
 
-The program's own code around a step also runs during fast-forward: a wrapped ``step``, hooks, or its own optimizer
-class that calls another one. So the patch is placed as far inside as possible, around the step that changes the
-parameters. If an optimizer contains others, only its own step counts.
+The patch is placed as far inside as possible, around the step that changes the parameters. If an optimizer contains
+others, only its own step counts.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import sys
 import threading
 from types import CodeType
 from typing import Any
@@ -17,13 +15,11 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.resume.interfaces import OptimizerEngine
-from lmres.adapters.resume.patches.wrap import is_layer, layer, stand_in
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.patches.wrap import is_layer, layer
 from lmres.adapters.resume.registry import WeakRegistry
 from lmres.adapters.resume.tuning import settings_of
-from lmres.adapters.resume.variables.frames import is_program
-from lmres.adapters.runtime.steps import COUNTS_STEPS
-from lmres.adapters.runtime.untraced import untraced
+from lmres.adapters.variables.scopes import is_program
 
 
 class InnerStep:
@@ -32,15 +28,14 @@ class InnerStep:
     optimizer: Any = None
 
 
-def install(engine: OptimizerEngine, inner: InnerStep) -> None:
+def install(engine: ResumeEngine, inner: InnerStep) -> None:
     _optimizers(engine, inner)
-    _hooks(engine)
     _scalers(engine)
     for kind in (torch.optim.lr_scheduler.LRScheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-        _register(engine, kind, engine.schedulers)
+        _register(engine, kind, engine.objects.schedulers)
 
 
-def _register(engine: OptimizerEngine, kind: Any, registry: WeakRegistry) -> None:
+def _register(engine: ResumeEngine, kind: Any, registry: WeakRegistry) -> None:
     """Add each new object of this class to the engine's ones."""
     make = kind.__init__
 
@@ -48,13 +43,13 @@ def _register(engine: OptimizerEngine, kind: Any, registry: WeakRegistry) -> Non
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         make(self, *args, **kwargs)
         number = registry.use(self, engine.steps)
-        if engine.phase == "setup" and registry is not engine.scalers:
+        if engine.phase == "setup" and registry is not engine.objects.scalers:
             registry.built[number] = settings_of(self)
 
     kind.__init__ = __init__
 
 
-def _optimizers(engine: OptimizerEngine, inner: InnerStep) -> None:
+def _optimizers(engine: ResumeEngine, inner: InnerStep) -> None:
     """Patch torch's own optimizers now, so that every wrapper of the program calls the patch. Other classes are patched
     when their first object is created."""
     base = torch.optim.Optimizer
@@ -67,39 +62,13 @@ def _optimizers(engine: OptimizerEngine, inner: InnerStep) -> None:
         make(self, *args, **kwargs)
 
     base.__init__ = __init__
-    _register(engine, base, engine.optimizers)
+    _register(engine, base, engine.objects.optimizers)
     for kind in vars(torch.optim).values():
         if isinstance(kind, type) and issubclass(kind, base):
             _wrap_step(engine, inner, kind, base)
 
 
-def _hooks(engine: OptimizerEngine) -> None:
-    """Torch wraps each ``step`` in a range for its profiler, and in its hooks. That takes as long as all the rest of a
-    skipped step. So it is left out, unless the program has a hook."""
-    base, module = torch.optim.Optimizer, sys.modules["torch.optim.optimizer"]
-    hooked = base.profile_hook_step
-    before, after = module._global_optimizer_pre_hooks, module._global_optimizer_post_hooks
-
-    def has_hooks(optimizer: Any) -> bool:
-        if before or optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
-            return True
-        return len(after) > 1 or (bool(after) and not hasattr(next(iter(after.values())), COUNTS_STEPS))
-
-    def profile_hook_step(bare: Any) -> Any:
-        original = hooked(bare)
-
-        def step(self: Any, *args: Any, **kwargs: Any) -> Any:
-            if is_compiling() or not engine.is_far or has_hooks(self):
-                return original(self, *args, **kwargs)
-            return bare(self, *args, **kwargs)
-
-        untraced(step.__code__)
-        return functools.wraps(bare)(step)
-
-    base.profile_hook_step = staticmethod(functools.wraps(hooked)(profile_hook_step))
-
-
-def _wrap_step(engine: OptimizerEngine, inner: InnerStep, kind: Any, base: Any) -> None:
+def _wrap_step(engine: ResumeEngine, inner: InnerStep, kind: Any, base: Any) -> None:
     step = kind.__dict__.get("step")
     if step is None or kind is base or (_holds_layer(step) and not _is_own(step)):
         return
@@ -141,7 +110,7 @@ def _names(code: CodeType) -> set[str]:
     return set(code.co_names).union(*map(_names, inner))
 
 
-def _outer_step(engine: OptimizerEngine, original: Any) -> Any:
+def _outer_step(engine: ResumeEngine, original: Any) -> Any:
     """Patch a step that usually calls another one. If it does not, it is still counted."""
     main = threading.get_ident()
 
@@ -158,7 +127,7 @@ def _outer_step(engine: OptimizerEngine, original: Any) -> Any:
     return step
 
 
-def _step(engine: OptimizerEngine, inner: InnerStep, original: Any) -> Any:
+def _step(engine: ResumeEngine, inner: InnerStep, original: Any) -> Any:
     main = threading.get_ident()
 
     def step(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -167,137 +136,40 @@ def _step(engine: OptimizerEngine, inner: InnerStep, original: Any) -> Any:
         if engine.inside or threading.get_ident() != main:
             inner.optimizer = self
             return original(self, *args, **kwargs)
-        if engine.skipping and not args and not kwargs:
-            return engine.attempted(self)
         closure = kwargs.get("closure", args[0] if args and callable(args[0]) else None)
-        run = _skipped_step if engine.skipping else _real_step
-        result = run(engine, original, self, _Closure(engine, self, closure), args, kwargs)
+        if closure is None:
+            engine.before_step(self)
+        elif "closure" in kwargs:
+            kwargs["closure"] = functools.partial(_call_closure, engine, self, closure)
+        else:
+            args = (functools.partial(_call_closure, engine, self, closure), *args[1:])
+        with engine.ours:
+            result = original(self, *args, **kwargs)
         engine.attempted(self)
         return result
 
     return step
 
 
-class _Closure:
-    """Wraps the program's closure, which computes the loss and whose forward may be a boundary. Some optimizers call it
-    several times, depending on the loss. Each call is logged, so that fast-forward makes the same number of calls."""
-
-    def __init__(self, engine: OptimizerEngine, optimizer: Any, closure: Any) -> None:
-        self._engine, self._optimizer = engine, optimizer
-        self.given = closure
-        self.begun: list[Any] = []
-        """The result of a call that was already made for this step."""
-        self._last: Any = None
-        self._is_over = self._is_called = False
-
-    def __call__(self) -> Any:
-        if self.begun:
-            self._last = self.begun.pop()
-        elif self._calls(True):
-            try:
-                self._last = self._engine.as_program(self.given)
-            finally:
-                self._engine.before_step(self._optimizer)
-        return self._last
-
-    def end(self) -> Any:
-        """Make the remaining calls during fast-forward, and return the last result. One, if the log does not tell."""
-        while self.given is not None and self._calls(self._engine.skipping and not self._is_called):
-            self._last = self._engine.as_program(self.given)
-            if self._engine.phase == "live":
-                break
-        return self._last
-
-    def _calls(self, once_more: bool) -> bool:
-        self._is_over = self._is_over or not self._engine.log_flag(once_more)
-        self._is_called = True
-        return not self._is_over
-
-
-def _real_step(
-    engine: OptimizerEngine, original: Any, optimizer: Any, closure: _Closure, args: Any, kwargs: Any
-) -> Any:
-    if closure.given is None:
+def _call_closure(engine: ResumeEngine, optimizer: Any, closure: Any) -> Any:
+    """Run the program's closure, which makes the forward. The parameters change only after it."""
+    try:
+        return engine.as_program(closure)
+    finally:
         engine.before_step(optimizer)
-        with engine.ours:
-            return original(optimizer, *args, **kwargs)
-    if "closure" in kwargs:
-        kwargs = {**kwargs, "closure": closure}
-    else:
-        args = (closure, *args[1:])
-    with engine.ours:
-        result = original(optimizer, *args, **kwargs)
-    closure.end()
-    return result
 
 
-def _skipped_step(
-    engine: OptimizerEngine, original: Any, optimizer: Any, closure: _Closure, args: Any, kwargs: Any
-) -> Any:
-    result = closure.end()
-    if engine.phase == "live":  # fast-forward ended inside the closure, so this step is real
-        closure.begun.append(result)
-        return _real_step(engine, original, optimizer, closure, args, kwargs)
-    return result
-
-
-def _scalers(engine: OptimizerEngine) -> None:
-    """Patch gradient scalers, which skip the optimizer step after an infinity. Whether the step ran is logged, since
-    the program may have wrapped it."""
+def _scalers(engine: ResumeEngine) -> None:
+    """Count the steps that gradient scalers skip after an infinity."""
     kind = torch.amp.GradScaler
     step = kind.step
-    _register(engine, kind, engine.scalers)
+    _register(engine, kind, engine.objects.scalers)
 
     def scaled_step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not engine.outside():
-            return step(self, optimizer, *args, **kwargs)
-        result, stepped = None, False
-        if engine.skipping:
-            stepped = engine.log_flag(False)
-            if stepped:
-                optimizer.step()
-        else:
-            inner = optimizer.step
-
-            @functools.wraps(inner)
-            def noted(*given: Any, **named: Any) -> Any:
-                nonlocal stepped
-                stepped = True
-                engine.log_flag(True)
-                return engine.as_program(inner, *given, **named)
-
-            engine.before_step()
-            with engine.ours, _ReplacedStep(optimizer, noted):
-                result = step(self, optimizer, *args, **kwargs)
-            if not stepped:
-                engine.log_flag(False)
-        if not stepped:
+        attempts = engine.attempts
+        result = step(self, optimizer, *args, **kwargs)
+        if engine.attempts == attempts and engine.outside():
             engine.attempted(optimizer)
         return result
 
     kind.step = layer(step, scaled_step)
-    stand_in(engine, kind, "scale", lambda self, outputs: outputs)
-    stand_in(engine, kind, "unscale_", _nothing)
-    stand_in(engine, kind, "update", _nothing)
-
-
-class _ReplacedStep:
-    """Replace an object's ``step`` for the time of a ``with`` block."""
-
-    def __init__(self, optimizer: Any, step: Any) -> None:
-        self._attributes = vars(optimizer)
-        self._step = step
-        self._before = self._attributes.get("step")
-
-    def __enter__(self) -> None:
-        self._attributes["step"] = self._step
-
-    def __exit__(self, *error: object) -> None:
-        if self._before is None:
-            del self._attributes["step"]
-        else:
-            self._attributes["step"] = self._before
-
-
-def _nothing(*args: Any, **kwargs: Any) -> None:
-    return None

@@ -1,1 +1,0 @@
-"""Bring data loaders to their position without fetching. The README of ``resume`` has the rules."""

@@ -1,0 +1,107 @@
+"""Sort what the new set-up has made differently from the earlier one. The loop had changed none of these values.
+
+=========== ========================================================================== ==============================
+kind        value                                                                      what it means
+=========== ========================================================================== ==============================
+``process`` a process id, a port, a generation, a time, an address                     nothing
+``name``    a path, or a text with a time or a random number in it                     the outputs have a new place
+``loaded``  whatever else differs after the program has loaded a checkpoint of its own nothing
+``setting`` any other value that the program itself holds, or that was typed           the user may have changed it
+=========== ========================================================================== ==============================
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from lmres.adapters.variables.compare import Description, Difference
+from lmres.adapters.variables.frames import MISSING
+
+Sort = Literal["process", "name", "loaded", "setting"]
+_CLOCKS = re.compile(
+    r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
+)
+_STAMP = re.compile(r"\d{3}|[0-9a-f]{8}|\d+[-_:]\d+")
+_ADDRESSES, _UNIX_TIMES = (1 << 44, 1 << 63), (1.5e9, 4e9)
+_AT_A_FRESH_START = (None, 0, -1, math.inf, -math.inf)
+MIN_TELLING = 4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Changes:
+    """``then``, ``now``: ``ProgramContents.set_up`` of both processes. ``before_load``: the plain variables when the
+    program began to load a checkpoint, each with its name; None if it has loaded none."""
+
+    then: Mapping[str, Any]
+    now: Mapping[str, Any]
+    before_load: Collection[tuple[str, Any]] | None
+    is_new_job: bool
+    exists: Callable[[str], bool] = os.path.lexists
+
+    def _pairs(self, what: str) -> list[tuple[Any, Any]]:
+        then, now = self.then.get(what, {}), self.now[what]
+        return [(then[key], now[key]) for key in then.keys() & now.keys() if then[key] != now[key]]
+
+    @property
+    def lives(self) -> list[tuple[Any, Any]]:
+        """The values that identify the two processes, as texts and as numbers."""
+        texts = self._pairs("life")
+        return [*texts, *((int(a), int(b)) for a, b in texts if a.isdigit() and b.isdigit())]
+
+    @property
+    def typed(self) -> list[Difference]:
+        """The numbers of the command line that differ."""
+        then, now = self.then.get("numbers", {}), self.now["numbers"]
+        return [Difference(key, then.get(key, MISSING), value) for key, value in now.items() if then.get(key) != value]
+
+    def has_read_step(self, found: Collection[Difference]) -> bool:
+        """Return whether the program holds the step to resume at. It may start its loop there, like one that loads."""
+        then, now = (int(each.get("life", {}).get("LMRES_RESUME_STEP") or 0) for each in (self.then, self.now))
+        return then != now and any((each.then, each.now) in ((then, now), (then + 1, now + 1)) for each in found)
+
+    def sort(self, found: Difference) -> Sort:
+        a, b = found.then, found.now
+        if type(b) in (int, float) and any(b == each.now for each in self.typed):
+            return "setting"
+        is_text = type(a) is type(b) is str
+        if is_text and ("/" in a or self.exists(a) or self.exists(b) or (_STAMP.search(a) and _STAMP.search(b))):
+            return "process" if (a, b) in self.lives else "name"
+        if not found.is_own or self._is_of_process(found):
+            return "process"
+        return "loaded" if self.before_load is not None else "setting"
+
+    def _is_of_process(self, found: Difference) -> bool:
+        a, b = found.then, found.now
+        if b is MISSING or isinstance(a, Description):  # the first round of a loop may have made it
+            return b is MISSING
+        if type(a) is not type(b) or type(a) is bool:
+            return False
+        if (a, b) in self.lives:
+            is_telling = min(len(str(a)), len(str(b))) >= MIN_TELLING
+            return (
+                is_telling or not self.is_new_job or bool(re.search(r"(?i)life|gen|restart|attempt|resum", found.path))
+            )
+        if type(a) is str:
+            return any(type(x) is str and len(x) >= MIN_TELLING and a.replace(x, y) == b for x, y in self.lives)
+        is_large = any(low < a < high and low < b < high for low, high in (_ADDRESSES, _UNIX_TIMES))
+        return (is_large and "seed" not in found.path.lower()) or (
+            type(a) is float and bool(_CLOCKS.search(found.path))
+        )
+
+    def overrules(self, name: Any, then: Any, now: Any) -> bool:
+        """Return whether a value comes from the program's own checkpoint, which the captured state replaces. In a new
+        job it may be a new setting too, unless it was that of a start without a checkpoint."""
+        if self.before_load is None or type(then) is str:
+            return False
+        if type(now) in (int, float, bool) and (
+            (name, now) in self.before_load or any(now == each.now for each in self.typed)
+        ):
+            return False
+        if type(now) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
+            return False
+        return not self.is_new_job or then in _AT_A_FRESH_START

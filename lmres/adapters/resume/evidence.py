@@ -1,0 +1,101 @@
+"""Keep hashes of the steps after each capture, so that the process that repeats them can show that it is exact.
+
+For ``STEPS`` steps after a capture, the arguments of the step's first forward are hashed, and a sample of the parameters
+after it. The hashes lie at the end of the rank's log in its vault, which outlives the worker. They are no part of a
+state, and do not leave the host. No step waits for a device: its samples are hashed when they have arrived.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import struct
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Literal
+
+import torch
+import xxhash
+
+from lmres.adapters.capture.arriving import Arriving
+from lmres.adapters.capture.fingerprint import Late, sampled
+from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.variables.baseline import leaves
+from lmres.errors import CaptureError
+
+STEPS = 4
+MAX_TENSORS = 8
+Subject = Literal["batches", "weights", "saved"]
+"""``saved``: the parameters at the moment of a checkpoint of the program."""
+_SUBJECTS: tuple[Subject, ...] = ("batches", "weights", "saved")
+_ENTRY = struct.Struct("<QQQ")
+_ENTRIES = 1024
+_ANY_PROCESS = 1
+
+
+class LateBatch:
+    """The hash of a batch whose sample has not arrived from a device yet."""
+
+    def __init__(self, samples: list[torch.Tensor], seed: int) -> None:
+        self._parts = [Arriving(each) if each.is_cuda else each.clone() for each in samples]
+        self._seed = seed
+
+    @property
+    def is_there(self) -> bool:
+        return all(each.is_there for each in self._parts if isinstance(each, Arriving))
+
+    def number(self) -> int:
+        parts = (each.wait() if isinstance(each, Arriving) else each for each in self._parts)
+        return xxhash.xxh3_64_intdigest(b"".join(map(as_bytes, parts)), seed=self._seed)
+
+
+Number = int | Late | LateBatch
+
+
+def hash_of_batch(arguments: tuple[Any, Any]) -> Number:
+    """Return a hash of the shapes and of some elements of the tensors, 0 if there are none."""
+    tensors = [each for each in leaves((*arguments[0], *arguments[1].values()), 3) if isinstance(each, torch.Tensor)]
+    try:
+        samples = [sampled(each) for each in tensors[:MAX_TENSORS]]
+    except CaptureError:
+        return 0
+    late = LateBatch(samples, xxhash.xxh3_64_intdigest(repr([list(each.shape) for each in tensors]).encode()))
+    return 0 if not samples else late if any(each.is_cuda for each in samples) else late.number()
+
+
+class Evidence:
+    """``log``: the memory of the rank's log. ``process`` tells this process's entries from those of earlier ones."""
+
+    def __init__(self, log: memoryview) -> None:
+        self.process = int.from_bytes(os.urandom(6), "little") + 2
+        self.until = -1
+        """The last step that is hashed."""
+        self._memory = log[len(log) - len(_SUBJECTS) * _ENTRIES * _ENTRY.size :]
+        self._late: deque[tuple[Any, Callable[[int], None]]] = deque()
+
+    def add(self, subject: Subject, step: int, number: Number, then: Callable[[int], None] = lambda _: None) -> None:
+        """Keep a hash, and call ``then`` with it, once it is there."""
+        self._late.append((number, functools.partial(self._write, subject, step, then)))
+        self.poll()
+
+    def poll(self, *, waits: bool = False) -> None:
+        while self._late and (isinstance(self._late[0][0], int) or waits or self._late[0][0].is_there):
+            number, write = self._late.popleft()
+            write(number if isinstance(number, int) else number.number())
+
+    def _write(self, subject: Subject, step: int, then: Callable[[int], None], number: int) -> None:
+        process = _ANY_PROCESS if subject == "saved" else self.process
+        _ENTRY.pack_into(
+            self._memory, (_SUBJECTS.index(subject) * _ENTRIES + step % _ENTRIES) * _ENTRY.size, process, step, number
+        )
+        then(number)
+
+    def of(self, process: int, subject: Subject) -> dict[int, int]:
+        """Return the hashes that this process has left, by step."""
+        size = _ENTRIES * _ENTRY.size
+        entries = _ENTRY.iter_unpack(self._memory[_SUBJECTS.index(subject) * size :][:size])
+        return {step: number for owner, step, number in entries if owner == process and number}
+
+    def step_saved_with(self, fingerprint: int) -> int | None:
+        """Return the last step at which the program has saved these parameters."""
+        return max((step for step, each in self.of(_ANY_PROCESS, "saved").items() if each == fingerprint), default=None)

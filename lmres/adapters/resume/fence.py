@@ -1,0 +1,328 @@
+"""Keep the code that runs once more on the way back from doing harm.
+
+From the first loop until the arrival, the head of an outer loop and the code between two phases of a training run again.
+
+1. A file that exists is not replaced or appended to. The program writes to a scratch file instead. If it still has that
+   open at the arrival, it goes on at the end of the real one. In the set-up this holds for files that the loop has
+   written, such as a log that is opened with ``w``.
+2. Whatever else would change a file, start a command or send something is *refused*: an exception ends the program's
+   call that has led there. That call returns ``NOTHING``, and the program goes on behind it. To catch the exception,
+   each call of the program's own code is wrapped, just before Python makes it.
+3. Loaders and forwards are not fenced, and neither are the caches of compilers.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import io
+import os
+import re
+import socket
+import sys
+import tempfile
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.runtime.untraced import untraced
+from lmres.adapters.spi.engine import Position
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.scopes import is_program, module_of, stack
+from lmres.system.file_times import dividing_time
+
+_CACHES = re.compile(r"__pycache__|/\.cache/|torchinductor|/\.triton/|\.lock$|^/(dev|proc)/")
+_CHANGES = {"os.remove": 1, "os.rmdir": 1, "os.truncate": 1, "shutil.rmtree": 1, "os.rename": 2, "shutil.move": 2}
+"""Events of Python's audit hooks, each with the number of its paths."""
+_COMMANDS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.spawn")
+_REQUEST = re.compile(rb"(?!GET|HEAD|OPTIONS|CONNECT)([A-Z]+ \S+) HTTP/")
+_READS_REMOTELY = re.compile(
+    r"_?(ls|info|cat|get|head|list|exists|is|find|glob|walk|du|size|set_session|inner_fetch|fetch|connect)"
+)
+_SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
+_LOOKS_AT_CALLER = frozenset({"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging"})
+
+
+class Refused(BaseException):
+    """No Exception, so that no library tries again."""
+
+
+class _Nothing:
+    """What a refused call returns. It takes whatever is done to a response or to a file."""
+
+    def _self(self, *args: Any, **kwargs: Any) -> Any:
+        return self
+
+    __call__ = __enter__ = __getitem__ = _self
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        return None
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+    def __bool__(self) -> bool:
+        return False
+
+    def __format__(self, spec: str) -> str:
+        return "?"
+
+
+NOTHING = _Nothing()
+
+
+class Fence:
+    """``is_of_loop``: whether the loop of an earlier process has written a file."""
+
+    WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync"})
+    """The names of the functions that ``at_call`` looks at."""
+
+    def __init__(self, engine: Position, is_of_loop: Callable[[str], bool]) -> None:
+        self.refused: list[str] = []
+        self.excuses = 0
+        """Rises with each refusal and each loop that is left out. An error after one ends only the call around it."""
+        self.on_refused: Callable[[], None] = lambda: None
+        self._engine, self._is_of_loop = engine, is_of_loop
+        self._main = threading.get_ident()
+        self._since_s = 0.0
+        self._is_up = self._is_opening = False
+        self._threads: set[int | None] = set()
+        self._files: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._held: dict[int, tuple[str, Any]] = {}
+        self._saved: list[str] = []
+        self._scratch: tempfile.TemporaryDirectory[str] | None = None
+        self._open: Any = builtins.open
+        self._patched: Any = functools.wraps(self._open)(functools.partial(self._opened))
+        builtins.open = io.open = self._patched
+        for traced in (Fence._guarded, Fence._on_audit, Fence._on_profile):
+            untraced(traced.__code__)
+
+    @property
+    def is_guarding(self) -> bool:
+        return self._is_up and not self._engine.inside
+
+    def put_up(self) -> None:
+        self._since_s, self._is_up = dividing_time(), True
+        self._threads = {each.ident for each in threading.enumerate()} - {self._main}
+        sys.addaudithook(functools.partial(Fence._on_audit, self))
+        sys.setprofile(self._on_profile)
+
+    def take_down(self, *, keeps_files: bool = True) -> None:
+        """End all of it. The files that the program has open go on in the real ones."""
+        if self._is_up:
+            sys.setprofile(None)
+        self._is_up, self._is_of_loop = False, lambda _: False
+        if builtins.open is self._patched:
+            builtins.open = io.open = self._open
+        if not keeps_files:
+            return
+        with self.at_ends():
+            for number, (path, _) in self._open_scratch_files():
+                real = os.open(path, os.O_WRONLY | os.O_CREAT | self._flags(number), 0o666)
+                os.lseek(real, 0, os.SEEK_END)
+                os.dup2(real, number, inheritable=os.get_inheritable(number))
+                os.close(real)
+        for _, scratch in self._held.values():
+            scratch.close()
+        for path in self._saved:  # it has the name of an earlier moment, and the weights of this one
+            Path(path).unlink(missing_ok=True)
+        if self._scratch is not None:
+            self._scratch.cleanup()
+        self._held, self._saved, self._scratch = {}, [], None
+
+    # -- files ---------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def at_ends(self) -> Iterator[None]:
+        """Flush the files that the program writes. After the block, in which they may grow, it writes at their ends."""
+        files = [each for each in self._files if not each.closed and each.seekable()]
+        for file in files:
+            file.flush()
+        yield
+        for file in files:
+            file.seek(0, os.SEEK_END)
+
+    def _open_scratch_files(self) -> Iterator[tuple[int, tuple[str, Any]]]:
+        own = {scratch.fileno() for _, scratch in self._held.values()}
+        for number in map(int, os.listdir("/proc/self/fd")) if self._held else ():  # noqa: PTH208
+            with contextlib.suppress(OSError):  # that of the listing
+                if (
+                    number not in own
+                    and (found := self._held.get(os.fstat(number).st_ino))
+                    and os.path.sameopenfile(number, found[1].fileno())
+                ):
+                    yield number, found
+
+    @staticmethod
+    def _flags(number: int) -> int:
+        import fcntl
+
+        return fcntl.fcntl(number, fcntl.F_GETFL) & os.O_APPEND
+
+    def _is_kept(self, path: Any) -> bool:
+        """Return whether this is a file or a folder from before the fence."""
+        if not isinstance(path, (str, bytes, os.PathLike)) or _CACHES.search(
+            name := os.path.abspath(os.fsdecode(path))
+        ):  # noqa: PTH100
+            return False
+        if not self._is_up:
+            return self._is_of_loop(name)
+        try:
+            return os.lstat(name).st_mtime < self._since_s or (
+                Path(name).is_dir() and any(map(self._is_kept, Path(name).iterdir()))
+            )
+        except OSError:
+            return False
+
+    def _opened(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        writes = isinstance(mode, str) and "r" not in mode and not isinstance(file, int)
+        if not writes or self._engine.inside or len(args) > 5 or kwargs.get("opener"):
+            return self._open(file, mode, *args, **kwargs)
+        if self._is_kept(file) and (self._is_up or "w" in mode):
+            caller = sys._getframe(1)
+            is_mapped = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
+            kwargs["opener"] = (
+                (lambda path, flags: os.open(path, flags & ~os.O_TRUNC)) if is_mapped else self._open_scratch
+            )
+        self._is_opening = "opener" in kwargs
+        try:
+            opened = self._open(file, mode, *args, **kwargs)
+        finally:
+            self._is_opening = False
+        self._files.add(opened)
+        return opened
+
+    def _open_scratch(self, path: Any, flags: int) -> int:
+        scratch = tempfile.TemporaryFile()  # noqa: SIM115
+        self._held[os.fstat(scratch.fileno()).st_ino] = os.path.abspath(path), scratch  # noqa: PTH100
+        return os.open(f"/proc/self/fd/{scratch.fileno()}", flags & ~os.O_EXCL)
+
+    def at_call(self, frame: FrameType) -> None:
+        """Look at a call of a function that writes without ``open``."""
+        module, name = module_of(frame), frame.f_code.co_name
+        if self._engine.inside:
+            return
+        if (argument := _SAVERS.get((module, name))) is not None:
+            path = frames.variables(frame)[argument]
+            if self._is_kept(path):
+                self._scratch = self._scratch or tempfile.TemporaryDirectory(prefix="lmres-")
+                frames.assign(frame, argument, f"{self._scratch.name}/{Path(os.fsdecode(path)).name}")
+            elif self._is_up and isinstance(path, (str, os.PathLike)):
+                self._saved.append(os.path.abspath(path))  # noqa: PTH100
+        elif self._is_up and module.startswith("torch.distributed.checkpoint") and "save" in name:
+            self._refuse("a distributed checkpoint")
+        elif self._is_up and module.startswith("fsspec."):
+            given = frames.variables(frame)
+            is_remote = (
+                name == "open"
+                and "r" not in str(given.get("mode", "r"))
+                and "file" not in getattr(given.get("self"), "protocol", "file")
+            )
+            if is_remote or (name == "sync" and _changes_remotely(given)):
+                self._refuse(f"a change of {given.get('path') or 'a bucket'}")
+
+    # -- refusing ------------------------------------------------------------------------------------------------------
+
+    def _refuse(self, what: str) -> None:
+        self.excuses += 1
+        self.refused.append(what[:200])
+        raise Refused(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
+
+    def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if not self._is_up or self._engine.inside or threading.get_ident() in self._threads:
+            return
+        if event == "open":
+            if arguments[2] & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(arguments[0]):
+                self._refuse(f"writing {arguments[0]}")
+        elif event in _CHANGES:
+            paths = arguments[: _CHANGES[event]]
+            is_relative = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
+            if not is_relative and any(map(self._is_kept, paths)):
+                self._saved += (
+                    [os.fsdecode(paths[0])]
+                    if len(paths) > 1 and not self._is_kept(paths[0]) and Path(paths[0]).is_file()
+                    else []
+                )
+                self._refuse(f"{event} of {paths[-1]}")
+            self._saved += (
+                [os.path.abspath(paths[1])] if len(paths) > 1 and os.path.abspath(paths[0]) in self._saved else []
+            )  # noqa: PTH100
+        elif event in _COMMANDS and (running := stack(sys._getframe())) and _is_called_by(running[-1]):
+            self._refuse(f"the command {arguments[0]}")
+        elif (
+            event == "http.client.send" and isinstance(arguments[1], bytes) and (found := _REQUEST.match(arguments[1]))
+        ):
+            self._refuse(f"the request {found[1].decode(errors='replace').partition('?')[0]}")
+
+    def _on_profile(self, frame: FrameType, event: str, called: Any) -> None:
+        if event != "c_call" or not self._is_up or self._engine.inside:
+            return
+        owner, name = getattr(called, "__self__", None), getattr(called, "__name__", "")
+        if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
+            self._refuse("a statement of SQLite")
+        is_sent = (isinstance(owner, socket.socket) and name.startswith("send")) or (
+            type(owner).__name__ == "_SSLSocket" and name == "write"
+        )
+        if is_sent and not _is_below(frame, ("http.client", "multiprocessing", "lmres", "logging")):
+            self._refuse("a message to a server")
+
+    def guard_call(self, frame: FrameType) -> None:
+        """If the frame is about to make a call, let a refusal end only that call."""
+        slot = flow_of(frame.f_code).callee(frame.f_lasti) if self.is_guarding else None
+        if slot is not None:
+            slot += frames.on_stack(frame, slot) is frames.MISSING
+            called = frames.on_stack(frame, slot)
+            is_plain = type(called).__name__ in (
+                "function",
+                "method",
+                "method_descriptor",
+                "builtin_function_or_method",
+                "type",
+                "partial",
+            )
+            if is_plain and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
+                frames.put_on_stack(frame, slot, functools.partial(self._guarded, called))
+
+    def _guarded(self, called: Any, /, *args: Any, **kwargs: Any) -> Any:
+        before = self.excuses
+        try:
+            return called(*args, **kwargs)
+        except (Refused, Exception) as error:
+            if not self._is_up or (self.excuses == before and not isinstance(error, Refused)):
+                raise
+        self.on_refused()  # Python has dropped the hook that has raised
+        sys.setprofile(self._on_profile)
+        return NOTHING
+
+
+def _changes_remotely(given: dict[str, Any]) -> bool:
+    """Return whether fsspec is about to run a coroutine that does not only read."""
+    name, arguments = getattr(given.get("func"), "__name__", ""), given.get("args", ())
+    return not _READS_REMOTELY.match(str(arguments[0]) if name.startswith("_call") and arguments else name)
+
+
+def _is_called_by(frame: FrameType) -> bool:
+    """Return whether the program's own code starts this command. Libraries ask the machine in that way."""
+    return is_program(frame.f_code.co_filename) and not _is_below(
+        sys._getframe(), ("torch", "platform", "ctypes"), frame
+    )
+
+
+def _is_below(frame: FrameType | None, modules: tuple[str, ...], last: FrameType | None = None) -> bool:
+    """Return whether one of these modules has led to this frame, after the last frame of the program or a library."""
+    last = last or next(iter(stack(frame)[-1:]), None)
+    while frame is not None and frame is not last:
+        if module_of(frame).startswith(modules) and frame.f_globals is not globals():
+            return True
+        frame = frame.f_back
+    return False

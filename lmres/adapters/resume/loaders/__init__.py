@@ -1,0 +1,1 @@
+"""Note where the iterators of data loaders are, and move those of a new process there."""

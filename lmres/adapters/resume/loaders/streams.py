@@ -1,0 +1,83 @@
+"""Read and load the state that a stream keeps by itself, with ``state_dict`` and ``load_state_dict``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from lmres.adapters.variables.names import is_walked
+
+_DEPTH = 4
+
+
+def has_state(value: Any) -> bool:
+    kind = type(value)
+    return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not isinstance(value, torch.nn.Module)
+
+
+def state_of(fetcher: Any) -> list[Any] | None:
+    """Return the states of a fetcher's stream and of its iterator, None if they do not tell its place."""
+    dataset, iterator = fetcher.dataset, fetcher.dataset_iter
+    parts = dataset, (iterator if iterator is not dataset else None)
+    if not any(map(has_state, parts)) or _lacks_buffer(dataset):
+        return None
+    try:
+        return [part.state_dict() if has_state(part) else None for part in parts]
+    except TypeError:  # it needs arguments, as that of Mosaic's streams does
+        return None
+
+
+def load(fetcher: Any, state: list[Any]) -> None:
+    of_dataset, of_iterator = state
+    if of_dataset is not None:
+        fetcher.dataset.load_state_dict(of_dataset)
+        fetcher.dataset_iter = iter(fetcher.dataset)
+    if of_iterator is not None:
+        fetcher.dataset_iter.load_state_dict(of_iterator)
+
+
+def first_fetch(dataset: Any, load_state: Callable[[], None], fetch: Callable[[], Any]) -> Any:
+    """Load a state and return the next batch. What the load has set, and the fetch has left as it is, is taken back:
+    many streams would begin each later pass there too."""
+    before = [(owner, dict(getattr(owner, "__dict__", {}))) for owner in _owners(dataset)]
+    load_state()
+    loaded = [
+        (owner, name, value, vars(owner)[name])
+        for owner, attributes in before
+        for name, value in attributes.items()
+        if vars(owner).get(name, value) is not value and _is_known(owner, value)
+    ]
+    try:
+        return fetch()
+    finally:
+        for owner, name, value, new in loaded:
+            if vars(owner).get(name) is new:
+                vars(owner)[name] = value
+
+
+def _is_known(owner: Any, value: Any) -> bool:
+    """Return whether the earlier process had this value too. It had if the owner's attributes were written back."""
+    is_empty = value is None or (type(value) is dict and not value)
+    return is_empty or (type(value) in (bool, int, float) and is_walked(type(owner).__module__))
+
+
+def _owners(dataset: Any, depth: int = _DEPTH) -> Iterator[Any]:
+    """Yield the stream, and the streams with a state that it wraps."""
+    yield dataset
+    for value in list(getattr(dataset, "__dict__", {}).values()) if depth else ():
+        for part in value[:64] if type(value) in (list, tuple) else [value]:
+            if has_state(part) and hasattr(part, "__iter__"):
+                yield from _owners(part, depth - 1)
+
+
+def _lacks_buffer(dataset: Any) -> bool:
+    """Return whether this is, or wraps, a stream of Hugging Face with a shuffle buffer, which its state leaves out."""
+    stages = [getattr(owner, "_ex_iterable", None) for owner in _owners(dataset)]
+    for stage in stages:  # the list grows
+        own = getattr(stage, "__dict__", {})
+        if "buffer_size" in own:
+            return True
+        stages += own.get("ex_iterables") or ([own["ex_iterable"]] if "ex_iterable" in own else [])
+    return False

@@ -1,0 +1,1 @@
+"""Keep the outputs of a program complete across a restart."""

@@ -1,0 +1,118 @@
+"""Let TensorBoard show the lost steps once, although they are written again after a restart.
+
+The highest step that was written to each folder is captured with the state. Before it continues there, the next
+process writes a ``SessionLog.START``, as ``purge_step`` does. Readers then drop the older events from that step on.
+The highest step may be incomplete, so its events are captured too if they are small, and written again after the purge.
+The set-up of the next process does not write its values for step 0 again.
+
+Readers drop events for all tags. So values with lower numbers, such as epochs beside steps, stay twice. Only rank 0
+purges. It does not purge if that would hide an event of its set-up, or of another writer in the folder, such as another
+rank or run. In doubt an event stays.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import socket
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.engine import NO_REPEAT, Memory
+
+MAX_EVENTS = 64
+MAX_EVENT_BYTES = 256
+MAX_OTHER_BYTES = 1 << 20
+"""Larger files of other writers are not searched, and prevent the purge."""
+_HIGHEST = "highest step in "
+_WRITERS = "processes that wrote to TensorBoard"
+_HEAD_BYTES, _TAIL_BYTES = 12, 4
+"""Around each event in a file: its length in 8 bytes and a checksum, and another checksum."""
+
+
+def install(engine: Memory) -> None:
+    if os.environ.get("RANK", "0") == "0":
+        patch = functools.partial(_purge_lost_steps, engine)
+        when_imported("torch.utils.tensorboard.writer", patch, "TensorBoard may show lost steps twice")
+
+
+def follow(engine: Memory, places: Mapping[Path, Path]) -> None:
+    """Purge in the folders to which the earlier events were copied. ``places``: each old one with the new one."""
+    for name in [name for name in engine.learned if name.startswith(_HIGHEST)]:
+        folder = Path(os.path.abspath(name.removeprefix(_HIGHEST)))  # noqa: PTH100
+        for new in [str(places[old] / folder.relative_to(old)) for old in places if folder.is_relative_to(old)][:1]:
+            highest = engine.learned.pop(name)
+            engine.learned.update({_HIGHEST + new: highest, _HIGHEST + os.path.relpath(new): highest})
+
+
+def _purge_lost_steps(engine: Memory, module: Any) -> None:
+    original, start = module.FileWriter.add_event, module.SessionLog(status=module.SessionLog.START)
+    continued: set[str] = set()
+    highest_of_setup: dict[str, int] = {}
+    imported_s = int(time.time())
+
+    @functools.wraps(original)
+    def add_event(self: Any, event: Any, step: Any = None, walltime: Any = None) -> Any:
+        if step is None or engine.is_followed:
+            return original(self, event, step, walltime)
+        if engine.phase == "seek":  # it was written before the capture
+            return None
+        name, step = _HIGHEST + os.path.normpath(self.get_logdir()), int(step)
+        highest, events = engine.learned.get(name, (-1, None))
+        if engine.phase == "setup":
+            if step == 0 <= highest:
+                return None
+            highest_of_setup[name] = max(step, highest_of_setup.get(name, -1))
+        if engine.phase != "live" or not engine.is_protected or step < highest or (step == highest and events is None):
+            return original(self, event, step, walltime)
+        events = events if step == highest else []
+        if not continued:
+            engine.learned.setdefault(_WRITERS, {}).setdefault(f"{socket.gethostname()}.{os.getpid()}", imported_s)
+        is_repeated = name in engine.learned and name not in continued and NO_REPEAT not in engine.learned
+        if (
+            is_repeated
+            and highest_of_setup.get(name, -1) < step
+            and _is_alone(module, self.get_logdir(), step, engine.learned[_WRITERS])
+        ):
+            for _ in range(2):  # one of TensorBoard's readers ignores the first start in a folder
+                original(self, module.Event(session_log=start), step)
+            for text in events:
+                self.event_writer.add_event(module.Event.FromString(bytes.fromhex(text)))
+        continued.add(name)
+        original(self, event, step, walltime)
+        is_kept = step > 0 and len(events) < MAX_EVENTS and event.ByteSize() <= MAX_EVENT_BYTES
+        engine.learned[name] = step, [*events, event.SerializeToString().hex()] if is_kept else None
+        return None
+
+    module.FileWriter.add_event = add_event
+
+
+def _is_alone(module: Any, folder: str, step: int, writers: dict[str, int]) -> bool:
+    """Return whether only these processes have written values from this step on."""
+    try:
+        others = [file for file in Path(folder).iterdir() if "tfevents" in file.name and not _is_of(file, writers)]
+        if sum(file.stat().st_size for file in others) > MAX_OTHER_BYTES:
+            return False
+        events = (module.Event.FromString(record) for file in others for record in _records(file.read_bytes()))
+        return not any(event.step >= step and event.HasField("summary") for event in events)
+    except Exception as error:  # the folder is not on a disk, or a file is damaged
+        pass_on(error)
+        return False
+
+
+def _is_of(file: Path, writers: dict[str, int]) -> bool:
+    """Return whether one of these processes made the file. In a container, an older run may have had the same pid."""
+    made_s, _, rest = file.name.removeprefix("events.out.tfevents.").partition(".")
+    return any(rest.startswith(f"{writer}.") and int(made_s) >= since_s for writer, since_s in writers.items())
+
+
+def _records(data: bytes) -> Iterator[bytes]:
+    at = 0
+    while at < len(data):
+        end = at + _HEAD_BYTES + int.from_bytes(data[at : at + 8], "little")
+        yield data[at + _HEAD_BYTES : end]
+        at = end + _TAIL_BYTES

@@ -1,0 +1,108 @@
+"""Notice that the program loads or saves a checkpoint of its own, and tell the step of one that it has loaded."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import sys
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.fingerprint import fingerprint
+from lmres.adapters.capture.program import class_name
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.evidence import Evidence
+from lmres.adapters.resume.registry import ProgramObjects
+from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.spi.engine import Position
+from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.scopes import scopes
+from lmres.errors import CaptureError
+
+_FUNCTIONS = {
+    "torch": (("load",), ("save",)),
+    "torch.distributed.checkpoint": (("load",), ("save", "async_save")),
+    "safetensors.torch": (("load_file", "load_model"), ("save_file",)),
+}
+
+
+class OwnCheckpoints:
+    """``before_load``: the program's plain variables at the first load of its set-up; None if it has made none."""
+
+    def __init__(self, engine: Position) -> None:
+        self.before_load: set[tuple[str, Any]] | None = None
+        self.on_save: Callable[[], None] = lambda: None
+        self._engine = engine
+        for module, (loads, saves) in _FUNCTIONS.items():
+            patch = functools.partial(
+                self._patch, dict.fromkeys(loads, self._loading) | dict.fromkeys(saves, self._saving)
+            )
+            when_imported(module, patch, "the program's own checkpoints are not noticed")
+
+    @staticmethod
+    def _patch(calls: dict[str, Callable[[], None]], module: Any) -> None:
+        def noticing(original: Any, notice: Callable[[], None]) -> Any:
+            @functools.wraps(original)
+            def call(*args: Any, **kwargs: Any) -> Any:
+                if not any(issubclass(type(each), io.BytesIO) for each in args):  # else it pickles a tensor
+                    notice()
+                return original(*args, **kwargs)
+
+            return call
+
+        for name, notice in calls.items():
+            if hasattr(module, name):
+                setattr(module, name, noticing(getattr(module, name), notice))
+
+    def _loading(self) -> None:
+        if self._engine.phase == "setup" and self.before_load is None:
+            found = (
+                [each for scope in scopes(sys._getframe()).values() for each in scope.variables().items()]
+                if self._engine.resume_step
+                else []
+            )
+            self.before_load = {(name, value) for name, value in found if type(value) in (int, float, bool)}
+
+    def _saving(self) -> None:
+        if self._engine.phase == "live" and self._engine.outside():
+            self.on_save()
+
+
+def step_of(
+    captured: Captured, objects: ProgramObjects, held: Iterable[Any], evidence: Evidence, found: Iterable[Difference]
+) -> int:
+    """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
+    program. ``found``: how its variables differ from the captured ones."""
+    models = [each for each in held if issubclass(type(each), torch.nn.Module)]
+    first = captured.loaded.meta["roots"][0]["class"] if captured.loaded.meta["roots"] else ""
+    for model in [each for each in models if class_name(each) == first][:1]:
+        with contextlib.suppress(CaptureError):
+            if (saved := evidence.step_saved_with(fingerprint([model]))) is not None:
+                return saved
+    made, then = step_of_optimizers(objects, models), captured.step_of_optimizers()
+    if made and then:  # the optimizers have not counted the steps that a gradient scaler skipped
+        return captured.step + made - then
+    return step_of_counters(found, captured.step) or 0
+
+
+def step_of_optimizers(objects: ProgramObjects, models: Iterable[Any]) -> int | None:
+    """Return the step count that the frameworks or the optimizers keep, None if they keep none."""
+    counted = [made for each in models if (made := framework_of(each).steps_made(each)) is not None]
+    states = (state for optimizer in objects.optimizers for state in optimizer.state.values() if type(state) is dict)
+    return max(counted or [int(state["step"]) for state in states if "step" in state], default=None)
+
+
+def step_of_counters(found: Iterable[Difference], step: int) -> int | None:
+    """Return the step of a loaded checkpoint by the numbers that had grown until the captured ``step``, and that the
+    load has changed. It is later only if all of them are. None: there are none."""
+    counters = [
+        each for each in found if not each.is_settled and type(each.first) is type(each.then) is type(each.now) is int
+    ]
+    counters = [each for each in counters if each.then > each.first != each.now]
+    if not counters or any(each.now < each.then for each in counters):
+        return 0 if counters else None
+    return next((each.now for each in counters if each.then == step), step + 1)

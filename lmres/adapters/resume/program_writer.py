@@ -1,0 +1,225 @@
+"""Write the captured variables into the running program, by the rules that follow from its new set-up, and check them."""
+
+from __future__ import annotations
+
+import ast
+import itertools
+import types
+from types import FrameType
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.resume import resizing
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents
+from lmres.adapters.resume.engine import Arguments
+from lmres.adapters.resume.evidence import hash_of_batch
+from lmres.adapters.resume.fence import NOTHING
+from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.resume.outputs import places
+from lmres.adapters.resume.source import Loop
+from lmres.adapters.resume.verdict import Verdict, sentence
+from lmres.adapters.runtime.log_output import say
+from lmres.adapters.spi.engine import Memory
+from lmres.adapters.variables import compare, frames, views
+from lmres.adapters.variables.baseline import leaves
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import ATOMS, Kind, Node
+from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes
+from lmres.adapters.variables.walk import Walk
+from lmres.adapters.variables.write import Rules, Writer, hides
+from lmres.adapters.variables.write_tensors import TensorWriter
+
+MAX_ITEMS_A_STEP = 256
+"""A loop that cannot be seen into gives up after so many items for each step of the run."""
+_MOVED = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
+_CROSSED = "a backward needs a forward from before the restored step, and a graph cannot be captured"
+
+
+class ProgramWriter:
+    """``fresh``: the walk at the end of this process's set-up."""
+
+    def __init__(
+        self,
+        engine: Memory,
+        captured: Captured,
+        contents: ProgramContents,
+        fresh: Walk,
+        changes: Changes,
+        verdict: Verdict,
+        resharding: Resharding | None,
+    ) -> None:
+        self.written: dict[str, Any] = {}
+        """What the last write has returned."""
+        self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph, is_own_module))
+        self._captured, self._contents, self._changes, self._verdict = captured, contents, changes, verdict
+        self._resharding = resharding
+        settled = [each for each in self.at_set_up if each.is_settled]
+        settings = [each for each in settled if changes.sort(each) == "setting"]
+        self._has_read_step = changes.has_read_step(settled)
+        self.has_new_settings = bool(settings or changes.typed) and not self._has_read_step
+        names = [each for each in settled if changes.sort(each) == "name"]
+        self.renames = places.renames(engine, {each.then: each.now for each in names})
+        if self.renames and changes.is_new_job:
+            say(
+                f"lmres: this job continues with other names: {sentence([each for each in names if each.then in self.renames])}"
+            )
+        self._mover = Mover(contents.passes, captured.graph, is_others=resharding is not None)
+        self._rules = Rules(
+            renames=self.renames,
+            replaced=[*changes.lives, *((each.then, each.now) for each in settings)],
+            overrules=changes.overrules,
+            has_new_length=changes.is_new_job or changes.before_load is None,
+            move_pass=self._mover,
+        )
+        self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: verdict.differs(_CROSSED))
+        self._writer = Writer(captured.graph, self._tensors, self._rules, captured.first, fresh)
+
+    @property
+    def has_written(self) -> bool:
+        return bool(self.written)
+
+    @property
+    def shards(self) -> dict[str, torch.Tensor]:
+        return self._tensors.shards
+
+    @property
+    def stretch(self) -> float:
+        return self._mover.stretch
+
+    def _roots(self, frame: FrameType, arguments: Arguments | None = None) -> dict[str, Any]:
+        return scopes(frame) | self._contents.beside() | {ARGUMENTS: arguments}
+
+    def _scope(self, frame: FrameType) -> Node | None:
+        name = next(name for name, scope in scopes(frame).items() if scope.frame is frame)
+        part = self._captured.graph[0].parts().get(name)
+        return self._captured.graph[part[0]] if part is not None else None
+
+    # -- on the way ----------------------------------------------------------------------------------------------------
+
+    def write_early(self, frame: FrameType, *, is_deep: bool) -> None:
+        self.written = self._writer.write_early(self._roots(frame), is_deep=is_deep)
+
+    def leave_out(self, frame: FrameType, loop: Loop, number: int, *, is_deep: bool) -> None:
+        """Give the variables of a loop that is left out the numbers of its last step. The others get ``NOTHING``."""
+        self._rules.has_new_length &= (
+            self.has_new_settings
+        )  # else the next loop's length may follow from restored values
+        self.write_early(frame, is_deep=is_deep)
+        scope, node = scope_of(frame), self._scope(frame)
+        left = self.written[LEFT][number] if is_deep else {}
+        stored = {
+            each.id
+            for each in ast.walk(loop.statement.node)
+            if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)
+        }
+        is_running = node is not None and not any(
+            site.loop[:2] == loop.statement.text[:2] and site.calls != self._captured.route.ended[number].calls
+            for site in self._captured.route.running
+        )
+        for name in stored | left.keys():
+            present = scope.variables()
+            if name in left and (name not in present or not is_running):
+                scope.assign(name, left[name])
+            elif name not in present:
+                scope.assign(name, NOTHING)
+
+    def rounds_ahead(self, frame: FrameType, loop: Loop) -> int:
+        """Return by how many rounds the program's first loop begins after the captured round."""
+        node, name = self._scope(frame), getattr(loop.target, "id", "")
+        if self.written or node is None or not node.items:
+            return 0
+        then, now = node.parts().get(name), scope_of(frame).variables().get(name)
+        is_counted = self._captured.graph[node.items[0][0]].kind is Kind.ITERATOR and type(then) is type(now) is int
+        slot = flow_of(frame.f_code).iterators(frame.f_lasti)[:1]
+        return (
+            now - then if is_counted and slot and type(frames.on_stack(frame, slot[0])) is type(iter(range(0))) else 0
+        )
+
+    def take_items(self, frame: FrameType, loop: Loop) -> str:
+        """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
+        Return why it is not at its place, or an empty text."""
+        node, slots = self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
+        if (
+            loop.target is None
+            or node is None
+            or len(node.items) < len(slots)
+            or not hides(self._captured.graph, node.items[len(slots) - 1])
+        ):
+            return ""
+        unpack = compile(f"({ast.unparse(loop.target)}) = __item__", "<lmres>", "exec")
+        names = [
+            each.id for each in ast.walk(loop.target) if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)
+        ]
+        parts, present = node.parts(), scope_of(frame).variables()
+        counts = {name: parts[name] for name in names if type(parts.get(name)) is int}
+        goal = counts or {name: _content(self._writer.make(parts[name])) for name in names if name in parts}
+        items = itertools.islice(frames.on_stack(frame, slots[-1]), MAX_ITEMS_A_STEP * (self._captured.step + 1))
+        while goal and any(
+            (present.get(name) if counts else _content(present.get(name))) != value for name, value in goal.items()
+        ):
+            present["__item__"] = next(items, MISSING)
+            if present["__item__"] is MISSING:
+                return f"the loop '{loop.statement.text.text}' has not given the captured item again"
+            exec(unpack, present)
+        self._rules.own = {*self._rules.own, node.items[len(slots) - 1][0]} if goal else self._rules.own
+        return ""
+
+    # -- at the arrival ------------------------------------------------------------------------------------------------
+
+    def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
+        """Write everything. Without ``moves`` the program's iterators stay where they are."""
+        graph, rules = self._captured.graph, self._rules
+        rules.is_at_forward = arguments is not None
+        present = self._contents.walk(self._roots(frame, arguments))
+        twins = compare.pairs(graph, present.graph)
+        if not moves:
+            rules.own = {*rules.own, *(at for at, node in enumerate(graph) if node.kind in _MOVED)}
+        if self._resharding is not None:
+            rules.own = {
+                *rules.own,
+                *resizing.own_nodes(self._captured, twins, present, self._contents, self._resharding, self._verdict),
+            }
+        for index, twin in twins.items():  # once its variables are written, a generator may end before its first yield
+            is_waiting = graph[index].kind is Kind.GENERATOR and graph[index].data > 0 and index not in rules.own
+            if is_waiting and type(each := present.objects[twin]) is types.GeneratorType and not views.yield_of(each):
+                next(each, None)
+        del present
+        self.written = self._writer.write(self._roots(frame, arguments))
+        return self.written
+
+    def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
+        """Walk all again, and hand the verdict what is not as it was captured."""
+        captured, verdict, changes = self._captured, self._verdict, self._changes
+        if self._resharding is not None:  # much follows from the number of ranks
+            return
+        now = self._contents.walk(self._roots(frame, arguments)).graph
+        found = list(compare.differences(captured.graph, captured.first, now, is_own_module, left=self._rules.own))
+        settings = [each for each in found if each.is_settled and changes.sort(each) == "setting"]
+        kept = self._rules.replaced
+        lost = [
+            each
+            for each in found
+            if not each.is_settled and (each.then, each.now) not in kept and not self._is_renamed(each)
+        ]
+        if not self._has_read_step and moves:
+            # Within one job a set-up differs by chance more often than by the user's hand.
+            typed = changes.typed if changes.is_new_job and not settings else []
+            (verdict.differences if changes.is_new_job else verdict.doubts).extend(map(str, [*settings, *typed]))
+        verdict.differences += [*self._mover.differences, *map(str, lost), *(self._writer.problems if lost else ())]
+        verdict.doubts += self._mover.doubts
+
+    def _is_renamed(self, found: compare.Difference) -> bool:
+        return type(found.then) is str and any(found.then.replace(*pair) == found.now for pair in self.renames.items())
+
+
+def _content(value: Any) -> Any:
+    """Return something that is equal for equal items."""
+    number = hash_of_batch(((value,), {}))
+    return [each for each in leaves([value]) if type(each) in ATOMS], number if isinstance(
+        number, int
+    ) else number.number()

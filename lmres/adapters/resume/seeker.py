@@ -1,0 +1,196 @@
+"""Lead a new process along a captured route, by tracing the functions on it.
+
+The program runs its set-up. A loop that had ended is left out. Each loop that was running begins its first round as
+usual, and at the head of its body the captured variables are written back. At the head of the last one the process has
+arrived: the iterators of all running loops are set to their places, and tracing ends. So no body runs twice but the
+head of an outer loop, and the time does not depend on the age of the run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Sequence
+from types import FrameType
+from typing import Any, Protocol
+
+from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.route import Route, Site, calls_to
+from lmres.adapters.resume.source import Loop, Text, function_of
+from lmres.adapters.runtime.untraced import untraced
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.scopes import is_program, module_of
+
+MAX_GUARDED = 5000
+"""So many instructions of a function beside the route are traced, for the fence. Its callers stay guarded."""
+
+
+class Stops(Protocol):
+    """What happens on the way. Each method gets the frame of the loop, and may stop the seeker."""
+
+    def at_first_loop(self, frame: FrameType) -> None:
+        """The set-up has ended."""
+
+    def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
+        """This one of the route's ended loops is left out."""
+
+    def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None: ...
+
+    def is_lost(self, site: Site) -> None:
+        """The program has left this running loop without arriving."""
+
+
+class Seeker:
+    """``is_loose``: a running loop is found whatever calls lead to it."""
+
+    def __init__(self, route: Route, stops: Stops, fence: Fence, *, is_loose: bool) -> None:
+        self._route, self._stops, self._fence, self._is_loose = route, stops, fence, is_loose
+        texts = [text for site in (*route.running, *route.ended) for text in (*site.calls, site.loop)]
+        self._functions = {(text.module, text.function) for text in texts}
+        self._names = {name for _, name in self._functions}
+        self._before: Any = None
+        self._is_on = self._has_begun = False
+        self._traced: dict[int, int] = {}
+        for traced in (Seeker._on_call, _Follower.__call__):
+            untraced(traced.__code__, all_below=True)
+
+    def start(self) -> None:
+        self._before, self._is_on = sys.gettrace(), True
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
+        frame = sys._getframe().f_back
+        while frame is not None:
+            self._on_call(frame, "", None)
+            frame = frame.f_back
+        self._fence.on_refused = lambda: sys.settrace(self._on_call) if self._is_on else None
+        sys.settrace(self._on_call)
+
+    def stop(self) -> None:
+        if self._is_on:
+            self._is_on = False
+            sys.settrace(self._before)
+        frame: FrameType | None = sys._getframe()
+        while frame is not None:
+            if isinstance(frame.f_trace, _Follower):
+                frame.f_trace, frame.f_trace_opcodes = None, False
+            frame = frame.f_back
+
+    def _on_call(self, frame: FrameType, event: str, _: Any) -> Any:
+        code = frame.f_code
+        if code.co_name in self._fence.WATCHED and event:
+            self._fence.at_call(frame)
+        is_on_route = code.co_name in self._names and (module_of(frame), code.co_name) in self._functions
+        if not (is_on_route or (self._fence.is_guarding and is_program(code.co_filename) and self.may_trace(frame))):
+            return None
+        if not isinstance(frame.f_trace, _Follower):  # a generator is called again after each yield
+            frame.f_trace = _Follower(self, is_on_route=is_on_route)
+        frame.f_trace_opcodes = self._has_begun
+        return frame.f_trace
+
+    def may_trace(self, frame: FrameType) -> bool:
+        count = self._traced[id(frame.f_code)] = self._traced.get(id(frame.f_code), 0) + 1
+        return count < MAX_GUARDED
+
+    def _begin(self, frame: FrameType) -> None:
+        self._has_begun = True
+        self._stops.at_first_loop(frame)
+        each: FrameType | None = frame
+        while each is not None and self._is_on:
+            each.f_trace_opcodes = isinstance(each.f_trace, _Follower)
+            each = each.f_back
+
+    def enter(self, frame: FrameType, loop: Loop) -> Site | None:
+        """Handle the beginning of a loop statement. Return its site if it is on the route."""
+        calls = calls_to(frame)
+        running = [site for site in self._route.running if _is_loop(site, frame, loop)]
+        ended = [site for site in self._route.ended if _is_loop(site, frame, loop) and _leads(calls, site.calls)]
+        found = [site for site in running if _leads(calls, site.calls)] or ended
+        found = found or [site for site in running if self._is_loose or _leads(calls, site.calls, is_exact=False)]
+        if found and not self._has_begun:
+            self._begin(frame)
+        if found and found[0] in ended and self._is_on:
+            self._stops.at_ended(frame, loop, self._route.ended.index(found[0]))
+        return found[0] if found else None
+
+    def is_on_the_way(self, frame: FrameType) -> bool:
+        """Return whether the frame's present statement leads to the captured head."""
+        function, name = function_of(frame), (module_of(frame), frame.f_code.co_name)
+        statement = function.statement_at(frame.f_lineno or 0)
+        found = (function.find(text) for text in self._route.running[-1].calls if text[:2] == name)
+        return statement is not None and any(each is statement or (each and each.excludes(statement)) for each in found)
+
+
+class _Follower:
+    """The trace function of one frame."""
+
+    def __init__(self, seeker: Seeker, *, is_on_route: bool) -> None:
+        self._seeker, self._is_on_route = seeker, is_on_route
+        self._inside: dict[Loop, Site | None] = {}
+        self._begun: set[Loop] = set()
+        self._gates: dict[int, Any] = {}
+        self._is_guarded = not is_on_route
+
+    def __call__(self, frame: FrameType, event: str, _: Any) -> Any:
+        seeker = self._seeker
+        if not seeker._is_on or not (self._is_on_route or seeker.may_trace(frame)):
+            frame.f_trace, frame.f_trace_opcodes = None, False
+            return None
+        if self._is_on_route and event == "line":
+            self._follow_line(frame)
+            self._is_guarded = not seeker.is_on_the_way(frame)
+        if event in ("line", "opcode"):
+            self._follow_heads(frame)
+        if event == "opcode" and seeker._is_on:
+            if frame.f_lasti in self._gates:
+                frames.put_on_top(frame, self._gates[frame.f_lasti])
+            elif self._is_guarded:
+                seeker._fence.guard_call(frame)
+        return self if seeker._is_on else None
+
+    def _follow_line(self, frame: FrameType) -> None:
+        seeker, line = self._seeker, frame.f_lineno
+        for loop in function_of(frame).loops:
+            if loop in self._inside and not loop.has(line) and loop.statement.node.end_lineno != line:
+                self._gates = {}
+                if (site := self._inside.pop(loop)) in seeker._route.running and seeker._is_on:
+                    seeker._stops.is_lost(site)
+            elif loop not in self._inside and loop.has(line) and seeker._is_on:
+                site = self._inside[loop] = seeker.enter(frame, loop)
+                if site is not None and site not in seeker._route.running and seeker._is_on:
+                    self._leave_out(frame, loop)
+                    return
+
+    def _leave_out(self, frame: FrameType, loop: Loop) -> None:
+        self._gates = loop.gates
+        for line in () if loop.gates else loop.exits():
+            with contextlib.suppress(ValueError):  # Python allows no jump into a block
+                frame.f_lineno = line  # type: ignore[misc]
+                return
+
+    def _follow_heads(self, frame: FrameType) -> None:
+        seeker = self._seeker
+        for loop, site in list(self._inside.items()):
+            if (
+                loop.head == frame.f_lasti
+                and loop not in self._begun
+                and site in seeker._route.running
+                and seeker._is_on
+            ):
+                self._begun.add(loop)
+                seeker._stops.at_head(frame, loop, is_last=site == seeker._route.running[-1])
+
+
+def _is_loop(site: Site, frame: FrameType, loop: Loop) -> bool:
+    return site.loop[:2] == loop.statement.text[:2] and function_of(frame).find(site.loop) is loop.statement
+
+
+def _leads(calls: Sequence[tuple[FrameType, Any]], wanted: Sequence[Text], *, is_exact: bool = True) -> bool:
+    """Return whether these frames run the wanted calls. If not ``is_exact``, another call counts once the wanted one
+    cannot come any more: the program may take another branch after it has loaded its own checkpoint."""
+    if [statement.text[:2] for _, statement in calls] != [text[:2] for text in wanted]:
+        return False
+    for (frame, statement), text in zip(calls, wanted, strict=True):
+        found = function_of(frame).find(text)
+        is_over = found is None or found.first < statement.first or found.excludes(statement)
+        if found is not statement and (is_exact or not is_over):
+            return False
+    return True

@@ -1,0 +1,358 @@
+"""Bring a new process to the step of a captured state.
+
+The ``Seeker`` leads the program to the captured head. At its first loop the set-up has ended: its values are compared
+with those of the earlier one, and its outputs are completed. At the head of each outer loop the variables are written
+back. At the arrival everything is, and then all is walked again and compared with the capture.
+
+A state without a route is restored at the program's first training forward instead: that of a program that starts its
+loop at the step by itself, or whose loop cannot be sought.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Mapping
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.capture import rng
+from lmres.adapters.capture.restore import OUT_OF_MEMORY
+from lmres.adapters.resume import own_checkpoint, ranks, resizing, restore, tuning
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume.contents import LEFT, ProgramContents
+from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.evidence import Evidence
+from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.outputs import places, repeats
+from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
+from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.route import Site
+from lmres.adapters.resume.seeker import Seeker
+from lmres.adapters.resume.settings import ResumeSettings
+from lmres.adapters.resume.source import Loop
+from lmres.adapters.resume.verdict import Verdict, sentence
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.log_output import say
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.spi.engine import NO_REPEAT
+from lmres.adapters.spi.registry import misfits
+from lmres.adapters.variables.write import TooShort
+from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
+from lmres.system.file_times import dividing_time
+from lmres.system.torch_names import describe
+
+Failure = ResumeError | StateError
+
+
+class WayBack:
+    """Create it before any code of the program runs. ``restored``: the vault's state. ``on_arrival`` is called when
+    that is in place. ``fail`` ends the process with an error. Raises StateError and ReshardRefused."""
+
+    def __init__(
+        self,
+        engine: ResumeEngine,
+        contents: ProgramContents,
+        own: OwnCheckpoints,
+        verdict: Verdict,
+        evidence: Evidence,
+        settings: ResumeSettings,
+        restored: Any,
+        report: Reporter,
+        *,
+        on_arrival: Callable[[Any], None],
+        fail: Callable[[Failure], None],
+    ) -> None:
+        self._engine, self._contents, self._own, self._verdict, self._evidence = (
+            engine,
+            contents,
+            own,
+            verdict,
+            evidence,
+        )
+        self._settings, self._restored, self._report = settings, restored, report
+        self._on_arrival, self._on_failure = on_arrival, fail
+        self._writer: ProgramWriter | None = None
+        self._seeker: Seeker | None = None
+        self._is_early_due = False
+        self.starts_by_itself = settings.resume == "env"
+        """The program begins its loop at the step, so its iterators stay where they are."""
+        report.loaded(restored.bytes)
+        try:
+            self._captured = captured = Captured(restored)
+        except (CaptureError, KeyError) as error:
+            raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
+        self._resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
+        self._fence = Fence(engine, lambda path: places.is_of_loop(engine, path))
+        with self._part("the notes of the state"):
+            self._recall()
+            if captured.route.running and not settings.direct and not self.starts_by_itself:
+                self._seeker = Seeker(captured.route, self, self._fence, is_loose=settings.failures > 0)
+                self._seeker.start()
+
+    def _recall(self) -> None:
+        engine, notes, now = self._engine, self._captured.notes, dividing_time()
+        engine.learned, engine.evaluation_counts = notes["learned"], notes.get("evaluation_counts", False)
+        engine.lost_times = [*notes["lost_times"], (notes.get("time", now), now)]
+        engine.learned.pop(NO_REPEAT, None)
+        if self._resharding is None:
+            self._verdict.expect(notes.get("process", 0))
+        if self._resharding is None or not self._resharding.shares_donor:  # else it would draw another rank's numbers
+            self._contents.initial_rng = self._captured.initial_rng
+            rng.set_rng(rng.unpack(self._contents.initial_rng))
+
+    @contextlib.contextmanager
+    def _part(self, what: str) -> Iterator[None]:
+        """Go on without a part that fails. But the next attempt may have more memory, or reach other ranks' shards."""
+        try:
+            yield
+        except Exception as error:
+            pass_on(error)
+            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)):
+                raise
+            self._verdict.differences.append(f"{what} could not be restored ({describe(error):.300})")
+
+    @contextlib.contextmanager
+    def _failing(self) -> Iterator[None]:
+        """Run our code, which may wait for other ranks or for batches. The agent notices if it hangs."""
+        try:
+            with self._engine.ours:
+                self._report.alive()
+                yield
+        except TooShort as error:  # without its loop a new job would train the epochs once more
+            kind = StateMismatch if self._settings.is_new_job else ResumeError
+            self._fail(kind(f"the program cannot continue at step {self._captured.step}: {error}"))
+        except (ResumeError, StateError) as error:
+            self._fail(error)
+        except Exception as error:
+            pass_on(error)
+            self._fail(ResumeError(f"the state of step {self._captured.step} could not be restored: {describe(error)}"))
+
+    def _fail(self, error: Failure) -> None:
+        self.stop()
+        self._on_failure(error)
+        raise error
+
+    def stop(self) -> None:
+        """Stop seeking without arriving: the program has failed, or this is a forked child."""
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._fence.take_down(keeps_files=False)
+
+    # -- called by the seeker ------------------------------------------------------------------------------------------
+
+    def at_first_loop(self, frame: FrameType) -> None:
+        with self._failing():
+            self._end_set_up(frame)
+            if self._engine.way_back is not None:
+                self._fence.put_up()
+
+    def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
+        self._fence.excuses += 1
+        with self._failing(), self._part("the program's variables"):
+            self._is_early_due = True
+            if self._writer is not None:
+                self._writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
+
+    def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None:
+        with self._failing():
+            if self._writer is not None and self._is_past(self._writer.rounds_ahead(frame, loop)):
+                return
+            with self._part("the program's loop"):
+                if self._writer is not None and (problem := self._writer.take_items(frame, loop)):
+                    self._verdict.differences.append(problem)
+            if is_last:
+                self._arrive(frame, None)
+                return
+            with self._part("the program's variables"):
+                self._is_early_due = True
+                if self._writer is not None:
+                    self._writer.write_early(frame, is_deep=not self._settings.failures)
+
+    def is_lost(self, site: Site) -> None:
+        with self._failing():
+            if not self._is_past(1 if self._writer is not None and not self._writer.has_written else 0):
+                raise self._not_arrived(f"has left its loop {site}")
+
+    # -- called by the engine ------------------------------------------------------------------------------------------
+
+    def starts_at_step(self) -> None:
+        """Note that the program has said that it starts its loop at the step by itself."""
+        self.starts_by_itself = True
+        if self._seeker is not None and self._engine.phase == "setup":
+            self._seeker.stop()
+            self._seeker = None
+
+    def before_module(self) -> None:
+        """Let a head that evaluates see the restored model. Most heads do not, and a large state takes long to copy."""
+        if self._is_early_due and self._writer is not None:
+            self._is_early_due = False
+            with self._failing(), contextlib.suppress(StateMismatch), rng.kept_rng():  # it may be built later
+                self._put(self._writer.written, [], searches=False)
+
+    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
+        is_in_set_up = not is_in_loop and self._captured.notes.get("is_in_loop", False)
+        if self._seeker is None and not is_in_set_up:
+            with self._failing():
+                self._end_set_up(frame)
+                if self._engine.way_back is not None:
+                    self._arrive(frame, arguments)
+
+    def stepped_in_loop(self) -> None:
+        self._fail(self._not_arrived("has made a step"))
+
+    def ended(self) -> None:
+        if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
+            self._on_failure(self._not_arrived("has ended"))
+
+    def _not_arrived(self, what: str) -> ResumeError:
+        running = self._captured.route.running
+        where = f" in the loop {running[-1]}" if running else ""
+        is_changed = self._settings.is_new_job and self._writer is not None and self._writer.has_new_settings
+        kind = StateMismatch if is_changed and "step" not in what else ResumeError
+        return kind(f"the program {what} before it was back at step {self._captured.step}{where}")
+
+    # -- the steps of the way ------------------------------------------------------------------------------------------
+
+    def _end_set_up(self, frame: FrameType) -> None:
+        engine, captured, contents = self._engine, self._captured, self._contents
+        engine.phase = "seek"
+        fresh = contents.begin(frame)
+        self._tuning = tuning.Tuning(engine.objects, fresh.objects)
+        with self._part("the program's variables"):
+            changes = Changes(
+                then=captured.notes["set_up"],
+                now=contents.set_up,
+                before_load=self._own.before_load,
+                is_new_job=self._settings.is_new_job,
+            )
+            if self._settings.is_new_job:
+                restore.check_model(captured, fresh.graph)
+            self._writer = ProgramWriter(engine, captured, contents, fresh, changes, self._verdict, self._resharding)
+        step = self._own_step(fresh.objects)
+        if self._writer is not None:
+            with self._fence.at_ends():
+                places.complete(
+                    engine, self._writer.renames, captured.notes["set_up"]["files"], contents.set_up["files"]
+                )
+        if step > captured.step:
+            self._use_own_checkpoint(step)
+
+    def _own_step(self, objects: list[Any]) -> int:
+        """Return the step of the checkpoint that the program has loaded. Often only rank 0 does, so it decides."""
+        if self._settings.distrusts_log or self.starts_by_itself or self._verdict.is_alone:
+            return 0  # a later checkpoint is of steps that were given up
+        if not ranks.decides():
+            return ranks.ask(is_patient=True)
+        step, captured = 0, self._captured
+        if self._own.before_load is not None:
+            step = own_checkpoint.step_of(
+                captured,
+                self._engine.objects,
+                objects,
+                self._evidence,
+                self._writer.at_set_up if self._writer is not None else (),
+            )
+        ranks.tell(step)
+        return step
+
+    def _is_past(self, rounds: int) -> bool:
+        """Continue from the program's own checkpoint if its first loop begins after the captured round."""
+        is_past = rounds > 0 and self._own.before_load is not None and not self._settings.distrusts_log
+        if is_past:
+            self._use_own_checkpoint(self._captured.step + rounds)
+        return is_past
+
+    def _use_own_checkpoint(self, step: int) -> None:
+        self._engine.learned[NO_REPEAT] = True
+        self._verdict.elsewhere(step, self._captured.step)
+        self._leave(step, ())
+
+    def _put(self, written: Mapping[str, Any], left_out: list[str], *, searches: bool) -> restore.Found:
+        objects = self._engine.objects
+        found = restore.counterparts(self._captured, written, objects, searches=searches)
+        shards = self._writer.shards if self._writer is not None else {}
+        restore.put(
+            self._captured,
+            found,
+            self._contents,
+            objects,
+            tensors=shards,
+            left_out=left_out,
+            resharding=self._resharding,
+        )
+        return found
+
+    def _arrive(self, frame: FrameType, arguments: Arguments | None) -> None:
+        engine, captured, verdict, writer = self._engine, self._captured, self._verdict, self._writer
+        began, written = time.perf_counter(), {}
+        self._stop_on_arrival()
+        own_rng = resizing.own_generators(captured, self._contents) if self._resharding is not None else []
+        with self._part("the program's variables"):
+            if writer is not None:
+                written = writer.write(frame, arguments, moves=not self.starts_by_itself)
+                engine.loops.recall(captured.route.ended, written[LEFT])
+        found = self._put(written, verdict.differences, searches=True)
+        with rng.kept_rng():
+            with self._part("the state of a framework"):
+                restore.put_internals(captured, found)
+            with self._part("the program's variables"):
+                if writer is not None:
+                    writer.check(frame, arguments, moves=not self.starts_by_itself)
+            with self._part("the new settings"):
+                self._tune()
+        for put_back in own_rng:
+            put_back()
+        self._note_findings(is_at_forward=arguments is not None)
+        self._report.restored(
+            captured.step, self._restored.source, self._restored.bytes, (time.perf_counter() - began) * 1000
+        )
+        verdict.restored(captured.step, self._contents.fingerprint())
+        if self._resharding is None:
+            self._on_arrival(self._restored)
+        numbers = [number for number, _, _ in engine.objects.optimizers.all()]
+        self._leave(captured.step, [numbers[at] for at in captured.notes.get("stepped", ()) if at < len(numbers)])
+
+    def _tune(self) -> None:
+        then, writer = self._captured.notes["set_up"]["built"], self._writer
+        is_known = (
+            self._own.before_load is None or self._settings.is_new_job
+        )  # else they may follow from its first step
+        built = tuning.changes(then, self._contents.set_up["built"]) if is_known else []
+        if built or (self._settings.is_new_job and writer is not None and writer.has_new_settings):
+            self._tuning.apply(built, writer.stretch if writer is not None else 1)
+        if self._resharding is None:
+            self._verdict.differences += map(str, built)
+        elif ranks.decides():
+            say(
+                f"lmres: {self._resharding.meaning(f'These settings of the program take effect: {sentence(built)}' if built else '')}"
+            )
+
+    def _note_findings(self, *, is_at_forward: bool) -> None:
+        engine, differences = self._engine, self._verdict.differences
+        if self._resharding is not None:
+            differences.insert(0, f"{self._resharding.change}, so the global batch and the data order may differ")
+        if is_at_forward and not self.starts_by_itself:
+            differences.append(
+                self._captured.notes.get("unsought")
+                or "the program's loop was not found, so the state was restored at its first forward"
+            )
+        differences += [*misfits(engine.objects.roots, "exactness", "position"), *filter(None, [engine.refused])]
+        if self._fence.refused:
+            say(f"lmres: not repeated on the way back: {sentence(self._fence.refused)}")
+
+    def _stop_on_arrival(self) -> None:
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._fence.take_down()
+
+    def _leave(self, step: int, stepped: Any) -> None:
+        self._stop_on_arrival()
+        places.note_loop(self._engine)
+        repeats.allow(self._engine)
+        for each in self._contents.passes:
+            vars(each)["_lmres_pass"].batches.clear()
+        self._writer = self._seeker = self._restored = None
+        del self._captured, self._tuning  # they hold the objects of the set-up
+        self._engine.go_on(step, stepped)

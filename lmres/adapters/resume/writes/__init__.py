@@ -1,1 +1,0 @@
-"""What happens to the files and logs that a program writes during fast-forward."""

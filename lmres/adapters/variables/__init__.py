@@ -1,0 +1,1 @@
+"""Walk what a program holds in its variables, and write it back in another process. See the README."""

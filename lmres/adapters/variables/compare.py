@@ -1,0 +1,199 @@
+"""Compare the graphs of two walks, part by part from their scopes on. This is pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, NamedTuple
+
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, path_of, same
+from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.values import SHARED
+
+_WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
+_OF_ANYONE = ("builtins", "collections", "types", "argparse", "itertools", "")
+"""The objects of these modules belong to whoever holds them."""
+_SHOWN = 80
+
+
+class Difference(NamedTuple):
+    """``then``, ``now``, ``first``: plain values, or descriptions of objects; ``first`` is from the end of the earlier
+    set-up. ``is_settled``: the loop had not changed it. ``is_own``: the program holds it, not a library."""
+
+    path: str
+    then: Any
+    now: Any
+    first: Any = MISSING
+    is_settled: bool = True
+    is_own: bool = True
+
+    def __str__(self) -> str:
+        if self.now is MISSING and not self.is_settled:
+            return f"{self.path} ({_short(self.then)}) could not be restored"
+        return f"{self.path} was {_short(self.then)}, is {_short(self.now)}"
+
+
+class Description(str):
+    """Stands for an object in a message."""
+
+    def __repr__(self) -> str:
+        return self
+
+
+def pairs(then: Graph, now: Graph) -> dict[int, int]:
+    """Return for the nodes of one graph those of the other that are of the same class and in the same place."""
+    found, taken = {0: 0}, {0}
+    scopes, others = then[0].parts(), now[0].parts()
+    for is_beside in (False, True):
+        waiting = deque((part, others.get(name)) for name, part in scopes.items() if (name[0] == BESIDE) is is_beside)
+        while waiting:
+            a, b = waiting.popleft()
+            if not (is_node(a) and is_node(b)) or a[0] in found or then[a[0]].label != now[b[0]].label:
+                continue
+            if b[0] not in taken or then[a[0]].kind in IMMUTABLE:
+                found[a[0]] = b[0]
+                taken.add(b[0])
+                theirs = now[b[0]].parts()
+                waiting += [(part, theirs.get(place)) for place, part in then[a[0]].parts().items() if is_node(part)]
+    return found
+
+
+def first_of(graph: Graph, part: Any, first: Graph, was: Any) -> Node | None:
+    """Return the node that the object in this part had in the baseline. ``was``: what the baseline has in its place."""
+    node = graph[part[0]]
+    index = (was[0] if is_node(was) else None) if node.kind in IMMUTABLE else node.first
+    return first[index] if index is not None and index < len(first) and first[index].label == node.label else None
+
+
+def is_unchanged(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
+    """Return whether a place has the same value or object as in the baseline. The object's parts may have changed."""
+    if not (is_node(part) and is_node(was)):
+        return same(part, was)
+    node, old = graph[part[0]], first[was[0]]
+    if node.kind not in IMMUTABLE:
+        return bool(node.first == was[0])
+    return (
+        node.label == old.label
+        and len(node.items) == len(old.items)
+        and (node.kind is Kind.SCOPE or same(node.data, old.data))
+    )
+
+
+def unassigned(node: Node, first: Node | None) -> dict[Any, Any]:
+    """Return the parts of the baseline's node, without the variables that a running loop assigns."""
+    found = first.parts() if first is not None else {}
+    return {k: v for k, v in found.items() if k not in (node.data or ())} if node.kind is Kind.SCOPE else found
+
+
+def differences(
+    then: Graph, first: Graph, now: Graph, is_own_module: Callable[[str], bool], left: Collection[int] = ()
+) -> Iterator[Difference]:
+    """Yield what is not in ``now`` as it was in ``then``. ``first``: the baseline of ``then``. ``left``: its nodes
+    that are not compared."""
+    here, before = now[0].parts(), first[0].parts() if first else {}
+    waiting = deque(
+        (
+            path_of("", then[0], name),
+            part,
+            here.get(name, MISSING),
+            before.get(name, MISSING),
+            MISSING,
+            is_own_module(name.partition(":")[0]),
+        )
+        for name, part in then[0].parts().items()
+        if name[0] != BESIDE and name in here
+    )
+    seen = set(left)
+    while waiting:
+        path, a, b, was, began, is_own = waiting.popleft()
+        node = then[a[0]] if is_node(a) else None
+        if node is not None and (a[0] in seen or node.kind is Kind.INERT):
+            continue
+        old = first_of(then, a, first, was) if node is not None else None
+        is_settled = is_unchanged(then, a, first, was)
+        if node is None or not is_node(b) or not _is_alike(node, now[b[0]]):
+            if node is not None or not same(a, b):
+                is_settled = is_settled and (
+                    node is None or old is None or _is_alike(node, old) or node.kind is Kind.OBJECT
+                )
+                yield Difference(path, _shown(then, a), _shown(now, b), _shown(first, began), is_settled, is_own)
+            continue
+        seen.add(a[0])
+        module = node.label.partition(":")[0] if ":" in node.label else ""
+        is_own = is_own if module in _OF_ANYONE else is_own_module(module)
+        if node.kind is Kind.HIDDEN or (node.kind is Kind.UNKNOWN and old and node.data != old.data != now[b[0]].data):
+            yield Difference(path, _shown(then, a), MISSING, is_settled=False)
+        elif node.kind in _WITH_PARTS:
+            mine, theirs = _parts(then, node), _parts(now, now[b[0]])
+            olds, firsts = unassigned(node, old), old.parts() if old is not None else {}
+            waiting += [
+                (
+                    path_of(path, node, at),
+                    each,
+                    theirs.get(at, MISSING),
+                    olds.get(at, MISSING),
+                    firsts.get(at, MISSING),
+                    is_own,
+                )
+                for at, each in mine.items()
+                if is_node(each) or not same(each, theirs.get(at, MISSING))
+            ]
+            if (count := len(theirs) - len(now[b[0]].names)) > len(node.items) and node.kind is not Kind.SCOPE:
+                is_settled = old is not None and len(old.items) == len(node.items)
+                yield Difference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
+
+
+def _parts(graph: Graph, node: Node) -> dict[Any, Any]:
+    """Return the parts without the inert items of a list, which may be missing now."""
+    if node.keys is not None or node.kind is not Kind.OBJECT or not node.items:
+        return node.parts()
+    if node.label == "builtins:set":
+        return {(each,): each for each in node.items if not is_node(each)}
+    items = (each for each in node.items if not is_node(each) or graph[each[0]].kind is not Kind.INERT)
+    return dict(zip(node.names, node.values, strict=True)) | dict(enumerate(items))
+
+
+def _is_alike(then: Node, now: Node) -> bool:
+    """Return whether two nodes are equal, apart from their parts."""
+    if then.kind is Kind.GENERATOR and not then.label:  # it has ended
+        return now.kind is Kind.GENERATOR and not now.label
+    if then.label != now.label:
+        return False
+    if Kind.LONG in (then.kind, now.kind):  # one that has changed is walked in both graphs
+        return then.kind is not now.kind or then.data == now.data
+    if then.kind is not now.kind:
+        return False
+    if then.kind in (Kind.TENSOR, Kind.ARRAY):
+        a, b = Described(*then.data), Described(*now.data)
+        is_compared = a.holds == b.holds == Holds.CONSTANT
+        return a.holds == Holds.KEPT or (
+            a.shape == b.shape and a.dtype == b.dtype and (not is_compared or a.where == b.where)
+        )
+    if then.kind is Kind.FILE:
+        return "r" not in then.data[1] or same(then.data[3], now.data[3])
+    if then.kind is Kind.PASS:  # the loaders report for themselves
+        return True
+    return (
+        then.kind not in (Kind.VALUE, Kind.STATE, Kind.GENERATOR) or then.label == SHARED or same(then.data, now.data)
+    )
+
+
+def _shown(graph: Graph, part: Any) -> Any:
+    if not is_node(part):
+        return part
+    node = graph[part[0]]
+    if node.kind is Kind.VALUE and isinstance(node.data, str):
+        return node.data
+    if node.kind in (Kind.TENSOR, Kind.ARRAY):
+        described = Described(*node.data)
+        sample = f" with hash {described.where:016x}"[:-10] if described.holds == Holds.CONSTANT else ""
+        return Description(f"{'a tensor' if node.kind is Kind.TENSOR else 'an array'} {list(described.shape)}{sample}")
+    if node.label == "range":
+        return Description(f"a range up to {node.data[1]}")
+    return Description(f"a {node.label.rpartition(':')[2] or 'generator'}")
+
+
+def _short(value: Any) -> str:
+    text = repr(value)
+    return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."

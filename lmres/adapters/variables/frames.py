@@ -1,0 +1,162 @@
+"""Read and write what CPython has no interface for: the variables and the value stack of a frame, and the position of
+a text file whose lines are being read.
+
+A ``for`` loop keeps its iterator on the value stack. CPython stores variables and stack in one array of pointers, and
+the bytecode tells which of them are in use (``bytecode``). A probe confirms the place of that array before any pointer
+in it is followed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import gc
+import io
+import os
+import sys
+from collections.abc import Container, Iterator
+from types import CellType, CodeType, FrameType
+from typing import Any
+
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.errors import CaptureError
+
+MISSING: Any = type("Missing", (), {"__repr__": lambda _: "(absent)"})()
+"""Stands for a value that is not there."""
+_WORD = ctypes.sizeof(ctypes.c_void_p)
+_VERSION = sys.version_info[:2]
+_BORROWED = int(_VERSION >= (3, 14))
+"""The bit that marks a pointer which owns no reference."""
+
+
+def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str, Any]:
+    """Return the variables of a function's frame. Before 3.13, ``f_locals`` would keep their values alive."""
+    if _VERSION >= (3, 13):
+        return {name: value for name, value in frame.f_locals.items() if only is None or name in only}
+    code, found = frame.f_code, {}
+    cells, first = {*code.co_cellvars, *code.co_freevars}, _first_slot(frame)
+    for at, name in enumerate(_names(code)):
+        value = _read(first + at * _WORD) if only is None or name in only else MISSING
+        if name in cells and type(value) is CellType:
+            value = contents(value)
+        if value is not MISSING:
+            found[name] = value
+    return found
+
+
+def contents(cell: CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:  # it is not assigned yet
+        return MISSING
+
+
+def assign(frame: FrameType, name: str, value: Any) -> None:
+    """Assign a variable of a function's frame. Do nothing if it has no such variable."""
+    code = frame.f_code
+    names = _names(code)
+    if name not in names:
+        return
+    if _VERSION >= (3, 13):
+        frame.f_locals[name] = value
+        return
+    address = _first_slot(frame) + (len(names) - 1 - names[::-1].index(name)) * _WORD
+    if name in code.co_cellvars or name in code.co_freevars:
+        _read(address).cell_contents = value
+    else:
+        _write(address, value)
+    if _VERSION < (3, 11):  # it copies that dictionary back after each call of a trace function
+        frame.f_locals[name] = value
+
+
+def on_stack(frame: FrameType, slot: int) -> Any:
+    """Return the value in a slot that is in use."""
+    return _read(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD)
+
+
+def put_on_stack(frame: FrameType, slot: int, value: Any) -> None:
+    """Replace the value in a slot that is in use, and that no running instruction has taken."""
+    _write(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD, value)
+
+
+def put_on_top(frame: FrameType, value: Any) -> None:
+    """Replace the value on top of the stack, before the frame's present instruction has begun."""
+    flow = flow_of(frame.f_code)
+    put_on_stack(frame, flow.depths[flow.index(frame.f_lasti)] - 1, value)
+
+
+def _names(code: CodeType) -> tuple[str, ...]:
+    cells = [name for name in code.co_cellvars if _VERSION < (3, 11) or name not in code.co_varnames]
+    return (*code.co_varnames, *cells, *code.co_freevars)
+
+
+def _word(address: int) -> int:
+    return ctypes.c_size_t.from_address(address).value
+
+
+def _read(address: int) -> Any:
+    pointer = ctypes.c_size_t(_word(address) & ~_BORROWED)
+    return ctypes.py_object.from_buffer(pointer).value if pointer.value else MISSING
+
+
+def _write(address: int, value: Any) -> None:
+    old, owns = _read(address), not _word(address) & _BORROWED
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+    ctypes.c_size_t.from_address(address).value = id(value) | (_BORROWED and (value is None or type(value) is bool))
+    if old is not MISSING and owns:
+        ctypes.pythonapi.Py_DecRef(ctypes.py_object(old))
+
+
+def _record(frame: FrameType) -> int:
+    """Return the address of the record that ends with the slots. Since 3.11 the frame object only points to it."""
+    return id(frame) if _VERSION < (3, 11) else _word(id(frame) + object.__basicsize__ + _WORD)
+
+
+def _first_slot(frame: FrameType) -> int:
+    header = _header_bytes()
+    if header is None:
+        raise CaptureError(f"the frames of this Python ({sys.version.split()[0]}) have an unknown layout")
+    return _record(frame) + header
+
+
+def has_known_layout() -> bool:
+    """Return whether the value stack can be used."""
+    return _header_bytes() is not None
+
+
+@functools.cache
+def _header_bytes() -> int | None:
+    """Return where the slots begin in a frame's record."""
+    if sys.implementation.name != "cpython" or _VERSION > (3, 14):
+        return None
+
+    def probe(variable: Iterator[None]) -> Any:
+        for _ in variable:  # noqa: UP028
+            yield _
+
+    marker = iter((None,))
+    generator = probe(marker)
+    next(generator)
+    record = _record(generator.gi_frame)
+    for offset in [FrameType.__basicsize__ - _WORD] if _VERSION < (3, 11) else range(0, 11 * _WORD, _WORD):
+        if [_word(record + offset + at * _WORD) & ~_BORROWED for at in range(3)] == [id(marker), id(None), id(marker)]:
+            return offset
+    return None
+
+
+def next_line_at(file: io.TextIOWrapper) -> int | None:
+    """Return the byte at which the next line begins, in a file whose ``tell`` is switched off by a ``for`` loop.
+
+    The file has decoded a chunk. The number of characters that it has handed out lies behind the pointer to that chunk.
+    The result is confirmed by the file's content. None: it is not known."""
+    held = gc.get_referents(file)
+    words = [_word(id(file) + at) for at in range(0, io.TextIOWrapper.__basicsize__, _WORD)]
+    waiting = sum(len(each.getstate()[0]) for each in held if type(each) is io.IncrementalNewlineDecoder)
+    chunks = [each for each in held if type(each) is str and id(each) in words[:-1]]
+    for chunk, used in ((each, words[words.index(id(each)) + 1]) for each in chunks):
+        if 0 < used <= len(chunk):
+            rest = chunk[used - 1 :].encode(file.encoding, file.errors or "strict")
+            at = file.buffer.tell() - waiting - len(rest)
+            if at >= 0 and os.pread(file.fileno(), len(rest), at) == rest:
+                return at + len(chunk[used - 1].encode(file.encoding))
+    return None

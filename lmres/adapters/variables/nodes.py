@@ -1,0 +1,138 @@
+"""The record of a walk: one node for each object. It is plain data, so reading it runs no code.
+
+A *part* of a node is an atom, or ``[index]`` of another node. The first node has the scopes as its attributes.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Any, TypeAlias
+
+import msgspec
+
+NUMBERS = frozenset({type(None), bool, int, float})
+ATOMS = NUMBERS | {str}
+MAX_TEXT = 1024
+"""A longer text gets a node."""
+BESIDE = "<"
+"""Begins the attributes of the first node that are no scopes, such as the list of the optimizers."""
+_LARGE_INT, _ODD_TEXT = 1, 2
+
+
+class Kind(enum.IntEnum):
+    """The numbers are stored."""
+
+    OBJECT = 0  # has attributes or items; also a closure, and a class of the program
+    TUPLE = 1  # is made of its items and never changes; also a bound method, a partial, a weak reference
+    VALUE = 2  # is made of ``data`` and never changes: a path, a range, a member of an enumeration
+    STATE = 3  # has ``data`` as its state: a random generator, a number in shared memory
+    TENSOR = 4  # ``data``: see ``tensors``
+    ARRAY = 5  # of NumPy, or a ``bytearray``
+    SCOPE = 6  # its items are the iterators of its loops, by slot; ``data``: the variables that these loops assign
+    GENERATOR = 7  # like a scope; ``data``: the number of the ``yield`` at which it waits, 0 before the first
+    ITERATOR = 8  # of Python itself; its items and its one attribute are what ``__reduce__`` tells
+    PASS = 9  # the iterator of a data loader
+    FILE = 10  # ``data``: path, mode, encoding and position
+    LONG = 11  # a long container that is not walked; ``data``: a hash of a sample
+    INERT = 12  # holds nothing that training depends on: a logger, a lock, a process group
+    UNKNOWN = 13  # cannot be seen into; ``data``: a hash of its state if it has one
+    HIDDEN = 14  # cannot be seen into, and changes: an iterator in C, a queue of batches
+
+
+IMMUTABLE = (Kind.TUPLE, Kind.VALUE, Kind.SCOPE)
+"""These are known by their place, all others by their identity."""
+
+
+class Node(msgspec.Struct, array_like=True):
+    """``label``: the class or function. ``names``, ``values``: the attributes. ``keys``: None for a sequence.
+    ``first``: the node of the same object in the baseline, if the set-up has made it."""
+
+    kind: Kind
+    label: str
+    names: Sequence[str] = ()
+    values: Sequence[Any] = ()
+    keys: Sequence[Any] | None = None
+    items: Sequence[Any] = ()
+    data: Any = None
+    first: int | None = None
+
+    def parts(self) -> dict[Any, Any]:
+        """Return the attributes by name, and the items by ``(key,)``, or by position if the key is no atom."""
+        found: dict[Any, Any] = dict(zip(self.names, self.values, strict=True))
+        found.update(zip(self.places(), self.items, strict=True))
+        return found
+
+    def places(self) -> Sequence[Any]:
+        if self.keys is None:
+            return range(len(self.items))
+        return [(key,) if type(key) in ATOMS else at for at, key in enumerate(self.keys)]
+
+
+Graph: TypeAlias = list[Node]
+
+
+def is_node(part: Any) -> bool:
+    return type(part) is list
+
+
+def same(a: Any, b: Any) -> bool:
+    """Return whether two plain values are equal and of the same type. NaN equals NaN."""
+    if isinstance(a, (list, tuple)) and isinstance(b, (list, tuple)):
+        return len(a) == len(b) and all(map(same, a, b))
+    return type(a) is type(b) and bool(a == b or (a != a and b != b))  # noqa: PLR0124
+
+
+def below(graph: Graph, part: Any, path: str = "") -> Iterator[tuple[str, Node]]:
+    """Yield each node that can be reached from this part, with the shortest path to it. What lies in the iterator of a
+    data loader is left out, since the loader has other ways to its place."""
+    waiting, seen = deque([(path, part)] if is_node(part) else []), set()
+    while waiting:
+        path, (index,) = waiting.popleft()
+        if index not in seen:
+            seen.add(index)
+            yield path, (node := graph[index])
+            inner = node.parts().items() if node.kind is not Kind.PASS else ()
+            waiting += [(path_of(path, node, place), each) for place, each in inner if is_node(each)]
+
+
+def path_of(path: str, node: Node, place: Any) -> str:
+    """Return the name of a part in messages."""
+    if type(place) is str:
+        name = place.lstrip("./:") if path else place.removeprefix("__main__").lstrip(":") + " "
+        return f"{path}.{name}".replace(" .", ".").lstrip(".")
+    if node.kind in (Kind.SCOPE, Kind.GENERATOR):
+        return f"{path}.<loop>".replace(" .", ".").lstrip(".")
+    return path if node.kind is Kind.ITERATOR else f"{path}[{place[0] if type(place) is tuple else place!r}]"
+
+
+def encode(value: Any) -> bytes:
+    """Return nodes and plain values as MessagePack."""
+    try:
+        return msgspec.msgpack.encode(value)
+    except (OverflowError, UnicodeEncodeError):
+        return msgspec.msgpack.encode(_spelled(value))
+
+
+def decode(data: bytes | memoryview, kind: Any = Graph) -> Any:
+    """Raises MsgspecError."""
+    return msgspec.msgpack.decode(data, type=kind, ext_hook=_unspelled)
+
+
+def _spelled(value: Any) -> Any:
+    """Replace the numbers and texts for which MessagePack has no room."""
+    if type(value) is int and not -(1 << 63) <= value < 1 << 64:
+        return msgspec.msgpack.Ext(_LARGE_INT, hex(value).encode())
+    if type(value) is str and not value.isascii():
+        raw = value.encode(errors="surrogatepass")
+        return value if raw == value.encode(errors="ignore") else msgspec.msgpack.Ext(_ODD_TEXT, raw)
+    if isinstance(value, msgspec.Struct):
+        return list(map(_spelled, msgspec.structs.astuple(value)))
+    if type(value) is dict:
+        return {key: _spelled(each) for key, each in value.items()}
+    return list(map(_spelled, value)) if isinstance(value, (list, tuple)) else value
+
+
+def _unspelled(code: int, data: memoryview) -> Any:
+    return int(bytes(data), 16) if code == _LARGE_INT else bytes(data).decode(errors="surrogatepass")

@@ -1,0 +1,126 @@
+"""Find where a walk begins: the frames that run the program, and the globals of its own modules."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import sysconfig
+from collections.abc import Iterator
+from dataclasses import dataclass
+from inspect import CO_OPTIMIZED
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any
+
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import flow_of
+
+_INSTALLED = ["site-packages/", "dist-packages/"]
+_FOREIGN = (*(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib")), f"{Path(__file__).parents[2]}/")
+_MACHINERY = frozenset({"torch", "lmres", *sys.stdlib_module_names})
+
+
+@functools.cache
+def is_program(filename: str) -> bool:
+    """Return whether a source file is the user's own: not part of an installed package, of Python or of lmres."""
+    is_foreign = filename.startswith("<frozen") or any(folder in filename for folder in _INSTALLED)
+    return not is_foreign and not os.path.abspath(filename).startswith(_FOREIGN)  # noqa: PTH100
+
+
+def is_own_module(name: str) -> bool:
+    source = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+    return name == "__main__" or (isinstance(source, str) and source.endswith(".py") and is_program(source))
+
+
+def leave_out(package: ModuleType) -> None:
+    """Treat a framework like an installed package, also if its source lies beside the program."""
+    _INSTALLED.extend(f"{folder}/" for folder in package.__path__)
+    is_program.cache_clear()
+
+
+def module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def stack(frame: FrameType | None) -> list[FrameType]:
+    """Return the frames of the program and of its libraries up to this one, outermost first. Those of Python, torch
+    and lmres are left out, and so is whatever has started the main module."""
+    found = []
+    while frame is not None:
+        module = module_of(frame)
+        if module.partition(".")[0] not in _MACHINERY or _is_own_code(frame):
+            found.append(frame)
+            if module == "__main__" and frame.f_code.co_name == "<module>":
+                break
+        frame = frame.f_back
+    return found[::-1]
+
+
+def _is_own_code(frame: FrameType) -> bool:
+    source = frame.f_code.co_filename
+    return not source.startswith("<") and is_program(source)
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The variables of a function (``frame``), of a module (``names``), or of a module that runs (both)."""
+
+    frame: FrameType | None
+    names: dict[str, Any] | None = None
+
+    def variables(self) -> dict[str, Any]:
+        if self.names is not None:
+            return {name: value for name, value in list(self.names.items()) if not name[:2] == name[-2:] == "__"}
+        assert self.frame is not None
+        return frames.variables(self.frame)
+
+    def assign(self, name: str, value: Any) -> None:
+        if self.names is not None:
+            self.names[name] = value
+        else:
+            assert self.frame is not None
+            frames.assign(self.frame, name, value)
+
+    @property
+    def is_in_loop(self) -> bool:
+        return self.frame is not None and bool(flow_of(self.frame.f_code).variables(self.frame.f_lasti)[0])
+
+
+def scope_of(frame: FrameType) -> Scope:
+    return Scope(frame, None if frame.f_code.co_flags & CO_OPTIMIZED else frame.f_locals)
+
+
+def scopes(frame: FrameType | None, *, of_set_up: bool = False) -> dict[str, Scope]:
+    """Return the scopes up to this frame, by names that the next process has too. ``of_set_up``: without the functions
+    that a loop has called."""
+    found: dict[str, Scope] = {}
+    running, is_inner = stack(frame), False
+    for each in running:
+        scope = scope_of(each)
+        name = module_of(each) + ("" if scope.names is each.f_globals else f":{each.f_code.co_name}")
+        while name in found:
+            name += "'"
+        if not is_inner:
+            found[name] = scope
+        is_inner = is_inner or (of_set_up and scope.is_in_loop)
+    own = (each.f_globals for each in running if is_program(each.f_code.co_filename))
+    for names in (*own, *_own_modules(len(sys.modules), sys.modules.get("__main__"))):
+        found.setdefault(str(names.get("__name__")), Scope(None, names))
+    return found
+
+
+@functools.lru_cache(maxsize=1)
+def _own_modules(count: int, main: Any) -> tuple[dict[str, Any], ...]:
+    """Return the globals of the modules in the folder of the main module, or below it. ``count``: the number of
+    imported modules, so that they are searched again after an import."""
+    first = getattr(main, "__file__", None)
+    return tuple(_modules_below(f"{Path(first).absolute().parent}/")) if first is not None else ()
+
+
+def _modules_below(folder: str) -> Iterator[dict[str, Any]]:
+    for module in list(sys.modules.values()):
+        names = vars(module) if type(module) is ModuleType else {}
+        source = names.get("__file__")
+        if isinstance(source, str) and is_program(source) and os.path.abspath(source).startswith(folder):  # noqa: PTH100
+            yield names

@@ -1,0 +1,171 @@
+"""Describe the tensors and arrays that a walk meets, and collect those whose values must be stored."""
+
+from __future__ import annotations
+
+import array
+import enum
+import mmap
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.tensors import NAMES, is_freed, local, spec_of
+from lmres.adapters.capture.transfer import stack_into
+from lmres.adapters.variables.baseline import Baseline, digest_of_array
+from lmres.adapters.variables.nodes import Kind, Node
+from lmres.errors import CaptureError
+
+BUNDLED_FROM = 16
+BUNDLED_BYTES = 1 << 16
+"""So many tensors of one shape and at most this size become one item, since each item costs time."""
+
+
+class Holds(enum.IntEnum):
+    """Where the values are. The numbers are stored."""
+
+    STORED = 0  # ``where``: the name of the item, and the row in it if it is a bundle
+    KEPT = 1  # with the models and optimizers
+    CONSTANT = 2  # the set-up makes them; ``where``: a hash of a sample
+    VIEW = 3  # in the tensor that is the node's item; ``where``: strides and offset
+
+
+class Described(NamedTuple):
+    """The ``data`` of a tensor's or an array's node. ``grad``: 1 if it requires a gradient, 2 if it has a graph."""
+
+    holds: Holds
+    where: Any
+    shape: list[int]
+    dtype: str
+    device: str = "cpu"
+    grad: int = 0
+    is_parameter: bool = False
+    is_sharded: bool = False
+
+
+class Tensors:
+    """The tensors of one walk. ``kept``: those of the models and optimizers. ``scratch``: those whose memory is left
+    out. ``guesses``: see ``Collector.collect``."""
+
+    def __init__(
+        self, baseline: Baseline, kept: Sequence[Any], scratch: Iterable[Any], guesses: list[Guess] | None
+    ) -> None:
+        self._baseline, self._guesses = baseline, guesses
+        self._is_first = not baseline.graph
+        self._kept, self._kept_ids = kept, set(map(id, kept))
+        self._scratch = {_storage(each) for each in scratch}
+        self._by_storage: dict[int, list[Any]] | None = None
+        self._stored: list[tuple[Node, Any]] = []
+
+    def describe(self, node: Node, tensor: Any) -> None:
+        """Complete the node. It may get the tensor's base as an item."""
+        where: Any = None
+        if id(tensor) in self._kept_ids:
+            holds = Holds.KEPT
+        elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
+            is_left = node.first is not None or self._is_first or tensor.is_meta or _storage(tensor) in self._scratch
+            node.kind = Kind.INERT if is_left or is_freed(tensor) else Kind.UNKNOWN
+            return
+        elif (base := self._base_of(tensor)) is not None:
+            holds, where, node.items = Holds.VIEW, [list(tensor.stride()), tensor.storage_offset()], [base]
+        elif self._is_first:
+            holds, where = Holds.CONSTANT, self._baseline.add_tensor(tensor)
+        elif node.first is not None and self._baseline.is_constant(tensor, self._guesses):
+            holds, where = Holds.CONSTANT, self._baseline.graph[node.first].data[1]
+        else:
+            holds = Holds.STORED
+            self._stored.append((node, tensor))
+        grad = 2 if tensor.grad_fn is not None else int(tensor.requires_grad)
+        is_parameter, is_sharded = isinstance(tensor, torch.nn.Parameter), hasattr(type(tensor), "device_mesh")
+        shape = [] if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin) else list(tensor.shape)
+        device = "cuda" if tensor.is_cuda else "cpu"
+        node.data = [int(holds), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
+
+    def _base_of(self, tensor: Any) -> Any:
+        """Return the tensor of the set-up or of a model whose memory this one shows, as those of ``state_dict`` do."""
+        if type(tensor) is not torch.Tensor or not tensor.numel():
+            return None
+        base = tensor._base
+        if base is None or self._is_first or self._baseline.index_of(base) is None:
+            if self._by_storage is None:
+                self._by_storage = defaultdict(list)
+                for each in self._kept:
+                    if type(each) in (torch.Tensor, torch.nn.Parameter) and each.layout is torch.strided:
+                        self._by_storage[_storage(each)].append(each)
+            alike = self._by_storage.get(_storage(tensor), ())
+            base = next((e for e in alike if e.data_ptr() == tensor.data_ptr() and e.numel() >= tensor.numel()), None)
+        return base if base is not None and base.dtype == tensor.dtype and not tensor.is_conj() else None
+
+    def describe_array(self, node: Node, value: Any) -> None:
+        is_numpy = not isinstance(value, (bytearray, array.array))
+        if is_numpy and (value.dtype.hasobject or value.dtype.names or _is_mapped(value)):
+            node.kind = Kind.INERT if node.first is not None or self._is_first or _is_mapped(value) else Kind.UNKNOWN
+            return
+        shape, dtype = (list(value.shape), value.dtype.str) if is_numpy else ([len(value)], memoryview(value).format)
+        first = self._baseline.graph[node.first].data if node.first is not None else None
+        digest = digest_of_array(value) if self._is_first or (first and first[0] == Holds.CONSTANT) else None
+        if self._is_first or (first and first[1:3] == [digest, shape]):
+            node.data = [int(Holds.CONSTANT), digest, shape, dtype]
+            return
+        node.data = [int(Holds.STORED), None, shape, dtype]
+        if is_numpy:
+            is_usable = value.flags.c_contiguous and value.flags.writeable
+            value = (value if is_usable else value.copy()).reshape(-1).view("u1")
+        elif len(value) < BUNDLED_BYTES or isinstance(value, array.array):  # a view would keep it from growing
+            value = bytearray(value)
+        self._stored.append((node, torch.frombuffer(value, dtype=torch.uint8) if len(value) else torch.empty(0)))
+
+    def stored(self) -> tuple[dict[str, Any], dict[str, list[Any]]]:
+        """Name the tensors to store. Return them, and the rows of the bundles that a device has yet to fill.
+
+        Shards are numbered by themselves, so that they have the same names on all ranks."""
+        groups: dict[Any, list[tuple[Node, Any]]] = defaultdict(list)
+        for number, (node, tensor) in enumerate(self._stored):
+            is_small = type(tensor) is torch.Tensor and tensor.nbytes <= BUNDLED_BYTES
+            groups[(tensor.shape, tensor.dtype, tensor.device) if is_small else number].append((node, tensor))
+        found, parts, shards = {}, {}, 0
+        for group in groups.values():
+            if len(group) >= BUNDLED_FROM:
+                name, rows = f"bundle {len(found) - shards}", [tensor.detach() for _, tensor in group]
+                found[name] = self._bundle(rows)
+                parts |= {name: rows} if rows[0].is_cuda and self._guesses is not None else {}
+                for row, (node, _) in enumerate(group):
+                    node.data[1] = [name, row]
+                continue
+            for node, tensor in group:
+                is_sharded = spec_of(tensor) is not None
+                name = f"shard {shards}" if is_sharded else f"tensor {len(found) - shards}"
+                shards += is_sharded
+                found[name], node.data[1] = tensor, [name, None]
+        return found, parts
+
+    def _bundle(self, rows: list[Any]) -> Any:
+        """Return the tensors as one, on the host: a device may have no room for it."""
+        if not rows[0].is_cuda:
+            return torch.stack(rows)
+        made = torch.empty((len(rows), *rows[0].shape), dtype=rows[0].dtype, device="cpu")
+        if self._guesses is None:
+            stack_into(made, rows)
+        return made
+
+
+def _has_values(tensor: Any) -> bool:
+    try:
+        local(tensor, "")
+    except CaptureError:
+        return False
+    return True
+
+
+def _storage(tensor: Any) -> int:
+    is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
+    return int(tensor.untyped_storage().data_ptr()) if is_dense else -id(tensor)
+
+
+def _is_mapped(value: Any) -> bool:
+    """Return whether an array shows a file, which is no state of the process."""
+    while (inner := getattr(value, "base", None)) is not None:
+        value = inner
+    return isinstance(getattr(value, "obj", value), mmap.mmap)

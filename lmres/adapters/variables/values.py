@@ -1,0 +1,112 @@
+"""Turn objects without parts into plain data and back: values that never change, and objects that have a state."""
+
+from __future__ import annotations
+
+import datetime
+import decimal
+import enum
+import fractions
+import io
+import json
+import random
+import sys
+import uuid
+from array import array
+from collections.abc import Callable
+from pathlib import PosixPath, PurePosixPath
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture import rng
+from lmres.adapters.capture.tensors import DTYPES, as_bytes
+from lmres.adapters.variables import names
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import Kind, Node
+
+PATHS = ("PosixPath", "PurePosixPath")
+SHARED = "multiprocessing.sharedctypes:Synchronized"
+_VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    str: (str, str),
+    bytes: (bytes, bytes),
+    complex: (repr, complex),
+    range: (lambda each: [each.start, each.stop, each.step], lambda data: range(*data)),
+    PosixPath: (str, PosixPath),
+    PurePosixPath: (str, PurePosixPath),
+    decimal.Decimal: (str, decimal.Decimal),
+    fractions.Fraction: (str, fractions.Fraction),
+    uuid.UUID: (str, uuid.UUID),
+    datetime.datetime: (datetime.datetime.isoformat, datetime.datetime.fromisoformat),
+    datetime.date: (datetime.date.isoformat, datetime.date.fromisoformat),
+    datetime.timedelta: (lambda each: [each.days, each.seconds, each.microseconds], lambda d: datetime.timedelta(*d)),
+    torch.Size: (list, torch.Size),
+    torch.dtype: (lambda each: str(each).removeprefix("torch."), lambda data: DTYPES.get(data, MISSING)),
+    torch.device: (str, torch.device),
+}
+_MAKERS = {kind.__name__: make for kind, (_, make) in _VALUES.items()}
+_NUMPY = "numpy:"
+_BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
+
+
+def viewer(kind: type) -> Callable[[Any], Node] | None:
+    """Return what makes the node of such an object, None if it is of another kind."""
+    numpy, label = sys.modules.get("numpy"), names.label_of(kind)
+    if kind in _VALUES:
+        return lambda value: Node(Kind.VALUE, kind.__name__, data=_VALUES[kind][0](value))
+    if issubclass(kind, enum.Enum):
+        return lambda value: Node(Kind.VALUE, label, data=str(value._name_))
+    if numpy is not None and issubclass(kind, (numpy.number, numpy.bool_, numpy.str_)):
+        return lambda value: Node(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
+    generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
+    has_state = issubclass(kind, (torch.Generator, random.Random, io.StringIO, *generators)) or label == SHARED
+    if has_state and not issubclass(kind, random.SystemRandom):
+        return lambda value: Node(Kind.STATE, label, data=_state_of(value))
+    return None
+
+
+def make_value(node: Node) -> Any:
+    if node.label in _MAKERS:
+        return _MAKERS[node.label](node.data)
+    if node.label.startswith(_NUMPY):
+        return sys.modules["numpy"].frombuffer(node.data, dtype=node.label.removeprefix(_NUMPY))[0]
+    kind = names.find(node.label)
+    return kind.__members__.get(node.data, MISSING) if isinstance(kind, enum.EnumMeta) else MISSING
+
+
+def _state_of(value: Any) -> Any:
+    if isinstance(value, torch.Generator):
+        return [str(value.device), as_bytes(value.get_state())]
+    if isinstance(value, random.Random):
+        version, words, gauss = random.Random.getstate(value)
+        return [version, array("I", words).tobytes(), gauss]
+    if isinstance(value, io.StringIO):
+        return None if value.closed else [value.getvalue(), value.tell()]
+    return json.dumps(rng.state_of(value)) if rng.is_generator(value) else value.get_obj().value
+
+
+def with_state(node: Node, live: Any) -> Any:
+    """Return an object with the node's state: ``live``, or a new one if that is missing."""
+    data = node.data
+    live = _fresh(node) if live is MISSING else live
+    if isinstance(live, torch.Generator):
+        live.set_state(torch.frombuffer(bytearray(data[1]), dtype=torch.uint8))
+    elif isinstance(live, random.Random):
+        random.Random.setstate(live, (data[0], tuple(array("I", data[1])), data[2]))
+    elif isinstance(live, io.StringIO):
+        if data is not None and not live.closed:
+            live.__setstate__((data[0], live.__getstate__()[1], data[1], None))  # type: ignore[attr-defined, index]
+    elif rng.is_generator(live):
+        rng.set_state_of(live, json.loads(data))
+    elif live is not MISSING:
+        live.get_obj().value = data
+    return live
+
+
+def _fresh(node: Node) -> Any:
+    name, numpy = node.label.partition(":")[2], sys.modules.get("numpy")
+    if node.label.startswith("torch"):
+        return torch.Generator(node.data[0])
+    if node.label.startswith("numpy") and numpy is not None:
+        bits = getattr(numpy.random, next(each for each in _BIT_GENERATORS if f'"{each}"' in node.data))
+        return (numpy.random.Generator if name == "Generator" else numpy.random.RandomState)(bits(0))
+    return {"random:Random": random.Random, "_io:StringIO": io.StringIO}.get(node.label, lambda: MISSING)()

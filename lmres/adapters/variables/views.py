@@ -1,0 +1,412 @@
+"""Show each object as a node whose parts are still the objects themselves, and write a part or make an object anew."""
+
+from __future__ import annotations
+
+import argparse
+import array
+import functools
+import io
+import itertools
+import os
+import pickle
+import queue
+import sys
+import types
+import warnings
+import weakref
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import xxhash
+from torch.utils.hooks import RemovableHandle
+
+from lmres.adapters.variables import frames, names, values
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.names import is_walked, label_of
+from lmres.adapters.variables.nodes import ATOMS, Kind, Node
+from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, module_of
+
+Viewer = Callable[[Any], Node]
+ENDED = -1
+"""Instead of the number of a ``yield``."""
+NAMED = "named"
+"""The data of a function or a class, which is found by its name and cannot be made."""
+CONTAINERS = (OrderedDict, dict, list, deque, set)
+MEMBERS = {".": "_parameters", ":": "_buffers", "/": "_modules"}
+"""The members of a module are shown as attributes whose names begin with these signs."""
+HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_hooks")
+SPECIAL: dict[type, Viewer] = {}
+"""Viewers for further classes and their subclasses."""
+ITERATORS = {
+    label_of(each): each
+    for each in (iter, reversed, enumerate, zip, map, filter, *vars(itertools).values())
+    if getattr(each, "__module__", "") in ("builtins", "itertools")
+}
+_OF_MODULES = frozenset(vars(torch.nn.Module())) - {"training"} | {"_compiled_call_impl"}
+_OF_OPTIMIZERS = ("state", "step", "_zero_grad_profile_name")
+_CODE = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
+_OF_PROGRESS_BARS = ("tqdm", "rich")
+_MAX_STATE_BYTES = 1 << 16
+_viewers: dict[type, Viewer] = {}
+_stateless: set[type] = set()
+
+
+def look(value: Any) -> Node:
+    """Return the node of an object that is no atom. ``tensors`` adds the data of tensors and arrays."""
+    kind = type(value)
+    return (_viewers.get(kind) or _viewers.setdefault(kind, _viewer(kind)))(value)
+
+
+def show_only(base: type, attributes: Sequence[str]) -> None:
+    """Walk only these attributes of a framework's class. The others belong to one process, or to one step."""
+    SPECIAL[base] = lambda value: _with(
+        label_of(type(value)), {n: v for n, v in vars(value).items() if n in attributes}
+    )
+
+
+def _viewer(kind: Any) -> Viewer:
+    label, module, numpy = label_of(kind), str(kind.__module__), sys.modules.get("numpy")
+    if (found := _BY_TYPE.get(kind) or values.viewer(kind)) is not None:
+        return found
+    for base, special in (*SPECIAL.items(), *_BY_BASE.items()):
+        if issubclass(kind, base):
+            return special
+    if kind in (bytearray, array.array) or (numpy is not None and kind is numpy.ndarray):
+        return lambda _: Node(Kind.ARRAY, label)
+    if issubclass(kind, (tuple, frozenset)):
+        return lambda value: Node(Kind.TUPLE, label, items=list(_base_of(kind).__iter__(value)))
+    if issubclass(kind, torch.optim.Optimizer) or (is_walked(module) and _layout(kind)[0]):
+        return functools.partial(_object, label, *_layout(kind)[1:])
+    if hasattr(kind, "__next__"):
+        return _iterator if module in ("builtins", "itertools", "collections", "_collections", "array") else _hidden
+    if module.partition(".")[0] == "tqdm" and hasattr(kind, "update"):  # it goes on counting
+        return lambda bar: _with(label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)})
+    is_unknown = module in ("_hashlib", "_blake2", "_sha3") or (is_walked(module) and module != "builtins")
+    return _unknown if is_unknown or kind is RemovableHandle else _inert
+
+
+def _with(label: str, attributes: dict[str, Any], kind: Kind = Kind.OBJECT) -> Node:
+    return Node(kind, label, list(attributes), list(attributes.values()))
+
+
+def _inert(value: Any) -> Node:
+    return Node(Kind.INERT, label_of(type(value)))
+
+
+def _hidden(value: Any) -> Node:
+    return Node(Kind.HIDDEN, label_of(type(value)))
+
+
+def _unknown(value: Any) -> Node:
+    """An object in C. What it would pickle is only hashed, to notice that it changes."""
+    kind, state = type(value), b""
+    if kind not in _stateless and kind is not RemovableHandle:
+        try:
+            state = value.digest() if hasattr(kind, "hexdigest") else pickle.dumps(value)
+        except Exception:  # its class decides what is raised
+            state = b""
+        if not 0 < len(state) < _MAX_STATE_BYTES:
+            _stateless.add(kind)
+    return Node(Kind.UNKNOWN, label_of(kind), data=None if kind in _stateless else xxhash.xxh3_64_intdigest(state))
+
+
+# -- objects and containers --------------------------------------------------------------------------------------------
+
+
+def _base_of(kind: Any) -> Any:
+    return next((each for each in (*CONTAINERS, tuple, frozenset) if issubclass(kind, each)), object)
+
+
+@functools.lru_cache(maxsize=4096)
+def _layout(kind: Any) -> tuple[bool, Any, dict[str, Any]]:
+    """Return whether instances have no memory beside attributes and items, their container class, and their slots."""
+    base = _base_of(kind)
+    own = [vars(each) for each in kind.__mro__ if "__slots__" in vars(each) or each is defaultdict]
+    slots = {name: each for held in own for name, each in held.items() if type(each) is types.MemberDescriptorType}
+    pointers = len(slots) + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
+    has_parts = bool(base is not object or slots or kind.__dictoffset__)
+    return has_parts and kind.__basicsize__ <= base.__basicsize__ + 8 * pointers and not kind.__itemsize__, base, slots
+
+
+def _own(value: Any) -> dict[str, Any]:
+    own: dict[str, Any] = object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
+    return own
+
+
+def _object(label: str, base: Any, slots: dict[str, Any], value: Any) -> Node:
+    own = _own(value)
+    own = {} if own is value else own.copy()  # some dictionaries are their own attributes
+    for name, slot in slots.items():
+        try:  # noqa: SIM105 (this is hot)
+            own[name] = slot.__get__(value)
+        except AttributeError:
+            pass
+    if issubclass(type(value), torch.optim.Optimizer):  # its state is captured with the parameters
+        own = {name: each for name, each in own.items() if name not in _OF_OPTIMIZERS and not name.endswith("_hooks")}
+        own = own if is_walked(type(value).__module__) else _public(own, "param_groups")
+    node = _with(label, own)
+    if issubclass(base, dict):
+        node.keys, node.items = list(base.keys(value)), list(base.values(value))
+    elif base is not object:
+        node.items, node.data = list(base.__iter__(value)), value.maxlen if base is deque else None
+    return node
+
+
+def _public(own: dict[str, Any], *more: str) -> dict[str, Any]:
+    return {name: each for name, each in own.items() if name in more or (name[0] != "_" and type(each) in ATOMS)}
+
+
+@functools.lru_cache(maxsize=4096)
+def _is_wrapper(kind: Any) -> bool:
+    """Return whether a module is of a class that is not walked, as DDP. FSDP2 only adds a base to the program's."""
+    bases = kind.__mro__[1:] if hasattr(kind, "_get_fsdp_state") else (kind,)
+    return not any(is_walked(str(each.__module__)) for each in bases)
+
+
+def _module(value: Any) -> Node:
+    kind, own = type(value), vars(value)
+    found = {name: each for name, each in own.items() if name not in _OF_MODULES}
+    if _is_wrapper(kind):
+        found = _public(found)
+    for sign, members in MEMBERS.items():
+        for name, each in own[members].items():
+            found[sign + name] = each
+    for hooks in HOOKS:
+        if own.get(hooks):
+            found |= {f"{hooks} {at}": own[hooks][key] for at, key in enumerate(_own_hooks(own[hooks]))}
+    return _with(label_of(kind), found)
+
+
+def _own_hooks(hooks: dict[int, Any]) -> list[int]:
+    return [
+        key for key, each in hooks.items() if is_own_module(str(getattr(getattr(each, "func", each), "__module__", "")))
+    ]
+
+
+def set_attribute(owner: Any, name: str, value: Any) -> None:
+    """Write an attribute as ``look`` shows it, without the object's own code. ``MISSING`` removes it."""
+    kind = type(owner)
+    if kind is Scope:
+        return owner.assign(name, value) if value is not MISSING else None
+    if issubclass(kind, type):
+        return type.__setattr__(owner, name, value) if value is not MISSING else type.__delattr__(owner, name)
+    if kind is types.FunctionType and name in owner.__code__.co_freevars:
+        cell = owner.__closure__[owner.__code__.co_freevars.index(name)]
+        return setattr(cell, "cell_contents", value) if value is not MISSING else None
+    if (slot := _layout(kind)[2].get(name)) is not None:
+        return slot.__set__(owner, value) if value is not MISSING else slot.__delete__(owner)  # type: ignore[no-any-return]
+    own: Any = _own(owner)
+    key: Any = name
+    if issubclass(kind, torch.nn.Module) and name[0] in MEMBERS:
+        own, key = own[MEMBERS[name[0]]], name[1:]
+    elif issubclass(kind, torch.nn.Module) and name.startswith(HOOKS) and " " in name:
+        hooks, at = name.split()
+        own, known = own[hooks], _own_hooks(own[hooks])
+        key = (
+            known[min(int(at), len(known) - 1)] if int(at) < len(known) or value is MISSING else RemovableHandle(own).id
+        )
+    if value is MISSING:
+        own.pop(key, None)
+    else:
+        own[key] = value
+
+
+def set_items(owner: Any, keys: Sequence[Any] | None, items: Sequence[Any]) -> None:
+    base = _base_of(type(owner))
+    base.clear(owner)
+    if keys is None:
+        (base.update if base is set else base.extend)(owner, items)
+    for key, item in zip(keys or (), items, strict=False):
+        base.__setitem__(owner, key, item)
+
+
+def empty(node: Node, like: Any) -> Any:
+    """Return a new object without parts. ``like``: the object in its place, whose class may have no name."""
+    kind = type(like) if label_of(type(like)) == node.label else names.find(node.label)
+    if not isinstance(kind, type) or not is_walked(kind.__module__) or hasattr(kind, "__del__"):
+        return MISSING
+    is_plain, base, _ = _layout(kind)
+    if not is_plain:
+        return MISSING
+    made: Any = (kind if kind is types.SimpleNamespace else base).__new__(kind)
+    if base is deque:
+        deque.__init__(made, (), node.data)
+    if issubclass(kind, torch.nn.Module):
+        vars(made).update(vars(torch.nn.Module()))
+    if issubclass(kind, torch.optim.Optimizer):
+        torch.optim.Optimizer.__setstate__(made, {"defaults": {}, "state": defaultdict(dict)})
+    return made
+
+
+def joined(node: Node, items: Sequence[Any], like: Any) -> Any:
+    """Return a tuple, or what else is made of these items."""
+    if node.label in _JOINERS:
+        return _JOINERS[node.label](*items)
+    if node.label == _BOUND:  # only the method that the program has chosen
+        return getattr(items[0], items[1]) if getattr(like, "__name__", "") == items[1] else MISSING
+    kind = type(like) if label_of(type(like)) == node.label else names.find(node.label)
+    is_plain = isinstance(kind, type) and issubclass(kind, (tuple, frozenset)) and is_walked(kind.__module__)
+    return _base_of(kind).__new__(kind, items) if is_plain else MISSING
+
+
+# -- code --------------------------------------------------------------------------------------------------------------
+
+
+def _function(value: types.FunctionType) -> Node:
+    """Show the closure, and what else a function of the program holds."""
+    module, found = str(value.__globals__.get("__name__")), {}
+    is_own = is_program(value.__code__.co_filename)
+    if value.__closure__ and (is_own or (is_walked(module) and not module.startswith("torch"))):
+        cells = zip(value.__code__.co_freevars, map(frames.contents, value.__closure__), strict=True)
+        found = {name: each for name, each in cells if each is not MISSING and name != "__class__"}
+    if is_own:
+        found |= vars(value)
+        found |= {
+            f"<default {at}>": each for at, each in enumerate(value.__defaults__ or ()) if type(each) in CONTAINERS
+        }
+    elif "__wrapped__" in vars(value):
+        found["__wrapped__"] = vars(value)["__wrapped__"]
+    return _named(value, found)
+
+
+def _class(value: type) -> Node:
+    is_data = is_own_module(str(value.__module__)) and not hasattr(value, "__members__")
+    held = vars(value).items() if is_data else ()
+    found = {name: each for name, each in held if name[:2] != "__" and not hasattr(type(each), "__get__")}
+    return _named(value, found)
+
+
+def _named(value: Any, attributes: dict[str, Any]) -> Node:
+    return Node(Kind.OBJECT, label_of(value), list(attributes), list(attributes.values()), data=NAMED)
+
+
+def _builtin(value: Any) -> Node:
+    owner = value.__self__
+    if owner is None or isinstance(owner, _CODE):
+        return _named(value, {})
+    return Node(Kind.TUPLE, _BOUND, items=[owner, value.__name__])
+
+
+def _frame(kind: Kind, label: str, scope: Scope) -> Node:
+    """Show the variables that may be read again, and the iterators of the running loops."""
+    found, frame = scope.variables(), scope.frame
+    if scope.names is not None:  # most globals are definitions and imports
+        found = {name: each for name, each in found.items() if _may_hold(name, each)}
+    if frame is None:
+        return _with(label, found, kind)
+    code, flow = frame.f_code, flow_of(frame.f_code)
+    assigned, unread = flow.variables(frame.f_lasti)
+    kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if kind is Kind.GENERATOR else ()
+    is_kept = lambda name, each: name not in unread or name in kept or isinstance(each, (str, int, os.PathLike))  # noqa: E731
+    node = _with(label, {name: each for name, each in found.items() if is_kept(name, each)}, kind)
+    node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti) if frames.has_known_layout()]
+    node.data = sorted(assigned)
+    return node
+
+
+def _may_hold(name: str, value: Any) -> bool:
+    kind = type(value)
+    if not issubclass(kind, _CODE):
+        return True
+    if kind is types.FunctionType and is_program(value.__code__.co_filename):
+        return bool(value.__closure__ or value.__defaults__ or vars(value) or value.__name__ != name)
+    if issubclass(kind, types.ModuleType):
+        return False
+    return is_own_module(str(value.__module__)) or value.__name__ != name or hasattr(value, "__wrapped__")
+
+
+def _generator(value: Any) -> Node:
+    frame, name = value.gi_frame, getattr(value.gi_code, "co_qualname", value.gi_code.co_name)
+    if value.gi_running:  # its frame is one of the scopes
+        return _inert(value)
+    if frame is None:
+        return Node(Kind.GENERATOR, "", data=ENDED)
+    module = module_of(frame)
+    is_seen = is_walked(module) or module.partition(".")[0] in (*_OF_PROGRESS_BARS, "torch", "_collections_abc")
+    if module == "contextlib" or not frames.has_known_layout() or not (is_seen or module == "collections.abc"):
+        return Node(Kind.HIDDEN, f"{module}:{name}")
+    node = _frame(Kind.GENERATOR, f"{module}:{name}", Scope(frame))
+    node.data = yield_of(value)
+    return node
+
+
+def yield_of(generator: Any) -> int:
+    """Return the number of the ``yield`` at which a generator waits: 0 before the first, ``ENDED`` after the last."""
+    frame = generator.gi_frame
+    if frame is None:
+        return ENDED
+    has_begun = getattr(generator, "gi_suspended", frame.f_lasti >= 0)
+    return flow_of(frame.f_code).yield_number(frame.f_lasti) if has_begun else 0
+
+
+def _iterator(value: Any) -> Node:
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # of itertools, which tells nothing since 3.14
+            make, arguments, *state = value.__reduce__()
+    except TypeError:
+        return _hidden(value)
+    if make is iter and len(arguments) == 1 and type(arguments[0]) is range and state[:1] not in ([], [None]):
+        arguments, state = (arguments[0][state[0] :],), []  # as newer versions tell it
+    if label_of(make) not in ITERATORS:
+        return _hidden(value)
+    return Node(Kind.ITERATOR, label_of(make), ["state"], state[:1] or [None], items=list(arguments))
+
+
+# -- files and others --------------------------------------------------------------------------------------------------
+
+
+def _file(file: Any) -> Node:
+    """A file that is written is flushed, so that it has the lines of all captured steps."""
+    try:
+        if file.closed or not isinstance(file.name, str) or file.fileno() <= 2 or not file.seekable():
+            return _inert(file)
+        if file.writable():
+            file.flush()
+    except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
+        return _inert(file)
+    try:
+        at = file.tell()
+    except OSError:
+        at = frames.next_line_at(file)
+    data = [file.name, file.mode, getattr(file, "encoding", None), at]
+    return _hidden(file) if at is None else Node(Kind.FILE, "file", data=data)
+
+
+def _queue(value: Any) -> Node:
+    waiting = list(value.queue)[:1]
+    return _hidden(value) if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)) else _inert(value)
+
+
+_BOUND = "method in C"
+_JOINERS: dict[str, Callable[..., Any]] = {
+    "method": lambda function, owner: types.MethodType(function, owner),
+    "partial": lambda function, args, keywords: functools.partial(function, *args, **keywords),
+    "reference": lambda target: weakref.ref(set() if target is None else target),
+    "slice": slice,
+}
+_BY_TYPE: dict[type, Viewer] = {
+    list: lambda value: Node(Kind.OBJECT, "builtins:list", (), (), None, value.copy()),
+    dict: lambda value: Node(Kind.OBJECT, "builtins:dict", (), (), list(value), list(value.values())),
+    Scope: lambda scope: _frame(Kind.SCOPE, "", scope),
+    slice: lambda value: Node(Kind.TUPLE, "slice", items=[value.start, value.stop, value.step]),
+    functools.partial: lambda value: Node(Kind.TUPLE, "partial", items=[value.func, value.args, value.keywords]),
+    weakref.ref: lambda value: Node(Kind.TUPLE, "reference", items=[value()]),
+    types.MethodType: lambda value: Node(Kind.TUPLE, "method", items=[value.__func__, value.__self__]),
+    types.BuiltinFunctionType: _builtin,
+    types.FunctionType: _function,
+    types.GeneratorType: _generator,
+    **dict.fromkeys((io.TextIOWrapper, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.FileIO), _file),
+    **dict.fromkeys((*weakref.ProxyTypes, types.ModuleType, io.BytesIO), _inert),
+}
+_BY_BASE: dict[type, Viewer] = {
+    torch.Tensor: lambda _: Node(Kind.TENSOR, "tensor"),
+    torch.nn.Module: _module,
+    torch.amp.GradScaler: lambda value: Node(Kind.OBJECT, label_of(type(value))),
+    type: _class,
+    queue.Queue: _queue,
+    **dict.fromkeys((types.ModuleType, argparse.ArgumentParser), _inert),
+}

@@ -1,0 +1,162 @@
+"""Walk all objects that can be reached from some scopes, breadth first, and make a node of each."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.variables import views
+from lmres.adapters.variables.baseline import Baseline, digest_of_long, leaves, sample_of
+from lmres.adapters.variables.names import label_of
+from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, Kind, Node
+from lmres.adapters.variables.tensors import Tensors
+
+LONG_FROM = 64
+"""A longer container of the set-up is not walked until it changes."""
+MAX_ATOMS = 1 << 20
+MAX_ITEMS = 1 << 16
+MAX_BYTES = 64 << 20
+ANY_SIZE_UP_TO = 4096
+"""A container that has changed is walked if it has at most ``MAX_ATOMS`` numbers and texts, or ``MAX_ITEMS`` objects
+with ``MAX_BYTES`` of tensors, or so many objects of any size."""
+MAX_NODES = 1 << 19
+_SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Walk:
+    """``objects``: that of each node. ``tensors``, ``parts``: to be stored, as in ``State``."""
+
+    graph: Graph
+    objects: list[Any]
+    tensors: dict[str, Any]
+    parts: dict[str, list[Any]]
+
+
+def walk(
+    roots: Mapping[str, Any],
+    baseline: Baseline,
+    *,
+    kept: Sequence[Any] = (),
+    scratch: Iterable[Any] = (),
+    left_out: Iterable[Any] = (),
+    largest: int = 0,
+    guesses: list[Guess] | None = None,
+) -> Walk:
+    """Walk these scopes and other objects. The first walk with a baseline fills it, and stores nothing.
+
+    ``left_out``: objects that are not entered. ``largest``: nor are those with more elements. ``Tensors``
+    describes the other arguments."""
+    tensors = Tensors(baseline, kept, scratch, guesses)
+    objects: list[Any] = [None]
+    parts: dict[int, list[int]] = {}
+    skipped, is_first = set(map(id, left_out)), not baseline.graph
+
+    def part(value: Any) -> Any:
+        if type(value) is str and len(value) <= MAX_TEXT:
+            return value
+        known = parts.get(id(value))
+        if known is None:
+            known = parts[id(value)] = [len(objects)]
+            objects.append(value)
+        return known
+
+    def parts_of(held: Sequence[Any]) -> Sequence[Any]:
+        if len(held) > LONG_FROM and set(map(type, held)) <= NUMBERS:
+            return held
+        return [each if type(each) in NUMBERS else part(each) for each in held]
+
+    with quiet():
+        graph = [Node(Kind.SCOPE, "", list(roots), parts_of(list(roots.values())))]
+        for value in itertools.islice(objects, 1, None):  # the list grows
+            first = None if is_first else baseline.index_of(value)
+            if id(value) in skipped or (largest and _elements(value) > largest):
+                node = Node(Kind.INERT, label_of(type(value)))
+            elif len(graph) > MAX_NODES:
+                node = Node(Kind.HIDDEN, label_of(type(value)))
+            elif issubclass(type(value), _SIZED) and _length(value) > LONG_FROM:
+                node = _long(value, baseline, first, guesses) or views.look(value)
+            else:
+                node = views.look(value)
+            if node.kind not in IMMUTABLE:
+                node.first = first
+                if is_first:
+                    baseline.add(value, len(graph))
+            if node.kind is Kind.TENSOR:
+                tensors.describe(node, value)
+            elif node.kind is Kind.ARRAY:
+                tensors.describe_array(node, value)
+            elif node.kind is Kind.SCOPE and is_first:
+                _keep_set_up(node)
+            elif node.label == "itertools:cycle" and node.values[0] and _bytes(node.values[0][0]) > MAX_BYTES:
+                node = Node(Kind.HIDDEN, node.label)  # it may have stored a whole data set
+            if node.values:
+                node.values = parts_of(node.values)
+            if node.items:
+                node.items, node.keys = parts_of(node.items), node.keys and parts_of(node.keys)
+            graph.append(node)
+        stored, rows = tensors.stored()
+    if is_first:
+        baseline.graph = graph
+    return Walk(graph=graph, objects=objects, tensors=stored, parts=rows)
+
+
+def _length(value: Any) -> int:
+    """Return the length of a container without its own code, 0 if it has attributes too."""
+    kind = type(value)
+    if kind.__dictoffset__ and object.__getattribute__(value, "__dict__"):
+        return 0
+    return int(next(base for base in _SIZED if issubclass(kind, base)).__len__(value))
+
+
+def _elements(value: Any) -> int:
+    if issubclass(type(value), _SIZED):
+        return _length(value)
+    return int(
+        value.numel()
+        if issubclass(type(value), torch.Tensor)
+        else value.size
+        if type(value).__name__ == "ndarray"
+        else 0
+    )
+
+
+def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> Node | None:
+    """Return the node of a long container that is not walked, None if it is."""
+    sample, label, count = sample_of(value), label_of(type(value)), len(value)
+    if count <= ANY_SIZE_UP_TO and isinstance(sample[0], (torch.nn.Module, torch.nn.Parameter)):
+        return None
+    if not baseline.graph:
+        baseline.add_long(value)
+        return Node(Kind.LONG, label, data=digest_of_long(value))
+    if first is not None and baseline.is_constant_long(value, guesses):
+        return Node(Kind.LONG, label, data=baseline.graph[first].data)
+    if set(map(type, sample)) <= ATOMS:
+        fits = count <= MAX_ATOMS
+    else:
+        fits = count <= ANY_SIZE_UP_TO or (count <= MAX_ITEMS and _bytes(value) <= MAX_BYTES)
+    return None if fits else Node(Kind.LONG, label, data=digest_of_long(value))
+
+
+def _bytes(container: Any) -> int:
+    """Estimate the size of the tensors in a container."""
+    sample = sample_of(container)[:: LONG_FROM // 4] if container else []
+    size = sum(each.numel() * each.element_size() for each in leaves(sample) if isinstance(each, torch.Tensor))
+    return int(size * len(container) // max(1, len(sample)))
+
+
+def _keep_set_up(scope: Node) -> None:
+    """Leave out of the baseline what the first round of a loop has made."""
+    assigned = scope.data or ()
+    kept = [
+        pair
+        for pair in zip(scope.names, scope.values, strict=True)
+        if pair[0] not in assigned or type(pair[1]) in ATOMS
+    ]
+    scope.names, scope.values, scope.items = [name for name, _ in kept], [value for _, value in kept], ()

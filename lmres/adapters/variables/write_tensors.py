@@ -1,0 +1,162 @@
+"""Give the tensors, arrays and files of a new process what a graph has for them."""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.tensors import DTYPES, as_bytes, core, spec_of
+from lmres.adapters.capture.transfer import copy_all
+from lmres.adapters.variables.baseline import version_of
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import Node
+from lmres.adapters.variables.tensors import Described, Holds
+
+
+class TensorWriter:
+    """``stored``: the values by name. ``strides``: of those that were not contiguous. ``on_backward``: called if a
+    backward reaches a tensor whose graph was lost."""
+
+    def __init__(
+        self,
+        stored: Mapping[str, torch.Tensor],
+        strides: Mapping[str, list[int]] | None = None,
+        on_backward: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.shards: dict[str, torch.Tensor] = {}
+        """The sharded tensors that must get the values of these names. Only ``capture.restore`` can join shards."""
+        self._stored, self._strides, self._on_backward = stored, strides or {}, on_backward
+        self._written: dict[int, tuple[Any, int]] = {}
+        self._parameters: list[Any] = []
+
+    def kept(self, node: Node, live: Any, *, may_build: bool) -> Any:
+        """Return the tensor of a model. The restore of the model fills it. ``may_build``: the loop has made it."""
+        described = Described(*node.data)
+        is_plain = type(live) in (torch.Tensor, torch.nn.Parameter) and not hasattr(live, "ds_tensor")
+        is_other = not isinstance(live, torch.Tensor) or (is_plain and list(live.shape) != described.shape)
+        if may_build and is_other and not described.is_sharded:
+            live = _as_described(
+                torch.zeros(described.shape, dtype=DTYPES[described.dtype], device=_device(described, live)), described
+            )
+        if not isinstance(live, torch.Tensor):
+            return MISSING
+        self._parameters += [live] if described.is_sharded else []
+        return live
+
+    def view(self, node: Node, base: Any) -> Any:
+        described = Described(*node.data)
+        return (
+            base.detach().as_strided(described.shape, *described.where) if isinstance(base, torch.Tensor) else MISSING
+        )
+
+    def stored(self, index: int, node: Node, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool) -> Any:
+        """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
+        shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
+        described = Described(*node.data)
+        if described.is_sharded:
+            return self._sharded(described, live)
+        known, version = self._written.get(index, (None, 0))
+        if known is not None and version == version_of(known) and (known is live or not in_place):
+            return known
+        source = self._source(described)
+        is_alike = isinstance(live, torch.Tensor) and live.dtype == source.dtype and spec_of(live) is None
+        with torch.inference_mode(is_alike and live.is_inference()), torch.no_grad():
+            if is_alike and in_place and (list(live.shape) == described.shape or keeps_shape):
+                both = tuple(map(slice, map(min, core(live).shape, source.shape)))
+                copy_all([core(live)[both]], [source[both]])
+            elif is_alike and (in_place or rebinds):
+                live.data = self._new(described, source, live)
+            else:
+                live = self._with_graph(_as_described(self._new(described, source, live), described), described)
+        self._written[index] = live, version_of(live)
+        return live
+
+    def _source(self, described: Described) -> torch.Tensor:
+        name, row = described.where
+        return self._stored[name] if row is None else self._stored[name][row]
+
+    def _new(self, described: Described, source: torch.Tensor, live: Any) -> torch.Tensor:
+        made = torch.empty(source.shape, dtype=source.dtype, device=_device(described, live))
+        if (strides := self._strides.get(described.where[0])) is not None:  # kernels are chosen by the layout
+            order = sorted(range(source.dim()), key=lambda dim: -strides[dim])
+            made = torch.empty_permuted(source.shape, order, dtype=source.dtype, device=made.device)
+        copy_all([made], [source])
+        return made if list(made.shape) == described.shape else made.expand(described.shape)
+
+    def _with_graph(self, made: torch.Tensor, described: Described) -> torch.Tensor:
+        if described.grad < 2:
+            return made
+        made.register_hook(lambda _: self._on_backward())
+        with torch.enable_grad():
+            return made.clone()  # the program may add to it in place, which a leaf does not allow
+
+    def _sharded(self, described: Described, live: Any) -> Any:
+        name, alike = described.where[0], (self.shards.get(described.where[0]), live, *self._parameters)
+        like = next((each for each in alike if spec_of(each) is not None and list(each.shape) == described.shape), None)
+        if like is None:
+            return MISSING
+        is_place = like is live or like is alike[0]
+        self.shards[name] = like if is_place else torch.empty_like(like, dtype=DTYPES[described.dtype]).detach()
+        return self.shards[name]
+
+    def array(self, node: Node, live: Any, *, in_place: bool, keeps_shape: bool) -> Any:
+        described = Described(*node.data)
+        if described.holds != Holds.STORED:
+            return live
+        raw = as_bytes(self._source(described))
+        if not node.label.startswith("numpy"):
+            made = bytearray(raw) if node.label.endswith("bytearray") else array.array(described.dtype, raw)
+            if in_place:
+                live[:] = made
+            return live if in_place else made
+        values = sys.modules["numpy"].frombuffer(raw, dtype=described.dtype).reshape(described.shape)
+        if (
+            in_place
+            and live.dtype == values.dtype
+            and live.flags.writeable
+            and (live.shape == values.shape or keeps_shape)
+        ):
+            both = tuple(map(slice, map(min, live.shape, values.shape)))
+            live[both] = values[both]
+            return live
+        return values.copy()
+
+
+def _device(described: Described, live: Any) -> torch.device:
+    if described.device != "cuda":
+        return torch.device("cpu")
+    return live.device if getattr(live, "is_cuda", False) else torch.device("cuda", torch.cuda.current_device())
+
+
+def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
+    if described.is_parameter:
+        return torch.nn.Parameter(made, requires_grad=bool(described.grad))
+    return made.requires_grad_() if described.grad else made
+
+
+def file_at(node: Node, path: str, live: Any) -> Any:
+    """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
+    _, mode, encoding, at = node.data
+    is_open = not getattr(live, "closed", True) and getattr(live, "name", None) == path
+    if "r" in mode and "+" not in mode:
+        with contextlib.suppress(OSError):  # the comparison names it
+            live = live if is_open else open(path, "rb" if "b" in mode else "r", encoding=encoding)  # noqa: SIM115
+            live.seek(at)
+        return live
+    if not is_open:
+        is_missing = live is None or live is MISSING
+        return (
+            open(path, "ab" if "b" in mode else "a", encoding=encoding) if is_missing and os.path.isfile(path) else live
+        )  # noqa: PTH113, SIM115
+    live.flush()
+    if "a" not in mode and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:
+        live.seek(at)
+        if "r" not in mode:
+            live.truncate()
+    return live
