@@ -444,6 +444,20 @@ def _watch(note: Callable[..., None]) -> None:
     atexit.register(lambda: note({"marks": next(session.events), "left": session.watch.codes}))
 
 
+@dataclass
+class Grant:
+    shared: memoryview
+    own: memoryview
+    on_copy: Callable[[], None]
+    stores_shared: bool = True
+
+    @property
+    def wants_checksum(self) -> bool:
+        """Asked when the copy begins. The capture has flushed the program's files by then."""
+        self.on_copy()
+        return False
+
+
 class FileVault:
     """A fake vault inside the worker. It saves the chosen steps in files, together with the program's folder."""
 
@@ -464,20 +478,21 @@ class FileVault:
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)
         self.memories = tuple(memoryview(bytearray(size)) for size in self._sizes * 2)
-        self._grants = [
-            SimpleNamespace(shared=shared, own=own, stores_shared=True, wants_checksum=False)
-            for shared, own in (self.memories[:2], self.memories[2:])
-        ]
+        self._grants = [self.memories[:2], self.memories[2:]]
 
     def poll_grant(self, step: int | None = None) -> Any:
         if step in self._keep:
             sys.stdout.flush()
             self._note(step, os.fstat(1).st_size)
-            shutil.copytree(".", self._images / f"{step}-r{self._rank}", dirs_exist_ok=True)
+            self._save_folder(step)
         if not self._grants:
             return None
         self._turn += 1
-        return self._grants[self._turn % 2]
+        on_copy = functools.partial(self._save_folder, step) if step in self._keep else lambda: None
+        return Grant(*self._grants[self._turn % 2], on_copy)
+
+    def _save_folder(self, step: int) -> None:
+        shutil.copytree(".", self._images / f"{step}-r{self._rank}", dirs_exist_ok=True)
 
     def discard(self, grant: Any) -> None:
         pass

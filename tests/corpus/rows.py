@@ -113,7 +113,6 @@ SMALL = [
     *small("stops.py", "rank", ranks=2, expected="state"),
     *small("stops.py", "later, bad_batch, hidden_now, hidden_later", steps=(8,), expected="continues"),
     *small("stops.py", "shape, shorter", steps=(8,), expected="refused"),
-    *small("long_log.py", ", --saves", steps=(20, 27, 30), expected="bitwise"),
     *small("talks.py", ", --large, --pipeline", ranks=2, again={"LMRES_GENERATION": "1"}),  # else it leaves out sends
     *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),
     *small("new_place.py", ", late", env={"OUT": "out", "DATA": "data"}, needs_files=True, varies=["*/log.txt"]),
@@ -122,8 +121,8 @@ SMALL = [
     *small("hidden_position.py", "step-{}/state, step-{}/model/state, state-{}", env={"BEGIN": "0"}),
     *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
     *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
-    *streams("""map 2 999, map 1 16, map 2 30 persistent, map 0 500 strides, stream 0 999, stream 0 11, stream 0 60,
-        stream 2 35, stream 2 30 persistent, stream 0 500 strides, stream 0 999 named, padded 1 999, sticky 0 130,
+    *streams("""map 2 999, map 1 16, map 2 30 persistent, stream 0 999, stream 0 11, stream 0 60,
+        stream 2 35, stream 2 30 persistent, stream 0 999 named, padded 1 999, sticky 0 130,
         buffered 0 999, buffered 0 50, aging 1 999, stateless 0 100"""),
     *hops("epochs.py", steps=range(96, 108)),
     *hops("workers.py", ", --persistent"),

@@ -54,7 +54,7 @@ class Boundaries:
         self._stepless += 1
         return self._stepless
 
-    def begin(self, step: int, after: int) -> bool:
+    def begin(self, step: int, after: int, *, may_capture: bool = True) -> bool:
         """Add a boundary after a step of this optimizer. Return whether to capture there, at most once per step."""
         if self._past and self._past[-1].captured is not None:
             self._discarded = 0  # no backward has reached behind the last capture
@@ -62,7 +62,7 @@ class Boundaries:
         self._skipped = self._skipped + 1 if after in self._unfit else 0
         if self._skipped >= PATIENCE:
             self._unfit.clear()  # try again: the program may have changed its pattern
-        captures = after not in self._unfit and step != self._step
+        captures = may_capture and after not in self._unfit and step != self._step
         if captures:
             self._step = step
         self._past.append(_Past(after=after, captured=step if captures else None))

@@ -19,13 +19,11 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from lmres.adapters.resume.process import CLOCKS
 from lmres.adapters.variables.compare import Description, Difference
 from lmres.adapters.variables.frames import MISSING
 
 Sort = Literal["process", "name", "loaded", "setting"]
-_CLOCKS = re.compile(
-    r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
-)
 _STAMP = re.compile(r"\d{3}|[0-9a-f]{8}|\d+[-_:]\d+")
 _ADDRESSES, _UNIX_TIMES = (1 << 44, 1 << 63), (1.5e9, 4e9)
 _AT_A_FRESH_START = (None, 0, -1, math.inf, -math.inf)
@@ -77,8 +75,10 @@ class Changes:
 
     def _is_of_process(self, found: Difference) -> bool:
         a, b = found.then, found.now
-        if b is MISSING or isinstance(a, Description):  # the first round of a loop may have made it
-            return b is MISSING
+        if b is MISSING:  # the first round of a loop has made it, such as a function
+            return not str(a).startswith(("a tensor", "an array"))
+        if isinstance(a, Description):
+            return False
         if type(a) is not type(b) or type(a) is bool:
             return False
         if (a, b) in self.lives:
@@ -90,7 +90,7 @@ class Changes:
             return any(type(x) is str and len(x) >= MIN_TELLING and a.replace(x, y) == b for x, y in self.lives)
         is_large = any(low < a < high and low < b < high for low, high in (_ADDRESSES, _UNIX_TIMES))
         return (is_large and "seed" not in found.path.lower()) or (
-            type(a) is float and bool(_CLOCKS.search(found.path))
+            type(a) is float and bool(CLOCKS.search(found.path))
         )
 
     def overrules(self, name: Any, then: Any, now: Any) -> bool:

@@ -28,7 +28,7 @@ from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.engine import Arguments, Moment, ResumeEngine
 from lmres.adapters.resume.evidence import STEPS, Evidence, hash_of_batch
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.outputs import places
@@ -67,10 +67,6 @@ class _Capture:
     blocked_s: float
     guesses: Sequence[Guess]
     is_void: bool = False
-
-
-Moment = tuple[FrameType, Arguments | None]
-"""The innermost frame at a boundary, and the arguments of the forward if the boundary is at one."""
 
 
 class Checkpointer:
@@ -175,7 +171,7 @@ class Checkpointer:
         if not self._contents.set_up and is_in_loop:
             self._guarded(lambda: self._end_set_up(frame))
         if engine.steps < self._evidence.until:
-            self._guarded(lambda: self._verdict.note("batches", engine.steps + 1, hash_of_batch(arguments)))
+            self._guarded(lambda: self._verdict.note_batch(engine.steps + 1, hash_of_batch(arguments)))
         if player is not None and player.is_looking:
             self._guarded_replay(player.end_looking)
         if player is not None and engine.steps and player.is_due(engine.steps) and engine.steps != self._replayed_step:
@@ -204,8 +200,11 @@ class Checkpointer:
 
     def stepped(self, step: int) -> None:
         """Handle the end of an optimizer step."""
+        self._steps += 1
+        if self._steps == 1 and not self._is_measuring:  # the set-up and the way back say nothing about a step
+            self._meter.cut(steps=1, steps_s=0.0)
         if step <= self._evidence.until:
-            self._verdict.note("weights", step, self._contents.fingerprint())
+            self._verdict.note_step(step, self._contents.fingerprint())
         self._evidence.poll()
         if not self._engine.is_followed:
             self._saves.stepped()
@@ -245,12 +244,10 @@ class Checkpointer:
 
     # -- capture -------------------------------------------------------------------------------------------------------
 
-    def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None:
-        """Do what is due at this boundary. Between two captures that is next to nothing."""
-        moment, pace = (frame, arguments), self._pace
-        self._steps += 1
-        if self._steps == 1 and not self._is_measuring:  # the set-up and the way back say nothing about a step
-            self._meter.cut(steps=1, steps_s=0.0)
+    def at_boundary(self, step: int, moment: Moment | None) -> None:
+        """Do what is due at this boundary. Between two captures that is next to nothing. Without a ``moment`` no state
+        can be captured here."""
+        pace = self._pace
         if self._pending is not None:  # copies from a device were not finished at the step
             self._meter.copy_steps = step - self._pending.step
             self._guarded(self._seal_if_done)
@@ -258,10 +255,10 @@ class Checkpointer:
             self._guarded(lambda: self._copier.keep(self._vault.memories))
         if pace.is_late(steps=self._steps, since_s=self._meter.since_s):
             self._guarded(self._send_pace)
-        if arguments is not None and not (self.is_at_forwards or self._engine.loops.problem):
-            return  # a new process could not be brought here
+        if moment is None:
+            return
         if not self._contents.set_up:
-            self._guarded(lambda: self._end_set_up(frame))
+            self._guarded(lambda: self._end_set_up(moment[0]))
         if self._first_guesses is None or self._first_guesses:
             self._guarded(lambda: self._try_guesses(moment))
         is_waiting = self._pending is not None or (self._first_guesses and self._reserved is None)
@@ -299,7 +296,7 @@ class Checkpointer:
     def _measure(self) -> None:
         """Measure what protection has cost since the last capture."""
         modules = sum(1 for root in self._engine.objects.roots for _ in root.modules())
-        span = self._meter.cut(steps=self._steps, steps_s=patches_s(steps=self._steps, modules=modules))
+        span = self._meter.cut(steps=max(1, self._steps), steps_s=patches_s(steps=self._steps, modules=modules))
         if self._is_measuring:
             self._pace.passed(span)
             self._send_pace()

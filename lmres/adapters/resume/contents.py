@@ -23,7 +23,7 @@ from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample
 from lmres.adapters.capture.program import walk as modules_of
 from lmres.adapters.capture.state import State
-from lmres.adapters.resume import generators, tuning
+from lmres.adapters.resume import generators, process, tuning
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.loaders.passes import Passes
 from lmres.adapters.resume.outputs import places
@@ -69,6 +69,7 @@ class ProgramContents:
         """What the last state holds that changes and cannot be restored."""
         self._engine = engine
         self._first_graph = b""
+        self._first_settings: dict[str, Any] = {}
         self._hidden_labels: list[str] = []
         self._sample: tuple[weakref.ref[Any], Sample] | None = None
 
@@ -76,7 +77,7 @@ class ProgramContents:
         """Take the baseline, at the end of the set-up."""
         self.baseline = Baseline()
         found = self.walk(scopes(frame, of_set_up=True) | self.beside())
-        self._first_graph = nodes.encode(found.graph)
+        self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
         self.set_up = {
             "built": tuning.built_settings(self._engine.objects),
             "numbers": command_numbers(),
@@ -135,6 +136,8 @@ class ProgramContents:
             "learned": engine.learned,
             "lost_times": engine.lost_times,
             "time": time.time(),
+            "lifetime": process.lifetime(),
+            "settings": process.changed_since(self._first_settings),
             "used": {kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
             "stepped": [at for at, number in enumerate(numbers) if number in engine.rounds.stepped],
             "evaluation_counts": engine.evaluation_counts,

@@ -37,17 +37,21 @@ from lmres.system.torch_names import describe
 BLIND_STEPS = 3
 ASIDE = 1 << 30  # more than any depth of calls
 Arguments = tuple[Any, Any]
+Moment = tuple[FrameType, Arguments | None]
+"""The innermost frame at a boundary, and the arguments of the forward if the boundary is at one."""
 
 
 class Protection(Protocol):
     """What the engine tells the ``Checkpointer``, which documents the methods."""
+
+    is_at_forwards: bool
 
     @property
     def states(self) -> dict[str, Any]: ...
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
     def stepped(self, step: int) -> None: ...
     def wants_head(self, step: int) -> bool: ...
-    def at_boundary(self, step: int, frame: FrameType | None, arguments: Arguments | None) -> None: ...
+    def at_boundary(self, step: int, moment: Moment | None) -> None: ...
     def before_step(self, void: Sequence[int]) -> None: ...
     def forget(self) -> None: ...
     def release(self) -> None: ...
@@ -192,11 +196,13 @@ class ResumeEngine(Released):
         self._tell_replica(frame, arguments)
         if self.checkpointer is None:
             return
-        is_fit = self.boundaries.begin(self.steps, after)
+        # A new process can be brought to a head. It gets the state at a forward only if it cannot be.
+        may_capture = arguments is None or bool(self.loops.problem) or self.checkpointer.is_at_forwards
+        is_fit = self.boundaries.begin(self.steps, after, may_capture=may_capture)
         if self.boundaries.hopeless:
             self.give_up(CROSSED)
-        elif is_fit:
-            self.checkpointer.at_boundary(self.steps, frame, arguments)
+        else:
+            self.checkpointer.at_boundary(self.steps, (frame, arguments) if is_fit else None)
 
     def _tell_replica(self, frame: FrameType, arguments: Arguments | None) -> None:
         if self.replica is not None:

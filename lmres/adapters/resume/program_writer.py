@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.resume import resizing
+from lmres.adapters.resume import process, resizing
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents
@@ -29,7 +29,7 @@ from lmres.adapters.variables.baseline import leaves
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, Kind, Node
-from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes
+from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes, stack
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import Rules, Writer, hides
 from lmres.adapters.variables.write_tensors import TensorWriter
@@ -90,6 +90,14 @@ class ProgramWriter:
     @property
     def stretch(self) -> float:
         return self._mover.stretch
+
+    def has_taken(self, thing: Any) -> bool:
+        return self._writer.has_taken(thing)
+
+    def release(self) -> None:
+        """Drop all references at once. They are in circles, and the program may need the memory before Python looks."""
+        for each in (self._writer, self._tensors, self._mover, self._rules, self):
+            vars(each).clear()
 
     def _roots(self, frame: FrameType, arguments: Arguments | None = None) -> dict[str, Any]:
         return scopes(frame) | self._contents.beside() | {ARGUMENTS: arguments}
@@ -175,6 +183,8 @@ class ProgramWriter:
         """Write everything. Without ``moves`` the program's iterators stay where they are."""
         graph, rules = self._captured.graph, self._rules
         rules.is_at_forward = arguments is not None
+        process.put(self._captured.notes["settings"])
+        process.reset_clocks(graph, self._captured.notes["lifetime"], stack(frame))
         present = self._contents.walk(self._roots(frame, arguments))
         twins = compare.pairs(graph, present.graph)
         if not moves:

@@ -7,7 +7,7 @@ is noted for the verdict: a failure in one of these parts costs exactness, never
 from __future__ import annotations
 
 import gc
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -45,22 +45,22 @@ def check_model(captured: Captured, fresh: Graph) -> None:
                 )
 
 
-def counterparts(captured: Captured, written: Mapping[str, Any], objects: ProgramObjects, *, searches: bool) -> Found:
+def counterparts(captured: Captured, written: Mapping[str, Any], objects: ProgramObjects, *, searches: bool, is_taken: Callable[[Any], bool] = lambda _: False) -> Found:
     """Return the program's objects. ``written``: what a ``Writer`` has returned. ``searches``: look for the models that
-    no variable has shown among all objects of the process."""
+    no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured one."""
     meta = captured.loaded.meta
     found = {kind: [written.get(f"{BESIDE}{kind} {at}", MISSING) for at in range(len(meta[kind]))] for kind in KINDS}
     for kind in KINDS[1:]:  # one of another class is named by the restore
-        others = [each for each in getattr(objects, kind) if not any(each is known for known in found[kind])]
+        others = [each for each in getattr(objects, kind) if not any(each is known for known in found[kind]) and not is_taken(each)]
         if len(others) == sum(each is MISSING for each in found[kind]):
             found[kind] = [others.pop(0) if each is MISSING else each for each in found[kind]]
     for at, root in enumerate(found["roots"]):
         if root is MISSING and searches:
-            found["roots"][at] = _search(meta["roots"][at], found["roots"], objects)
+            found["roots"][at] = _search(meta["roots"][at], found["roots"], objects, is_taken)
     return found
 
 
-def _search(captured: Mapping[str, Any], taken: Sequence[Any], objects: ProgramObjects) -> Any:
+def _search(captured: Mapping[str, Any], taken: Sequence[Any], objects: ProgramObjects, is_taken: Callable[[Any], bool]) -> Any:
     """Return the outermost module with these parameters; rather one that was called, or that an optimizer trains."""
     wanted = {restore.unwrapped(name) for name, _ in captured["parameters"]}
     trained = {
@@ -69,7 +69,7 @@ def _search(captured: Mapping[str, Any], taken: Sequence[Any], objects: ProgramO
     used = {id(module) for root in taken if root is not MISSING for _, module in walk(root)}
     found = []
     for module in (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Module)):
-        parts = list(walk(module)) if "_modules" in vars(module) and id(module) not in used else []
+        parts = list(walk(module)) if "_modules" in vars(module) and id(module) not in used and not is_taken(module) else []
         named = {prefix + name: p for prefix, part in parts for name, p in part._parameters.items() if p is not None}
         if named and set(map(restore.unwrapped, named)) == wanted:
             found.append((module in objects.roots, not trained.isdisjoint(map(id, named.values())), len(parts), module))
@@ -100,6 +100,8 @@ def put(
         # Objects that were not in use may have been garbage that Python had not collected.
         lacking = [at for at, each in enumerate(found[kind]) if each is MISSING and used[at] >= captured.step - 1]
         kept = [at for at, each in enumerate(found[kind]) if each is not MISSING]
+        if lacking and captured.has_graph and any(each is not MISSING for each in found["optimizers"]):
+            lacking = [at for at in lacking if _is_held(captured.graph, f"{BESIDE}{kind} {at}")]
         if lacking:
             problem = (
                 f"{len(kept) + len(lacking)} {kind.replace('roots', 'models')} were captured, but {len(kept)} are here"
@@ -118,6 +120,13 @@ def put(
             restore.apply(state, replace(loaded, meta=meta), left_out, resharding)
     except restore.Misfit as error:
         raise StateMismatch(str(error)) from error
+
+
+def _is_held(graph: Graph, name: str) -> bool:
+    """Return whether a variable that is still needed leads to this object. The model of the last round may be in none."""
+    roots = graph[0].parts()
+    scopes = (part for key, part in roots.items() if not key.startswith(BESIDE))
+    return any(node is graph[roots[name][0]] for part in scopes for _, node in nodes.below(graph, part))
 
 
 def put_internals(captured: Captured, found: Found) -> None:

@@ -37,6 +37,7 @@ class Verdict:
         self._equal: set[Subject] = set()
         self._step = self._before = 0
         self._pending: Callable[[], None] | None = None
+        self._batch: Number = 0
         self._level = ""
 
     def expect(self, process: int) -> None:
@@ -58,10 +59,16 @@ class Verdict:
         reason = f"the program's own checkpoint (step {step}) is newer than the captured state (step {captured})"
         self._pending = lambda: self._report.returned("own_checkpoint", step, reason, "none")
 
-    def note(self, subject: Subject, step: int, number: Number) -> None:
-        """Keep a hash of this step, and compare it with that of the earlier process."""
-        is_repeatable = subject == "batches" or isinstance(number, int)
-        self._evidence.add(subject, step, number, functools.partial(self._compare, subject, step, is_repeatable))
+    def note_batch(self, step: int, number: Number) -> None:
+        """Keep the hash of a batch. With several optimizers, the last one before the step counts."""
+        self._batch = number
+        self._evidence.add("batches", step, number)
+
+    def note_step(self, step: int, weights: Number) -> None:
+        """Keep the fingerprint after a step. Compare it and the batch with those of the earlier process."""
+        batch, self._batch = self._batch, 0
+        self._evidence.add("batches", step, batch, functools.partial(self._compare, "batches", step, True))
+        self._evidence.add("weights", step, weights, functools.partial(self._compare, "weights", step, isinstance(weights, int)))
 
     def _compare(self, subject: Subject, step: int, is_repeatable: bool, number: int) -> None:
         then = self._expected.get(subject, {}).pop(step, 0)

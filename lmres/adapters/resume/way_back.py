@@ -220,6 +220,9 @@ class WayBack:
         engine.phase = "seek"
         fresh = contents.begin(frame)
         self._tuning = tuning.Tuning(engine.objects, fresh.objects)
+        told = ranks.ask(is_patient=True) if self._asks_rank_0() else 0
+        if told and self._own.before_load is None:  # this rank may have got its values from there
+            self._own.before_load = set()
         with self._part("the program's variables"):
             changes = Changes(
                 then=captured.notes["set_up"],
@@ -230,7 +233,7 @@ class WayBack:
             if self._settings.is_new_job:
                 restore.check_model(captured, fresh.graph)
             self._writer = ProgramWriter(engine, captured, contents, fresh, changes, self._verdict, self._resharding)
-        step = self._own_step(fresh.objects)
+        step = told or self._own_step(fresh.objects)
         if self._writer is not None:
             with self._fence.at_ends():
                 places.complete(
@@ -239,12 +242,15 @@ class WayBack:
         if step > captured.step:
             self._use_own_checkpoint(step)
 
+    def _asks_rank_0(self) -> bool:
+        """Return whether rank 0 tells where the program begins. Often only that rank loads the program's checkpoint."""
+        return not (ranks.decides() or self._verdict.is_alone)
+
     def _own_step(self, objects: list[Any]) -> int:
-        """Return the step of the checkpoint that the program has loaded. Often only rank 0 does, so it decides."""
-        if self._settings.distrusts_log or self.starts_by_itself or self._verdict.is_alone:
-            return 0  # a later checkpoint is of steps that were given up
-        if not ranks.decides():
-            return ranks.ask(is_patient=True)
+        """Return the step of the checkpoint that the program has loaded: at least 1 if it has loaded one, and none after
+        the captured step if the later steps were given up."""
+        if self._asks_rank_0() or self._verdict.is_alone:
+            return 0
         step, captured = 0, self._captured
         if self._own.before_load is not None:
             step = own_checkpoint.step_of(
@@ -254,6 +260,9 @@ class WayBack:
                 self._evidence,
                 self._writer.at_set_up if self._writer is not None else (),
             )
+            step = max(1, step)
+        if self._settings.distrusts_log or self.starts_by_itself:
+            step = min(step, captured.step)
         ranks.tell(step)
         return step
 
@@ -271,7 +280,7 @@ class WayBack:
 
     def _put(self, written: Mapping[str, Any], left_out: list[str], *, searches: bool) -> restore.Found:
         objects = self._engine.objects
-        found = restore.counterparts(self._captured, written, objects, searches=searches)
+        found = restore.counterparts(self._captured, written, objects, searches=searches, is_taken=self._writer.has_taken if self._writer is not None else lambda _: False)
         shards = self._writer.shards if self._writer is not None else {}
         restore.put(
             self._captured,
@@ -353,6 +362,8 @@ class WayBack:
         repeats.allow(self._engine)
         for each in self._contents.passes:
             vars(each)["_lmres_pass"].batches.clear()
+        if self._writer is not None:
+            self._writer.release()
         self._writer = self._seeker = self._restored = None
         del self._captured, self._tuning  # they hold the objects of the set-up
         self._engine.go_on(step, stepped)

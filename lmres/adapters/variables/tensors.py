@@ -12,12 +12,14 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.tensors import NAMES, is_freed, local, spec_of
-from lmres.adapters.capture.transfer import stack_into
+from lmres.adapters.capture.tensors import NAMES, as_bytes, is_freed, local, spec_of
+from lmres.adapters.capture.transfer import stack_into, to_host
 from lmres.adapters.variables.baseline import Baseline, digest_of_array
 from lmres.adapters.variables.nodes import Kind, Node
 from lmres.errors import CaptureError
 
+FIRST_BYTES = 1 << 17
+"""So much of the constants is kept in the baseline."""
 BUNDLED_FROM = 16
 BUNDLED_BYTES = 1 << 16
 """So many tensors of one shape and at most this size become one item, since each item costs time."""
@@ -43,6 +45,8 @@ class Described(NamedTuple):
     grad: int = 0
     is_parameter: bool = False
     is_sharded: bool = False
+    raw: bytes | None = None
+    """The values of a small constant, only in the baseline. The first round of a loop may have made it."""
 
 
 class Tensors:
@@ -54,6 +58,7 @@ class Tensors:
     ) -> None:
         self._baseline, self._guesses = baseline, guesses
         self._is_first = not baseline.graph
+        self._room = FIRST_BYTES
         self._kept, self._kept_ids = kept, set(map(id, kept))
         self._scratch = {_storage(each) for each in scratch}
         self._by_storage: dict[int, list[Any]] | None = None
@@ -82,6 +87,9 @@ class Tensors:
         shape = [] if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin) else list(tensor.shape)
         device = "cuda" if tensor.is_cuda else "cpu"
         node.data = [int(holds), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
+        if self._is_first and holds == Holds.CONSTANT and type(tensor) is torch.Tensor and tensor.nbytes <= self._room:
+            self._room -= tensor.nbytes
+            node.data.append(as_bytes(to_host(tensor.detach())))
 
     def _base_of(self, tensor: Any) -> Any:
         """Return the tensor of the set-up or of a model whose memory this one shows, as those of ``state_dict`` do."""

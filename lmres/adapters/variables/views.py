@@ -37,7 +37,7 @@ NAMED = "named"
 CONTAINERS = (OrderedDict, dict, list, deque, set)
 MEMBERS = {".": "_parameters", ":": "_buffers", "/": "_modules"}
 """The members of a module are shown as attributes whose names begin with these signs."""
-HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_hooks")
+HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_hooks", "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 SPECIAL: dict[type, Viewer] = {}
 """Viewers for further classes and their subclasses."""
 ITERATORS = {
@@ -145,8 +145,9 @@ def _object(label: str, base: Any, slots: dict[str, Any], value: Any) -> Node:
         except AttributeError:
             pass
     if issubclass(type(value), torch.optim.Optimizer):  # its state is captured with the parameters
+        hooks = _hooks_in(own) | ({"step": own["step"]} if _is_own(own.get("step")) else {})
         own = {name: each for name, each in own.items() if name not in _OF_OPTIMIZERS and not name.endswith("_hooks")}
-        own = own if is_walked(type(value).__module__) else _public(own, "param_groups")
+        own = (own if is_walked(type(value).__module__) else _public(own, "param_groups")) | hooks
     node = _with(label, own)
     if issubclass(base, dict):
         node.keys, node.items = list(base.keys(value)), list(base.values(value))
@@ -168,22 +169,31 @@ def _is_wrapper(kind: Any) -> bool:
 
 def _module(value: Any) -> Node:
     kind, own = type(value), vars(value)
+    if isinstance(value, torch.jit.ScriptModule):  # its members lie in C++, and are changed in place
+        return _with(label_of(kind), {f".{name}": each for name, each in value.state_dict(keep_vars=True).items()})
     found = {name: each for name, each in own.items() if name not in _OF_MODULES}
     if _is_wrapper(kind):
         found = _public(found)
     for sign, members in MEMBERS.items():
         for name, each in own[members].items():
             found[sign + name] = each
-    for hooks in HOOKS:
-        if own.get(hooks):
-            found |= {f"{hooks} {at}": own[hooks][key] for at, key in enumerate(_own_hooks(own[hooks]))}
-    return _with(label_of(kind), found)
+    return _with(label_of(kind), found | _hooks_in(own))
+
+
+def _hooks_in(own: dict[str, Any]) -> dict[str, Any]:
+    """Return the program's own hooks of a module or an optimizer, by their positions."""
+    held = [name for name in HOOKS if own.get(name)]
+    return {f"{name} {at}": own[name][key] for name in held for at, key in enumerate(_own_hooks(own[name]))}
 
 
 def _own_hooks(hooks: dict[int, Any]) -> list[int]:
-    return [
-        key for key, each in hooks.items() if is_own_module(str(getattr(getattr(each, "func", each), "__module__", "")))
-    ]
+    return [key for key, each in hooks.items() if _is_own(each)]
+
+
+def _is_own(function: Any) -> bool:
+    inner = function.func if type(function) is functools.partial else function
+    code = getattr(inner, "__code__", None)
+    return is_program(code.co_filename) if code is not None else is_own_module(str(type(inner).__module__))
 
 
 def set_attribute(owner: Any, name: str, value: Any) -> None:
@@ -202,7 +212,7 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
     key: Any = name
     if issubclass(kind, torch.nn.Module) and name[0] in MEMBERS:
         own, key = own[MEMBERS[name[0]]], name[1:]
-    elif issubclass(kind, torch.nn.Module) and name.startswith(HOOKS) and " " in name:
+    elif name.startswith(HOOKS) and " " in name:
         hooks, at = name.split()
         own, known = own[hooks], _own_hooks(own[hooks])
         key = (

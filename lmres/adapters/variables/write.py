@@ -114,6 +114,10 @@ class Writer:
                 break
         return found
 
+    def has_taken(self, thing: Any) -> bool:
+        """Return whether the last write has used this object for a captured one."""
+        return id(thing) in self._taken
+
     def make(self, part: Any) -> Any:
         """Return a new object for this part."""
         self._placed, self._is_deep = {}, True
@@ -143,6 +147,8 @@ class Writer:
             raise
         except Exception as error:  # code of the program, or a graph that does not fit it
             pass_on(error)
+            import os, traceback
+            os.environ.get('LMDEBUG') and traceback.print_exc()
             self.problems.append(f"{describe(error):.200}")
             return MISSING
 
@@ -346,6 +352,8 @@ class Writer:
     def _tensor(self, index: int, live: Any, like: Any, was: _Was, is_member: bool) -> Any:
         node = self._graph[index]
         described, is_old = Described(*node.data), was.first is not None and live is not MISSING
+        if described.holds == Holds.CONSTANT and live is MISSING and node.first is not None and self._first:
+            return self._tensors.constant(self._first[node.first])
         if described.holds == Holds.CONSTANT or (described.holds == Holds.VIEW and is_old):
             return live
         if described.holds == Holds.VIEW:

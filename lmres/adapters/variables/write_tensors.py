@@ -49,6 +49,15 @@ class TensorWriter:
         self._parameters += [live] if described.is_sharded else []
         return live
 
+    def constant(self, first: Node) -> Any:
+        """Return a constant that the set-up has not made, from its node in the baseline."""
+        described = Described(*first.data)
+        if described.raw is None:
+            return MISSING
+        raw = torch.frombuffer(bytearray(described.raw), dtype=torch.uint8) if described.raw else torch.empty(0)
+        made = raw.view(DTYPES[described.dtype]).reshape(described.shape)
+        return _as_described(made.to(_device(described, None)), described)
+
     def view(self, node: Node, base: Any) -> Any:
         described = Described(*node.data)
         return (
@@ -92,7 +101,8 @@ class TensorWriter:
     def _with_graph(self, made: torch.Tensor, described: Described) -> torch.Tensor:
         if described.grad < 2:
             return made
-        made.register_hook(lambda _: self._on_backward())
+        on_backward = self._on_backward
+        made.register_hook(lambda _: on_backward())
         with torch.enable_grad():
             return made.clone()  # the program may add to it in place, which a leaf does not allow
 

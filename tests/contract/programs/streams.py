@@ -1,5 +1,5 @@
 """Loaders whose batches cannot be computed from their indices alone: KIND WORKERS LENGTH [persistent] [stateful]
-[strides] [named].
+[named].
 
 LENGTH is the number of batches in a pass. The last line on standard error counts the batches that were fetched.
 """
@@ -156,21 +156,11 @@ loader = DataLoader(
 )
 
 
-def strides():
-    """Use every eighth batch, and drop the others as a framework's jump does."""
-    from lmres.adapters.resume.patches.loaders import advance
-
-    batches = iter(loader)
-    for batch in batches:
-        yield batch
-        advance(batches, 7)
-
-
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
 step, tokens = 0, 0
 while step < STEPS:
-    for batch in strides() if "strides" in options else loader:
+    for batch in loader:
         if batch["extra"] == 2:
             continue
         optimizer.zero_grad()

@@ -5,7 +5,6 @@ It prints how many operations gloo has started between steps 5 and 10, by the co
 rank 1 leaves out its sends in these steps, so a real receive would never end.
 """
 
-import ctypes
 import os
 import sys
 
@@ -62,7 +61,7 @@ def on_tensors(loss, step):
 
 
 def on_objects(loss, step):
-    value = repr(loss.item() if "--large" in sys.argv else loss.detach())  # the text of a tensor is not logged
+    value = repr(loss.item() if "--large" in sys.argv else loss.detach())
     everywhere, first, one, sent = [None, None], [value], [None], [value]
     gathered = [None, None] if rank == 0 else None
     all_gather_object(everywhere, value)
@@ -71,10 +70,6 @@ def on_objects(loss, step):
     dist.scatter_object_list(one, everywhere[::-1])
     source = dist.recv_object_list(sent, 1) if rank == 0 else dist.send_object_list(sent, 0)
     return everywhere, first, one, source, rank or sent, gathered and len(gathered)
-
-
-def started():
-    return world._get_backend(torch.device("cpu"))._get_sequence_number_for_group()
 
 
 def train():
@@ -91,15 +86,10 @@ def train():
         loss.backward()
         optimizer.step()
         seen.append(loss.item() if is_pipeline else (on_tensors(loss.detach(), step), on_objects(loss, step)))
-        if step in (4, 9):
-            os.putenv(f"AT{step}", str(started()))  # a variable would be restored
     return seen
 
 
 seen = train()
-getenv = ctypes.CDLL(None).getenv
-getenv.restype = ctypes.c_char_p
-print("started", int(getenv(b"AT9")) - int(getenv(b"AT4")), file=sys.stderr)
 finish(net, optimizer, seen)
 dist.barrier()
 dist.destroy_process_group()
