@@ -4,17 +4,18 @@
 format release     differs from the next line in
 ====== =========== ===================================================================================================
 1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
-1      ``c543680`` no notes about the set-up; in the log, line numbers as sites (``resume.entries``)
-2      0.2.0       no note about the parts of the log; longer entries in the log, and no sync markers
+1      ``c543680`` no notes about the set-up
+2      0.2.0       its log
 3      0.4.0       no description of the models' ``state_dict`` (``naming``)
-4
+4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
+5
 ====== =========== ===================================================================================================
 
 Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
 here, because they are those of the stored files.
 
-The log is never rewritten: a run goes on with the log that it has found. So older entries are read where they are
-used (``resume.entries``, ``Captured.open_log``, ``repacked``, ``Sample.first_release_number``).
+A graph and a route cannot be made from the older notes, so ``resume.old_formats`` restores those. The log of formats 1
+to 4 is not read. Their pickled notes are dropped unread.
 """
 
 from __future__ import annotations
@@ -34,9 +35,12 @@ from lmres.errors import CaptureError
 Meta = dict[str, Any]
 Tensors = dict[str, torch.Tensor]
 
-_GENERATORS = "states of the generators"
-_FIRST_VALUES = "values when the loop began"
-_FIRST_SAMPLES = "samples of tensors when the loop began"
+GENERATORS = "states of the generators"
+FIRST_VALUES = "values when the loop began"
+FIRST_SAMPLES = "samples of tensors when the loop began"
+_FIRST_RNG = "generators at the first start"
+_STILL_LEARNED = ("time", "highest step in ", "processes that wrote to", "version of Lightning's log", "rows of ")
+"""How those keys of ``learned`` begin that are still read."""
 _SETUP = "settings of the set-up"
 _PACKED = b"\x95"
 """MessagePack's list of five. The first release began with the size of torch's state, which is an even number."""
@@ -60,8 +64,10 @@ def upgrade(meta: Meta, tensors: Tensors) -> None:
         if "cpu" not in meta["rng"]:
             _pack_generators(meta, tensors)
             _rewrite_notes(meta, tensors)
-        if _FIRST_VALUES in dict(meta["extra_tensors"]):  # ``lmres.enable`` stores no notes
+        if FIRST_VALUES in dict(meta["extra_tensors"]):  # ``lmres.enable`` stores no notes
             _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{},"shapes":""}')
+    if meta["format"] < 5 and FIRST_VALUES in dict(meta["extra_tensors"]):
+        _add_notes(meta, tensors)
     meta["state_dicts"] = state_dicts(meta)
     meta["format"] = FORMAT
 
@@ -96,11 +102,11 @@ def _pack_generators(meta: Meta, tensors: Tensors) -> None:
 
 def _rewrite_notes(meta: Meta, tensors: Tensors) -> None:
     notes, items = json.loads(meta["extra"]), dict(meta["extra_tensors"])
-    first = json.loads(as_bytes(tensors[items[_FIRST_VALUES]]))
-    generators = _split(as_bytes(tensors[items[_GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
-    _set_note(meta, tensors, _GENERATORS, msgspec.msgpack.encode(generators))
-    _set_note(meta, tensors, _FIRST_VALUES, json.dumps(_values(first)).encode())
-    _set_note(meta, tensors, _FIRST_SAMPLES, b"{}")
+    first = json.loads(as_bytes(tensors[items[FIRST_VALUES]]))
+    generators = _split(as_bytes(tensors[items[GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
+    _set_note(meta, tensors, GENERATORS, msgspec.msgpack.encode(generators))
+    _set_note(meta, tensors, FIRST_VALUES, json.dumps(_values(first)).encode())
+    _set_note(meta, tensors, FIRST_SAMPLES, b"{}")
     others = ("optimizers", "schedulers", "scalers")
     notes |= {
         "changed": _values(notes["changed"]),
@@ -195,6 +201,30 @@ def _guessed_state_dict(root: Meta) -> Meta:
     wrapped = [prefix] if prefix and all(name.startswith(prefix) for name in names) else []
     unknown: Meta = {"aliases": [], "transient": None, "shapes": {}, "files": {}, "remarks": []}
     return {"class": root["class"], "wrapped": wrapped, **unknown}
+
+
+# -- from format 4 to 5 ------------------------------------------------------------------------------------------------
+
+
+def _add_notes(meta: Meta, tensors: Tensors) -> None:
+    notes, items = json.loads(meta["extra"]), dict(meta["extra_tensors"])
+    set_up, used = json.loads(as_bytes(tensors[items[_SETUP]])), notes["living"]
+    _set_note(meta, tensors, _FIRST_RNG, msgspec.msgpack.decode(as_bytes(tensors[items[GENERATORS]]))[0])
+    has_state = [root["parameters"] or root["buffers"] for root in meta["roots"]]
+    used = used | {
+        "roots": [pair if has else (0, _NOT_IN_USE) for pair, has in zip(used["roots"], has_state, strict=True)]
+    }
+    notes |= {
+        "set_up": set_up | {"life": notes["life"], "generators": notes["first_generators"], "files": []},
+        "learned": {key: value for key, value in notes["learned"].items() if key.startswith(_STILL_LEARNED)},
+        "used": {
+            kind: [0 if step == _IN_USE and kind != "roots" else step for _, step in pairs]
+            for kind, pairs in used.items()
+        },
+        "is_in_loop": True,
+        "unsought": f"an older lmres wrote the state (format {meta['format']}), which has no record of the loops",
+    }
+    meta["extra"] = json.dumps(notes)
 
 
 # -- for all steps -----------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ import torch
 from lmres.adapters.resume.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.variables import names, views
 
 _MODULE = "deepspeed.runtime.engine"
@@ -71,6 +71,19 @@ class DeepSpeed(Framework):
                 if not coordinator.is_invalid_trace():
                     coordinator._invalidate_trace()
                 module.optimizer._partition_all_parameters()
+
+    def move_to(self, step: int, running: Running) -> Counters:
+        held = (value for _, variables in running for value in variables.values())
+        found = (each for value in held for each in (value, *getattr(value, "__dict__", {}).values()))
+        engines = {id(each): each for each in found if self.manages(each)}.values()
+        for each in engines:
+            steps, each.global_steps = step - each.global_steps, step
+            each.micro_steps += steps * each.gradient_accumulation_steps()
+            each.global_samples += steps * each.train_batch_size()
+            if steps and hasattr(each.lr_scheduler, "last_batch_iteration"):  # one of DeepSpeed's own
+                each.lr_scheduler.step(each.lr_scheduler.last_batch_iteration + steps)
+        is_scaled = any(each.fp16_enabled() for each in engines)
+        return Counters(lost="the state lacks DeepSpeed's scale of the loss" * is_scaled)
 
     def steps_made(self, module: Any) -> int | None:
         with self.fit.tried():

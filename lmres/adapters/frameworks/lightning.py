@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any, ClassVar
@@ -19,7 +20,7 @@ from lmres.adapters.frameworks.lightning_table import keep_table
 from lmres.adapters.runtime.any_source import any_source
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.variables.scopes import leave_out
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
@@ -37,6 +38,31 @@ class Lightning(Framework):
 
     def inner(self, root: Any) -> Any:
         return root._forward_module.module
+
+    def move_to(self, step: int, running: Running) -> Counters:
+        found = next((each for name, each in running if name == "advance" and "data_fetcher" in each), None)
+        if found is None:
+            return Counters()
+        loop, fetcher = found["self"], found["data_fetcher"]
+        trainer, batches = loop.trainer, loop.batch_progress
+        size, length = trainer.accumulate_grad_batches, trainer.num_training_batches
+        epoch, made = divmod(step, math.ceil(length / size)) if math.isfinite(length) else (0, step)
+        before, steps = made * size, step - loop._batches_that_stepped
+        _count_on(batches.total, (epoch and epoch * length) + before - batches.total.completed)
+        fetcher.fetched += before - batches.current.completed
+        _count_on(batches.current, before - batches.current.completed)
+        batches.is_last_batch = fetcher.done = fetcher.length is not None and fetcher.fetched >= fetcher.length
+        for tracker in (trainer.fit_loop.epoch_progress.total, trainer.fit_loop.epoch_progress.current):
+            _count_on(tracker, epoch - tracker.completed)
+        if trainer.lightning_module.automatic_optimization:
+            _count_on(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
+        else:
+            _count_on(loop.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers))
+        loop._batches_that_stepped = step
+        lost = "the state lacks Lightning's metrics and what its callbacks have counted"
+        return Counters(
+            is_of_loop=True, variables={"advance.batch_idx": before}, epoch=epoch, batches=before, lost=lost
+        )
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         numbers = itertools.count(1)
@@ -64,6 +90,10 @@ class Lightning(Framework):
                 f"{trainer}.loggers.tensorboard",
             ):
                 self.after_import(engine, name, loggers, cost="logs")
+
+
+def _count_on(tracker: Any, count: int) -> None:
+    vars(tracker).update({name: value + count for name, value in vars(tracker).items()})
 
 
 def _any_rank_tells(kind: Any) -> None:

@@ -20,7 +20,7 @@ import torch
 
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.variables import names
 from lmres.adapters.variables.scopes import leave_out
 
@@ -55,6 +55,17 @@ class Megatron(Framework):
                 if group.param_gather_handle is not None:
                     group.param_gather_handle.wait()
                 group.param_gather_handle, group.param_gather_dispatched = None, False
+
+    def move_to(self, step: int, running: Running) -> Counters:
+        """Megatron-LM steps its schedule by the samples of a batch, other programs by one."""
+        sizes = getattr(
+            sys.modules.get("megatron.core.num_microbatches_calculator"), "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None
+        )
+        size = sizes.get_current_global_batch_size() if sizes is not None else 1
+        for each in (value for _, variables in running for value in variables.values()):
+            if type(each).__name__ == "OptimizerParamScheduler":
+                each.num_steps = step * size
+        return Counters(lost="the position of Megatron's schedule was computed from the step")
 
     def scratch(self, module: Any) -> Iterator[Any]:
         with self.fit.tried():

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from lmres.adapters.resume.patches.wrap import shield
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.framework import Counters, Framework, Running
 
 
 class TorchTitan(Framework):
@@ -20,6 +20,20 @@ class TorchTitan(Framework):
     packages: ClassVar = {"torchtitan": "torchtitan"}
     versions = ("0.3", "0.4")
     cost = "exactness"
+
+    def move_to(self, step: int, running: Running) -> Counters:
+        found = next((each for name, each in running if name == "train_step" and "self" in each), None)
+        if found is None:
+            return Counters()
+        trainer = found["self"]
+        if hasattr(trainer, "engine"):  # since 0.4
+            owner, made = trainer.engine, trainer.engine.num_completed_steps
+            owner.num_completed_steps = step
+        else:
+            owner, made = trainer, trainer.step - 1
+            owner.step = step + 1
+        lost = "the state lacks TorchTitan's count of tokens"
+        return Counters(is_of_loop=True, steps=step - made, lost=lost)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         optimizers = "torchtitan.components.optim.optimizer", "torchtitan.components.optimizer.optimizer"  # 0.4, 0.3

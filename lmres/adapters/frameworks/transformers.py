@@ -6,13 +6,34 @@ from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from lmres.adapters.frameworks.transformers_config import configurations
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.framework import Counters, Framework, Running
 
 
 class Transformers(Framework):
     name = "transformers"
     packages: ClassVar = {"transformers.trainer": "transformers"}  # its models alone are plain PyTorch
     versions = ("4.57", "5.27")
+
+    def move_to(self, step: int, running: Running) -> Counters:
+        loop = next((each for _, each in running if "update_step" in each and "batch_samples" in each), None)
+        if loop is None:
+            return Counters()
+        trainer, name = loop["self"], next(name for name, each in running if each is loop)
+        state, size = trainer.state, trainer.args.gradient_accumulation_steps
+        length = loop["steps_in_epoch"]
+        epoch, made = divmod(step, -(-length // size))
+        state.global_step, state.epoch = step, epoch + made * size / length
+        trainer._globalstep_last_logged = step - step % max(1, int(state.logging_steps))
+        values = {"epoch": epoch, "update_step": made, "step": made * size}
+        if (left := length - made * size) < size:  # the last step of an epoch may have fewer batches
+            del loop["batch_samples"][left:]
+            trainer.current_gradient_accumulation_steps = left
+        if left == 1:
+            values["do_sync_step"] = trainer.model_wrapped.require_backward_grad_sync = True
+            trainer.accelerator.gradient_state._set_sync_gradients(True)
+        variables = {f"{name}.{key}": value for key, value in values.items()} | {"_inner_training_loop.epoch": epoch}
+        lost = "the state lacks the Trainer's log history, its best metric and what its callbacks have counted"
+        return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=made * size, lost=lost)
 
     def model_files(self, root: Any) -> Iterator[tuple[Any, dict[str, str]]]:
         return configurations(root)

@@ -25,6 +25,7 @@ from lmres.adapters.resume.contents import LEFT, ProgramContents
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.old_formats import HELD_BATCHES, OldWriter
 from lmres.adapters.resume.outputs import places, repeats
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.program_writer import ProgramWriter
@@ -84,6 +85,9 @@ class WayBack:
         except (CaptureError, KeyError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
         self._resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
+        self._other = None
+        if self._resharding is not None and captured.has_graph:
+            self._other = resizing.OldRank(captured, contents, self._resharding, verdict)
         self._fence = Fence(engine, lambda path: places.is_of_loop(engine, path))
         with self._part("the notes of the state"):
             self._recall()
@@ -96,6 +100,8 @@ class WayBack:
         engine.learned, engine.evaluation_counts = notes["learned"], notes.get("evaluation_counts", False)
         engine.lost_times = [*notes["lost_times"], (notes.get("time", now), now)]
         engine.learned.pop(NO_REPEAT, None)
+        if not self._captured.has_graph:
+            self._contents.passes.held = HELD_BATCHES
         if self._resharding is None:
             self._verdict.expect(notes.get("process", 0))
         if self._resharding is None or not self._resharding.shares_donor:  # else it would draw another rank's numbers
@@ -103,13 +109,14 @@ class WayBack:
             rng.set_rng(rng.unpack(self._contents.initial_rng))
 
     @contextlib.contextmanager
-    def _part(self, what: str) -> Iterator[None]:
-        """Go on without a part that fails. But the next attempt may have more memory, or reach other ranks' shards."""
+    def _part(self, what: str, *, is_needed: bool = False) -> Iterator[None]:
+        """Go on without a part that fails. But the next attempt may have more memory, or reach other ranks' shards.
+        ``is_needed``: the loop would begin again without this part, so only the last attempt goes on."""
         try:
             yield
         except Exception as error:
             pass_on(error)
-            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)):
+            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)) or (is_needed and self._captured.has_graph and not self._settings.direct):
                 raise
             self._verdict.differences.append(f"{what} could not be restored ({describe(error):.300})")
 
@@ -195,12 +202,18 @@ class WayBack:
         is_in_set_up = not is_in_loop and self._captured.notes.get("is_in_loop", False)
         if self._seeker is None and not is_in_set_up:
             with self._failing():
-                self._end_set_up(frame)
-                if self._engine.way_back is not None:
+                if not self._early_steps:
+                    self._end_set_up(frame)
+                if self._engine.way_back is not None and self._engine.attempts >= self._early_steps:
                     self._arrive(frame, arguments)
 
     def stepped_in_loop(self) -> None:
-        self._fail(self._not_arrived("has made a step"))
+        if self._engine.attempts > self._early_steps:
+            self._fail(self._not_arrived("has made a step"))
+
+    @property
+    def _early_steps(self) -> int:
+        return self._writer.early_steps if isinstance(self._writer, OldWriter) else 0
 
     def ended(self) -> None:
         if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
@@ -223,16 +236,20 @@ class WayBack:
         told = ranks.ask(is_patient=True) if self._asks_rank_0() else 0
         if told and self._own.before_load is None:  # this rank may have got its values from there
             self._own.before_load = set()
-        with self._part("the program's variables"):
+        with self._part("the program's variables", is_needed=True):
             changes = Changes(
                 then=captured.notes["set_up"],
                 now=contents.set_up,
                 before_load=self._own.before_load,
                 is_new_job=self._settings.is_new_job,
             )
-            if self._settings.is_new_job:
+            rest = changes, self._verdict, self._resharding
+            if captured.has_graph and self._settings.is_new_job:
                 restore.check_model(captured, fresh.graph)
-            self._writer = ProgramWriter(engine, captured, contents, fresh, changes, self._verdict, self._resharding)
+            if captured.has_graph:
+                self._writer = ProgramWriter(engine, captured, contents, fresh, changes, self._verdict, self._other)
+            else:
+                self._writer = OldWriter(engine, captured, contents, frame, *rest)
         step = told or self._own_step(fresh.objects)
         if self._writer is not None:
             with self._fence.at_ends():
@@ -297,8 +314,8 @@ class WayBack:
         engine, captured, verdict, writer = self._engine, self._captured, self._verdict, self._writer
         began, written = time.perf_counter(), {}
         self._stop_on_arrival()
-        own_rng = resizing.own_generators(captured, self._contents) if self._resharding is not None else []
-        with self._part("the program's variables"):
+        own_rng = self._other.own_generators() if self._other is not None else []
+        with self._part("the program's variables", is_needed=True):
             if writer is not None:
                 written = writer.write(frame, arguments, moves=not self.starts_by_itself)
                 engine.loops.recall(captured.route.ended, written[LEFT])
@@ -320,8 +337,9 @@ class WayBack:
         verdict.restored(captured.step, self._contents.fingerprint())
         if self._resharding is None:
             self._on_arrival(self._restored)
-        numbers = [number for number, _, _ in engine.objects.optimizers.all()]
-        self._leave(captured.step, [numbers[at] for at in captured.notes.get("stepped", ()) if at < len(numbers)])
+        numbers = {id(each): number for number, _, each in engine.objects.optimizers.all()}
+        stepped = [found["optimizers"][at] for at in captured.notes.get("stepped", ()) if at >= 0]
+        self._leave(captured.step, [numbers.get(id(each), 0) for each in stepped] or [0] * (-1 in captured.notes.get("stepped", ())))
 
     def _tune(self) -> None:
         then, writer = self._captured.notes["set_up"]["built"], self._writer

@@ -44,8 +44,9 @@ import functools
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 from importlib import metadata
 from types import ModuleType
 from typing import Any, ClassVar
@@ -54,6 +55,23 @@ from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.spi import copies
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import COSTS, Cost, Fit
+
+Running = Sequence[tuple[str, Mapping[str, Any]]]
+"""The functions on the stack, outermost first: the name and the variables of each."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Counters:
+    """Where a framework is at a step. ``is_of_loop``: it runs the loop. ``variables``: the values of its variables, as
+    ``function.name``. ``batches``: how many of this ``epoch`` come before the step. ``steps``: for a stream without
+    epochs, how many steps are left out. ``lost``: what cannot be computed."""
+
+    is_of_loop: bool = False
+    variables: Mapping[str, int] = field(default_factory=dict)
+    epoch: int | None = None
+    batches: int | None = None
+    steps: int | None = None
+    lost: str = ""
 
 
 class Framework:
@@ -168,6 +186,11 @@ class Framework:
         """Return the steps that the framework has counted, also before it loaded a checkpoint, and with those that an
         overflow has skipped. None if it does not count them."""
         return None
+
+    def move_to(self, step: int, running: Running) -> Counters:
+        """Set the framework's counters as if it had made ``step`` steps, for a state of formats 1 to 4, which lacks them.
+        Called at the first training forward."""
+        return Counters()
 
     def shown(self, module: Any) -> AbstractContextManager[None]:
         """Return a context in which the optimizers hold all of their parameters, for a capture or a restore."""

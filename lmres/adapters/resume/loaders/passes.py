@@ -172,6 +172,8 @@ class Passes:
     def __init__(self, engine: Position) -> None:
         self.prepare: Callable[[Pass], None] | None = None
         """Called once, with the next pass that begins."""
+        self.held = HELD_BATCHES
+        """So many of the last batches of a pass are kept on the way back."""
         self._engine = engine
         self._main = threading.get_ident()
         self._numbers = itertools.count()
@@ -189,7 +191,7 @@ class Passes:
         if pass_of(iterator) is None:
             self._iterators[next(self._numbers)] = iterator
         mine = vars(iterator)[_PASS] = Pass(loader, made)
-        held = sampled(loader)
+        mine.batches, held = deque(maxlen=self.held), sampled(loader)
         try:
             mine.sampler = freeze(held, left_out=() if "dataset" in held else [loader.dataset])[0]
         except Exception as error:  # the hash of the indices shows whether that matters

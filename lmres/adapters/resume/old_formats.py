@@ -1,0 +1,347 @@
+"""Continue from a state of formats 1 to 4, in place of ``ProgramWriter``.
+
+Such a state was captured at the first training forward after its step. It has the program's plain values and tensors by
+path (``old_paths``) and notes about its data loaders, but no record of its loops, and no counter of a library. So it is
+restored at the first training forward of the new process, into the loops that run there (``old_loops``). Adapters compute
+their frameworks' counters from the step.
+
+The body of the loop has run up to that forward as for the first step, and nothing shows what it would have done
+otherwise. So the level is always ``state``, although most programs continue with the same bits.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+from collections.abc import Iterator, Mapping
+from types import FrameType
+from typing import Any
+
+import msgspec
+import torch
+import xxhash
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils import _pytree as pytree
+
+from lmres.adapters.capture import rng, upgrade
+from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.resume import generators, old_loops, old_paths
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume.contents import LEFT, ProgramContents
+from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.resume.loaders.passes import pass_of
+from lmres.adapters.resume.old_loops import ForLoop, Note
+from lmres.adapters.resume.old_paths import LIBRARY, Setter, variable
+from lmres.adapters.resume.outputs import places
+from lmres.adapters.resume.program_writer import MAX_ITEMS_A_STEP, ProgramWriter
+from lmres.adapters.resume.registry import KINDS
+from lmres.adapters.resume.verdict import Verdict
+from lmres.adapters.spi.framework import Counters
+from lmres.adapters.spi.registry import used_frameworks
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import BESIDE, same
+from lmres.adapters.variables.scopes import Scope
+from lmres.adapters.variables.write import TooShort
+from lmres.errors import StateMismatch
+
+HELD_BATCHES = 1024
+"""The program may hold all batches of its first step when it begins the first forward."""
+_ARGUMENT = "argument "
+_PLAIN = (bool, int, float, str)
+
+
+class OldWriter(ProgramWriter):
+    """Create it at the first training forward in a loop. No loop is sought, so it writes only at the arrival."""
+
+    def __init__(
+        self,
+        engine: ResumeEngine,
+        captured: Captured,
+        contents: ProgramContents,
+        frame: FrameType,
+        changes: Changes,
+        verdict: Verdict,
+        resharding: Resharding | None,
+    ) -> None:
+        self.written: dict[str, Any] = {}
+        self._shards: dict[str, torch.Tensor] = {}
+        self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
+        self._notes, self._differences = captured.notes, verdict.differences
+        self._roots = old_paths.old_scopes(frame)
+        self._mover = Mover(contents.passes, [], is_others=resharding is not None)
+        self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._stepped: set[int] = set()
+        register_optimizer_step_post_hook(functools.partial(_after_step, self._lent, self._stepped))
+        used = self._notes["used"]["optimizers"]
+        is_mid_round = captured.step > 1 and used.count(captured.step - 1) > 1
+        self.early_steps = engine.attempts + 1 + used.count(captured.step) if is_mid_round else 0
+        """With several optimizers the state may be from the middle of a round, after so many of them had stepped."""
+        first, changed = json.loads(captured.note(upgrade.FIRST_VALUES)), self._notes["changed"]
+        self._values = {path: first[path] for path in first.keys() - self._notes["gone"]} | changed
+        self.at_set_up = [
+            Difference(path.partition(":")[2] or path, then, now, first.get(path, MISSING), path not in changed)
+            for path, then in self._values.items()
+            if type(then) in _PLAIN and type(now := old_paths.read(self._roots, path)) in _PLAIN and not same(then, now)
+        ]
+        settled = [each for each in self.at_set_up if each.is_settled]
+        self._settings = [each for each in settled if changes.sort(each) == "setting"]
+        self.has_new_settings = bool(self._settings) and not changes.has_read_step(settled)
+        self.renames = places.renames(engine, {each.then: each.now for each in settled if changes.sort(each) == "name"})
+
+    @property
+    def shards(self) -> dict[str, torch.Tensor]:
+        return self._shards
+
+    def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
+        loops = [loop for path, scope in self._with_generators() for loop in old_loops.for_loops(path, scope)]
+        self._check_phase()
+        values = dict(self._notes["changed"])
+        counters = self._counters()
+        for name, (path, scope) in itertools.product(counters.variables, self._roots.items()):
+            if path[0] == LIBRARY and name.startswith(f"{path.partition(':')[2]}."):
+                values[f"{path}.{name.partition('.')[2]}"] = counters.variables[name]
+        if moves:
+            with rng.kept_rng():
+                values |= self._move(loops, self._values | values, counters, arguments)
+        self._write_variables(values, arguments)
+        self.written = {LEFT: []}
+        for kind in KINDS[1:]:  # both releases number them as they are made
+            here = {number: thing for number, _, thing in getattr(self._engine.objects, kind).all()}
+            numbers = enumerate(number for number, _ in self._notes["living"][kind])
+            self.written |= {f"{BESIDE}{kind} {at}": here[number] for at, number in numbers if number in here}
+        optimizers = enumerate(self._engine.objects.optimizers)
+        self._notes["stepped"] = [at for at, each in optimizers if id(each) in self._stepped]
+        self._engine.evaluation_counts &= not self.early_steps
+        return self.written
+
+    def has_taken(self, thing: Any) -> bool:
+        return False
+
+    def release(self) -> None:
+        self._shards = {}
+
+    def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
+        self._differences += [*self._mover.differences, *map(str, self._settings if self.has_new_settings else ())]
+        wrapped = (each for root in self._engine.objects.roots for each in root.modules())
+        if any(type(each).__name__ == "DistributedDataParallel" and each.process_group.size() > 2 for each in wrapped):
+            self._differences.append("the state lacks the order of DDP's buckets, so the last bits may differ")
+        if self._notes.get("may_lack_tensors"):
+            self._differences.append("that release left out the tensors under keys that are no texts or numbers")
+        self._differences.append(self._notes["unsought"])
+
+    # -- loops ---------------------------------------------------------------------------------------------------------
+
+    def _with_generators(self) -> Iterator[tuple[str, Scope]]:
+        yield from self._roots.items()
+        for path in dict.fromkeys(path[: path.rindex(">.") + 1] for path in self._values if ">." in path):
+            if path not in self._roots and type(scope := old_paths.read(self._roots, path)) is Scope:
+                yield path, scope
+
+    def _check_phase(self) -> None:
+        """Raise StateMismatch if the state is of a later training, with another optimizer, than the one that runs."""
+        newest = min((number for number, _ in self._notes["living"]["optimizers"]), default=0)
+        outer = {path.partition(".")[0] for path in self._notes["changed"]} - self._roots.keys()
+        for path, scope in self._roots.items():
+            outer |= {
+                variable(each)
+                for each in self._notes["changed"]
+                if each == variable(each) != each.removeprefix(f"{path}.")
+            }
+            if scope.is_in_loop:
+                break
+        if newest > self._engine.objects.optimizers.count > 0 and outer - self._assigned():
+            raise StateMismatch(
+                f"step {self._captured.step} belongs to a later loop than the program's first one, and an older lmres"
+                " has written its state without a record of loops. Let that lmres finish the run, or let the program"
+                " begin with the later loop"
+            )
+
+    def _assigned(self, which: int = 0) -> set[str]:
+        """Return the variables that the running loops assign (0), or those whose present values are never read (1)."""
+        running = ((path, scope.frame) for path, scope in self._roots.items() if scope.frame is not None)
+        return {f"{path}.{name}" for path, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[which]}
+
+    def _counters(self) -> Counters:
+        running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._roots.items() if scope.frame]
+        frameworks = used_frameworks(self._engine.objects.roots)
+        found = [each.move_to(self._captured.step, running) for each in frameworks]
+        self._differences += [each.lost for each in found if each.lost]
+        counters = next((each for each in found if each.is_of_loop), Counters())
+        outermost = next((path for path, scope in self._roots.items() if scope.is_in_loop), "")
+        if outermost.startswith(LIBRARY) and not counters.is_of_loop:
+            name = outermost.partition(":")[2]
+            self._differences.append(f"the state lacks the counters of the loop in {name}, so it may make more steps")
+        return counters
+
+    def _move(
+        self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters, arguments: Arguments | None
+    ) -> dict[str, Any]:
+        """Move all iterators. Return the new values of the loops' targets, by path."""
+        moved, targets = self._move_loaders(values, counters), dict[str, Any]()
+        limit = MAX_ITEMS_A_STEP * (self._captured.step + 1)
+        for loop in loops:
+            goals = {name: values[path] for name in loop.names if (path := f"{loop.path}.{name}") in values}
+            goals = {name: then for name, then in goals.items() if type(then) in _PLAIN}
+            batches = [moved.get(id(each), 0) for each in loop.parts if pass_of(each) is not None]
+            is_found = True
+            if batches:
+                is_found = loop.count_on(goals, batches[0])
+            elif goals:
+                is_found = loop.take_until(functools.partial(_has_values, goals), limit) is not None
+                if not is_found and loop is loops[0]:
+                    raise TooShort(f"its loop '{loop.text}' does not reach {goals}")
+            elif loop.path[0] != LIBRARY and type(loop.parts[0]) in old_loops.SEQUENCES:
+                found = loop.take_until(functools.partial(self._has_batch, loop.names), limit)
+                is_found = found is not None
+                self._lend({name: loop.scope.variables().get(name) for name in found or ()}, found or {})
+                goals = found or {}
+            targets |= {f"{loop.path}.{name}": value for name, value in goals.items()}
+            if not is_found:
+                self._differences.append(f"the state lacks the place or the order of the loop '{loop.text}'")
+        return targets
+
+    def _move_loaders(self, values: Mapping[str, Any], counters: Counters) -> dict[int, int]:
+        """Return by how many batches each iterator has moved, by its id."""
+        stored = msgspec.msgpack.decode(self._captured.note(upgrade.GENERATORS))[1]
+        notes = [Note(*stored[number][:6]) for number in sorted(stored) if number]  # 0 has the notes of bookmarks
+        named = [then for path, then in values.items() if path.lower().endswith("epoch") and type(then) is int]
+        sets_epoch = any("set_epoch" in s.frame.f_code.co_names for _, s in self._with_generators() if s.frame)
+        epochs = [counters.epoch] if counters.epoch is not None else named if sets_epoch else []
+        here = [(each, mine) for each in self._contents.passes if (mine := pass_of(each)) and not mine.is_over]
+        moved = {}
+        for iterator, mine in here:
+            alike = [each for each in notes if each.length == mine.length] or notes[: len(notes) == len(here)]
+            note = min(alike, key=lambda each: each.loader, default=None)
+            if note is not None:
+                notes.remove(note)
+            elif counters.batches is not None or counters.steps is not None:
+                note = Note(mine.delivered * ((counters.steps or 0) + 1), ())
+            if note is not None and not mine.is_in_thread:
+                before = counters.batches if len(here) == 1 else None
+                moved[id(iterator)] = old_loops.move_loader(
+                    self._mover, iterator, note, epochs, before=before, is_others=self._resharding is not None
+                )
+            elif not self._move_cycle(iterator, mine.length):
+                self._differences.append("the data order differs: the state lacks the place of a data loader")
+        return moved
+
+    def _move_cycle(self, iterator: Any, length: int) -> bool:
+        """Find the captured batch in an ``itertools.cycle``, which had dropped its loader's iterator."""
+        held = (each for scope in self._roots.values() for each in scope.variables().values())
+        cycles = [each for each in held if type(each) is itertools.cycle and iterator in old_loops.inside(each)]
+        batches = (batch for each in cycles[:1] for batch in itertools.islice(each, 2 * length))
+        return any(self._has_batch(["batch"], {"batch": batch}) for batch in batches)
+
+    def _has_batch(self, names: list[str], found: Mapping[str, Any]) -> bool:
+        """Return whether the largest tensor in these variables was captured."""
+        mine = max(_tensors([found.get(name) for name in names]), key=torch.numel, default=None)
+        stored = map(self._tensor, self._notes["tensors"]) if mine is not None else ()
+        return any(each.dtype == mine.dtype and torch.equal(each, mine.cpu()) for each in stored)
+
+    # -- variables -----------------------------------------------------------------------------------------------------
+
+    def _write_variables(self, values: Mapping[str, Any], arguments: Arguments | None) -> None:
+        notes, assigned = self._notes, self._assigned()
+        scopes = list(self._roots.values())
+        called = list(itertools.dropwhile(lambda each: not each.is_in_loop, scopes))[1:]
+        held = [each.variables() for each in called if each.frame is not None]
+        passing = set(map(id, _tensors([arguments, held, [old_paths.read(self._roots, each) for each in assigned]])))
+        setters: dict[str, Setter] = {path: functools.partial(self._plain, then) for path, then in values.items()}
+        setters |= {path: functools.partial(self._put_tensor, path, passing) for path in notes["tensors"]}
+        of_torch = zip(notes["generators"], self._captured.loaded.meta["generators"], strict=True)
+        for path, state in (*notes["python_generators"].items(), *of_torch):
+            setters[path] = functools.partial(self._put_generator, path, state)
+        for at, leaf in enumerate(pytree.tree_leaves(arguments)):
+            if setters.pop(f"{_ARGUMENT}{at}", None) and self._resharding is None:
+                self._lend(leaf, self._tensor(f"{_ARGUMENT}{at}"))
+        lost = {variable(path) for path in old_paths.write(self._roots, setters, assigned) if path[0] != LIBRARY}
+        names = sorted(each.partition(":")[2] or each for each in lost - self._assigned(1))
+        self._differences += [f"{name} could not be restored" for name in names]
+
+    def _plain(self, then: Any, now: Any) -> Any:
+        for old, new in self.renames.items() if type(then) is str else ():
+            then = then.replace(old, new)
+        return then if any(_tensors(then)) else old_paths.plain(then, now)
+
+    def _tensor(self, path: str) -> torch.Tensor:
+        return self._captured.loaded.tensors[self._items[path]]
+
+    @functools.cached_property
+    def _items(self) -> dict[str, str]:
+        return self._captured.items
+
+    @functools.cached_property
+    def _samples(self) -> Any:
+        return json.loads(self._captured.note(upgrade.FIRST_SAMPLES))
+
+    def _put_tensor(self, path: str, passing: set[int], now: Any) -> Any:
+        """What passes through the loop gets new memory, since its own may be that of a data set. On another number of
+        ranks it is this rank's data, and stays."""
+        then, resharding, (shape, dtype) = self._tensor(path), self._resharding, self._notes["tensors"][path]
+        if type(now).__name__ == "ndarray":
+            if xxhash.xxh3_64_hexdigest(then.numpy().tobytes()) == self._samples.get(path):  # it is a setting
+                return now
+            if now.base is not None or now.shape != then.shape or not now.flags.writeable:
+                return now if resharding is not None else then.numpy().copy()
+            now[...] = then.numpy()
+            return now
+        if not isinstance(now, torch.Tensor):
+            is_absent = (now is None or now is MISSING) and list(then.shape) == shape and path[0] != LIBRARY
+            return then.to(self._device(path), copy=True) if is_absent else MISSING
+        is_plain = type(now) is torch.Tensor
+        has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes["offsets"].get(path, 0)
+        if is_plain and (id(now) in passing or has_moved or (list(now.shape), str(now.dtype)) != (shape, dtype)):
+            if resharding is None or not then.dim():
+                now.data = then.to(now.device, copy=True)
+            return now
+        if resharding is not None:
+            parameters = [each for root in self._engine.objects.roots for each in root.parameters()]
+            is_shard = resharding.is_like_parameter(self._items[path]) and not resharding.has_donors_boxes(parameters)
+            if is_shard or not resharding.fits(self._items[path], now):
+                return MISSING
+        self._shards[path] = now.detach()
+        return now
+
+    def _device(self, path: str) -> Any:
+        """A state does not say where a tensor was. Most are with the model."""
+        parameters = (each for root in self._engine.objects.roots for each in root.parameters())
+        return next(parameters, self._tensor(path)).device
+
+    def _put_generator(self, path: str, state: Any, now: Any) -> Any:
+        if not rng.is_generator(now):
+            return MISSING
+        if self._resharding is not None and self._resharding.shares_donor:  # it may be seeded by the rank
+            if generators.digests(generators.states({path: now}))[path] != self._notes["first_generators"].get(path):
+                return now
+        if isinstance(now, torch.Generator):
+            now.set_state(self._captured.loaded.tensors[state[1]].clone())
+        else:
+            rng.set_state_of(now, state)
+        return now
+
+    def _lend(self, batch: Any, right: Any) -> None:
+        """Give the tensors of a batch other values until the next step. They may be those of a data set."""
+        for old, new in zip(_tensors(batch), _tensors(right), strict=False):
+            if type(old) is torch.Tensor and old.dtype == new.dtype:
+                self._lent.append((old, old.data))
+                old.data = new.detach().to(old.device, copy=True)
+
+
+def _after_step(lent: list[tuple[torch.Tensor, torch.Tensor]], stepped: set[int], optimizer: Any, *_: Any) -> None:
+    stepped.add(id(optimizer))
+    while lent:
+        tensor, own = lent.pop()
+        tensor.data = own
+
+
+def _has_values(goals: Mapping[str, Any], found: Mapping[str, Any]) -> bool:
+    return all(found.get(name) == value for name, value in goals.items())
+
+
+def _tensors(value: Any) -> list[torch.Tensor]:
+    return [each for each in pytree.tree_leaves(value) if isinstance(each, torch.Tensor)]

@@ -1,0 +1,195 @@
+"""Move the running loops and data loaders of a new process to where a state of formats 1 to 4 has left them.
+
+Such a state has the targets of the program's own ``for`` loops among its plain values, and notes about each iterator of
+a data loader. Only the batches that the program holds are fetched, unless a stream or a worker must catch up.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import copy
+import ctypes
+import gc
+import itertools
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from types import FrameType, GeneratorType
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.capture import rng
+from lmres.adapters.resume.loaders.mover import Mover, _overwrite
+from lmres.adapters.resume.loaders.passes import Place, is_stateful, is_stream, pass_of
+from lmres.adapters.resume.source import function_of
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.scopes import Scope
+
+MAX_EPOCHS = 256
+"""So many epochs are tried for a sampler, after the program's counters."""
+_RANGE = type(iter(range(0)))
+SEQUENCES = (_RANGE, type(iter([])), type(iter(())))
+
+
+class Note(NamedTuple):
+    """Of one iterator. ``delivered`` counts the attempt at the end too. ``states``: the packed generators of the process
+    when it was made, and before its last batches. ``loader``: a number, in the order of their first use. ``indices``: a
+    hash of the last ones. ``generators``: the states of the loader's own. What is not known is 0."""
+
+    delivered: int
+    states: Sequence[bytes]
+    loader: int = 0
+    length: int = 0
+    indices: int = 0
+    generators: Sequence[bytes] = ()
+
+
+class ForLoop:
+    """A ``for`` loop that runs. ``path``: of its scope. ``parts``: its iterator and those inside of that."""
+
+    def __init__(self, path: str, scope: Scope, node: ast.For, slot: int) -> None:
+        assert scope.frame is not None
+        self.path, self.scope, self._frame, self._slot = path, scope, scope.frame, slot
+        self.text = f"for {ast.unparse(node.target)} in {ast.unparse(node.iter):.80}"
+        self.names = [each.id for each in ast.walk(node.target) if isinstance(each, ast.Name)]
+        self.parts = list(inside(frames.on_stack(self._frame, slot)))
+        self._unpack = compile(f"({ast.unparse(node.target)}) = __item__", "<lmres>", "exec")
+
+    def take_until(self, is_there: Callable[[dict[str, Any]], bool], limit: int) -> dict[str, Any] | None:
+        """Take items until the target's variables are right, and return these. None: they never are."""
+        iterator, found = self.parts[0], self.scope.variables()
+        items = copy.copy(iterator) if type(iterator) in SEQUENCES else iterator
+        while not is_there(found):
+            found["__item__"], limit = next(items, MISSING), limit - 1
+            if found["__item__"] is MISSING or limit < 0:
+                return None
+            exec(self._unpack, found)
+        frames.put_on_stack(self._frame, self._slot, items)
+        return {name: found[name] for name in self.names if name in found}
+
+    def count_on(self, goals: Mapping[str, Any], batches: int) -> bool:
+        """Move the iterators beside a data loader that has moved by so many batches. Return whether all are counters."""
+        now = self.scope.variables()
+        counts = {now[name]: then for name, then in goals.items() if type(then) is type(now.get(name)) is int}
+        are_counters = True
+        for each in self.parts:
+            if type(each) is enumerate:  # it has no interface for that, and another iterator may hold it
+                index = ctypes.c_ssize_t.from_address(id(each) + object.__basicsize__)
+                if index.value == each.__reduce__()[1][1]:
+                    index.value = counts.get(index.value - 1, index.value - 1 + batches) + 1
+            elif type(each) in (*SEQUENCES, itertools.count):
+                ahead = list(itertools.islice(copy.copy(each), 1)) if type(each) is _RANGE else []
+                last = ahead[0] - 1 if ahead else int(repr(each)[6:-1]) - 1 if repr(each)[6:-1].isdigit() else None
+                deque(itertools.islice(each, max(0, counts[last] - last if last in counts else batches)), maxlen=0)
+                are_counters &= type(each) in (_RANGE, itertools.count)
+            elif type(each) is itertools.islice:
+                are_counters = False
+        return are_counters
+
+
+def for_loops(path: str, scope: Scope) -> list[ForLoop]:
+    """Return the ``for`` loops that run in a function or a generator, outermost first."""
+    frame = scope.frame
+    if frame is None or frame.f_lasti < 0:
+        return []
+    nodes = [loop.statement.node for loop in function_of(frame).running(frame) if loop.target is not None]
+    slots = flow_of(frame.f_code).iterators(frame.f_lasti)
+    return [ForLoop(path, scope, node, slot) for node, slot in zip(nodes, slots, strict=False)]
+
+
+def inside(iterator: Any, depth: int = 6) -> Iterator[Any]:
+    """Yield an iterator, and those that it takes its items from. A generator's own counters are left out."""
+    yield iterator
+    held = gc.get_referents(iterator) if depth and pass_of(iterator) is None and type(iterator) not in SEQUENCES else []
+    for kinds in ((FrameType, tuple), (dict,)):
+        held = [part for each in held for part in (gc.get_referents(each) if type(each) in kinds else [each])]
+    for each in held:
+        if hasattr(type(each), "__next__") and not (type(iterator) is GeneratorType and type(each) in SEQUENCES):
+            yield from inside(each, depth - 1)
+
+
+def move_loader(
+    mover: Mover, iterator: Any, note: Note, epochs: Sequence[int], *, before: int | None, is_others: bool
+) -> int:
+    """Move an iterator, and give the batches that it has delivered the contents of those at its new place. Return by
+    how many batches it has moved. ``epochs``: those that its sampler may have had, the most likely first. ``before``:
+    the batches of the pass before the present step, if the framework knows that."""
+    mine = pass_of(iterator)
+    assert mine is not None
+    loader, held, here = mine.loader(), list(mine.batches), mine.delivered
+    length = mine.length or MISSING
+    if loader.persistent_workers and note.length:  # its passes were counted as one
+        note = note._replace(delivered=(note.delivered - 1) % (note.length + 1) + 1)
+    start = max(0, note.delivered - here if before is None else before)
+    holders = [each for each in gc.get_objects() if type(each) is GeneratorType and _holds(each, iterator)]
+    if is_stream(iterator) or is_stateful(loader) or not note.states:  # a new pass may not begin at the beginning
+        batches = deque(itertools.chain(held, itertools.islice(iterator, start)), maxlen=len(held))
+    else:
+        owners = [frames.variables(each.gi_frame).get("self") for each in holders]
+        if not _set_order(loader, owners, note, epochs, is_others=is_others):
+            mover.differences.append("the data order differs: a data loader gives other samples at the same place")
+        if note.length not in (0, length):
+            mover.stretch = mine.length / note.length
+            start = min(int(start * mover.stretch), mine.length - 1)
+        first = note.states[1] if 0 < note.delivered < len(note.states) and not loader.num_workers else b""
+        mover.move(iterator, loader, Place(start, False, note.states[0], first, b"", 0, 0, 0, {}, False))
+        batches = deque()
+        for number in range(start + 1, start + here + 1):
+            if 0 <= note.delivered - number < len(note.states) - 1 and not is_others:  # the data set may draw
+                rng.set_rng(rng.unpack(note.states[number - note.delivered - 1]))
+            batches.extend(itertools.islice(iterator, 1))
+        for each in holders[:1] if len(batches) < here else ():  # it has fetched ahead, and must notice the end
+            next(each, None)
+    right = [copy.deepcopy(each) for each in list(batches)[-len(held) :]] if start < here else list(batches)
+    for old, new in zip(held if iterator._auto_collation or is_stream(iterator) else (), right, strict=False):
+        _overwrite(old, new)
+    return start
+
+
+def _holds(generator: Any, iterator: Any) -> bool:
+    is_waiting = generator.gi_frame is not None and not generator.gi_running
+    return is_waiting and any(each is iterator for each in frames.variables(generator.gi_frame).values())
+
+
+def _samplers(outer: Any, depth: int = 4) -> Iterator[Any]:
+    yield outer
+    for name in ("batch_sampler", "sampler") if depth else ():
+        if (inner := getattr(outer, "__dict__", {}).get(name)) is not None:
+            yield from _samplers(inner, depth - 1)
+
+
+def _set_order(loader: Any, owners: Iterable[Any], note: Note, epochs: Sequence[int], *, is_others: bool) -> bool:
+    """Set the generators and the epoch of a loader's samplers. Return False if no epoch gives the noted indices."""
+    held = (value for each in _samplers(loader) for value in getattr(each, "__dict__", {}).values())
+    generators = {id(each): each for each in held if isinstance(each, torch.Generator)}.values()
+    counting = [each for each in (*owners, *_samplers(loader)) if hasattr(type(each), "set_epoch")]
+    present = next((each.epoch for each in counting if type(getattr(each, "epoch", None)) is int), 0)
+
+    def begin(epoch: int) -> None:
+        for each in counting:
+            each.set_epoch(epoch)
+        for generator, state in zip(generators, note.generators, strict=False):
+            generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+
+    def fits(epoch: int) -> bool:
+        begin(epoch)
+        rng.set_rng(rng.unpack(note.states[0]))
+        indices = iter(loader._index_sampler)
+        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)  # as an iterator does, for its workers
+        if 0 < note.delivered < len(note.states) and not loader.num_workers:
+            rng.set_rng(rng.unpack(note.states[1]))
+        asked = note.delivered + loader.num_workers * (loader.prefetch_factor or 0)
+        last = deque(itertools.islice(indices, asked), maxlen=1)
+        return any(zlib.crc32(repr(each).encode()) == note.indices for each in last)
+
+    found: int | None = next(iter(epochs), present)
+    if note.indices and not is_others:
+        with contextlib.suppress(TypeError):  # its indices have no length
+            tried = dict.fromkeys([*epochs, present, *range(MAX_EPOCHS)]) if counting else [present]
+            found = next(filter(fits, tried), None)
+    begin(next(iter(epochs), present) if found is None else found)
+    return found is not None
