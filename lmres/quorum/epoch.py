@@ -18,10 +18,6 @@ from enum import IntEnum
 
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
-NEAR_STEPS = 100
-"""Repeating so many steps takes well below a tenth of a second."""
-
-
 # -- the next epoch ----------------------------------------------------------------------------------------------------
 
 
@@ -102,7 +98,7 @@ class StateLost(RuntimeError):
 
 
 class Holds(IntEnum):
-    """What a member knows of the training state. AWAY: nothing, and its program repeats its loop now, so the others go
+    """What a member knows of the training state. AWAY: nothing, and its program seeks its loop now, so the others go
     on without it. INITIAL: what its program has at the start or has loaded from a file. ALIKE: the same, and all
     members begin with equal states. STORED: its vault has the state of an earlier step."""
 
@@ -132,9 +128,9 @@ class MemberProgress:
     """What a member brings to the reconfiguration of a new epoch.
 
     ``finished``: the number of finished units, for each process group of the program. ``can_give``: its state is that
-    of a boundary between two steps, so that a newcomer can start from it. ``log_bytes``: how much of the others' log it
-    has, if its program must repeat its loop up to their step; else -1. ``needs_step``: it must repeat one more step
-    before it takes part. ``digests``: those of its tensors after a pre-copy, by name; only the sender gets them.
+    of a boundary between two steps, so that a newcomer can start from it. ``is_in_loop``: it is a newcomer whose
+    program has made its set-up alone. ``is_far``: it asks only for the program's variables.
+    ``digests``: those of its tensors after a pre-copy, by name; only the sender gets them.
     ``batches``, ``missed``: see ``Participation``; a newcomer counts on from those of its sender.
     ``compares_every``: the interval of the search for corruption.
     """
@@ -143,8 +139,8 @@ class MemberProgress:
     can_give: bool
     step: int
     finished: tuple[int, ...]
-    log_bytes: int = -1
-    needs_step: bool = False
+    is_in_loop: bool = False
+    is_far: bool = False
     compares_every: int = 1
     precopy: PreCopy = PreCopy.NONE
     batches: int = 0
@@ -165,11 +161,10 @@ class HandOver:
 class Agreement:
     """What the members of an epoch do before they continue. Members are given by their index.
 
-    ``present``: those that take part from now on. ``sender`` hands its state to the ``receivers``, and its log to
-    those that are ``far`` from entering: they are many steps behind, or ask for a pre-copy. It begins one for the
+    ``present``: those that take part from now on. ``sender`` hands its state to the ``receivers``, and its variables
+    to those that are ``far`` from entering: they say so, or ask for a pre-copy. It begins one for the
     member ``linked``. The receivers in ``with_digests`` may have a part of the state already. If there is no sender,
-    newcomers must wait for the next epoch. ``owes_step``: a newcomer must repeat a step that the others have not made
-    yet, so they make it even if they are too few.
+    newcomers must wait for the next epoch.
     """
 
     hand_overs: tuple[HandOver, ...]
@@ -177,7 +172,6 @@ class Agreement:
     sender: int | None = None
     receivers: tuple[int, ...] = ()
     far: tuple[int, ...] = ()
-    owes_step: bool = False
     linked: int | None = None
     with_digests: tuple[int, ...] = ()
 
@@ -187,7 +181,7 @@ def is_divided(progress: Sequence[MemberProgress]) -> bool:
 
     That happens if all training state is lost while a new replica runs its set-up. Those in the loop must begin again,
     because the others' set-up needs them."""
-    are_in_loop = {each.log_bytes >= 0 for each in progress}
+    are_in_loop = {each.is_in_loop for each in progress}
     return len(are_in_loop) > 1 and all(each.holds is not Holds.TRAINED for each in progress)
 
 
@@ -227,7 +221,7 @@ def _with_newcomers(
     agreed: Agreement, offer: MemberProgress, sender: int, new: Mapping[int, MemberProgress]
 ) -> Agreement:
     """Add what the sender, whose progress is ``offer``, sends to the ``new`` members."""
-    far = [i for i in new if offer.holds is Holds.TRAINED and _is_far(new[i], offer)]
+    far = [i for i in new if offer.holds is Holds.TRAINED and new[i].is_far]
     asking = [i for i in new if i not in far and new[i].precopy is PreCopy.READY and offer.precopy is not PreCopy.NONE]
     near = tuple(i for i in new if i not in far and i not in asking)
     return replace(
@@ -236,20 +230,13 @@ def _with_newcomers(
         sender=sender,
         receivers=near,
         far=(*far, *asking),
-        owes_step=any(new[i].holds is Holds.NOTHING and new[i].step >= offer.step for i in far),
         linked=asking[0] if asking and offer.precopy is PreCopy.READY else None,
-        # A program that has more steps to repeat may change its tensors after the comparison.
         with_digests=tuple(
             i
             for i in near
             if new[i].precopy is PreCopy.RECEIVED and new[i].step == offer.step and offer.holds is Holds.TRAINED
         ),
     )
-
-
-def _is_far(newcomer: MemberProgress, sender: MemberProgress) -> bool:
-    """Return whether the others would wait too long for this program to repeat its loop up to their step."""
-    return newcomer.needs_step or (newcomer.log_bytes >= 0 and sender.step - newcomer.step > NEAR_STEPS)
 
 
 def _hand_overs(finished: Mapping[int, tuple[int, ...]]) -> tuple[HandOver, ...]:

@@ -12,7 +12,7 @@ from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin, own
 from lmres.adapters.resume.checkpointer import Checkpointer
 from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.engine import ResumeEngine, Return
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.limits import Limits
 from lmres.adapters.resume.loaders.passes import Passes
@@ -37,7 +37,11 @@ class Attachment:
 
     engine: ResumeEngine
     checkpointer: Checkpointer
-    way_back: WayBack | None
+    contents: ProgramContents
+    saves: OwnCheckpoints
+    evidence: Evidence
+    verdict: Verdict
+    way_back: Return | None = None
 
     def settle(self) -> None:
         """Clean up after the program has failed, and finish the current capture. A capture shows whether the state is
@@ -104,7 +108,7 @@ def build(
     verdict = Verdict(evidence, settings, report, on_failure)
     checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, evidence, verdict)
     engine.protect_with(checkpointer)
-    attachment = Attachment(engine, checkpointer, None)
+    attachment = Attachment(engine, checkpointer, contents, saves, evidence, verdict)
     if restored is not None:
         engine.way_back = attachment.way_back = WayBack(
             *(engine, contents, saves, verdict, evidence, settings, restored, report),

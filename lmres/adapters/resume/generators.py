@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import random
+import re
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
@@ -44,6 +45,8 @@ def states(named: Mapping[str, Any]) -> States:
     for path, generator in named.items():
         if isinstance(generator, torch.Generator):
             add(path, generator.get_state(), generator.set_state)
+        elif isinstance(generator, random.Random):
+            add(path, generator.getstate(), generator.setstate)
         else:
             add(path, state_of(generator), functools.partial(set_state_of, generator))
     return found
@@ -54,9 +57,28 @@ def digests(found: States) -> dict[str, str]:
     return {name: _digest(state) for name, (state, _) in found.items()}
 
 
+def origins(found: States) -> dict[str, str]:
+    """Return a text for each generator that is equal for equal seeds, also after some numbers were drawn."""
+    return {name: _digest(_origin(state)) for name, (state, _) in found.items()}
+
+
+def _origin(state: Any) -> Any:
+    """torch keeps the seed, and PCG an increment that follows from it. A Mersenne Twister keeps 624 words, which it
+    renews at its first number and after each 624."""
+    if torch.is_tensor(state):
+        return state[:8].clone()
+    if type(state) is tuple and len(state) in (3, 5):  # of ``random``, of NumPy
+        words = state[1] if len(state) == 3 else (*state[1].tolist(), state[2])
+        twister = random.Random()
+        twister.setstate((3, tuple(words), None))
+        twister.getrandbits(32 * (words[-1] == len(words) - 1))
+        return twister.getstate()[1][:-1]
+    return re.findall(r"""inc['"]\W+(\d+)""", repr(state)) or state
+
+
 def began_alike(name: str, mine: Mapping[str, str], others: Mapping[str, str]) -> bool:
-    """Return whether a generator had the same state in two processes, given their ``digests`` at the loop's beginning.
-    They may use different devices, so those count together."""
+    """Return whether a generator had the same state in two processes, given their ``origins`` or ``digests`` at the
+    loop's beginning. They may use different devices, so those count together."""
     if not name.startswith(_CUDA):
         return mine.get(name) == others.get(name)
     here, there = ({text for key, text in each.items() if key.startswith(_CUDA)} for each in (mine, others))

@@ -10,8 +10,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.resume import process, resizing
+from lmres.adapters.resume import process
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents
@@ -19,6 +18,7 @@ from lmres.adapters.resume.engine import Arguments
 from lmres.adapters.resume.evidence import hash_of_batch
 from lmres.adapters.resume.fence import NOTHING
 from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.outputs import places
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.verdict import Verdict, sentence
@@ -51,13 +51,13 @@ class ProgramWriter:
         fresh: Walk,
         changes: Changes,
         verdict: Verdict,
-        resharding: Resharding | None,
+        other: OtherRank | None,
     ) -> None:
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
         self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph, is_own_module))
         self._captured, self._contents, self._changes, self._verdict = captured, contents, changes, verdict
-        self._resharding = resharding
+        self._other = other
         settled = [each for each in self.at_set_up if each.is_settled]
         settings = [each for each in settled if changes.sort(each) == "setting"]
         self._has_read_step = changes.has_read_step(settled)
@@ -68,12 +68,13 @@ class ProgramWriter:
             say(
                 f"lmres: this job continues with other names: {sentence([each for each in names if each.then in self.renames])}"
             )
-        self._mover = Mover(contents.passes, captured.graph, is_others=resharding is not None)
+        self._mover = other.mover if other is not None else Mover(contents.passes, captured.graph)
         self._rules = Rules(
             renames=self.renames,
             replaced=[*changes.lives, *((each.then, each.now) for each in settings)],
             overrules=changes.overrules,
-            has_new_length=changes.is_new_job or changes.before_load is None,
+            has_new_length=(changes.is_new_job or changes.before_load is None)
+            and (other is None or other.may_end_elsewhere),
             move_pass=self._mover,
         )
         self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: verdict.differs(_CROSSED))
@@ -189,11 +190,8 @@ class ProgramWriter:
         twins = compare.pairs(graph, present.graph)
         if not moves:
             rules.own = {*rules.own, *(at for at, node in enumerate(graph) if node.kind in _MOVED)}
-        if self._resharding is not None:
-            rules.own = {
-                *rules.own,
-                *resizing.own_nodes(self._captured, twins, present, self._contents, self._resharding, self._verdict),
-            }
+        if self._other is not None:
+            rules.own = {*rules.own, *self._other.own_nodes(twins, present)}
         for index, twin in twins.items():  # once its variables are written, a generator may end before its first yield
             is_waiting = graph[index].kind is Kind.GENERATOR and graph[index].data > 0 and index not in rules.own
             if is_waiting and type(each := present.objects[twin]) is types.GeneratorType and not views.yield_of(each):
@@ -205,7 +203,7 @@ class ProgramWriter:
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
         """Walk all again, and hand the verdict what is not as it was captured."""
         captured, verdict, changes = self._captured, self._verdict, self._changes
-        if self._resharding is not None:  # much follows from the number of ranks
+        if self._other is not None:  # much follows from the number of ranks
             return
         now = self._contents.walk(self._roots(frame, arguments)).graph
         found = list(compare.differences(captured.graph, captured.first, now, is_own_module, left=self._rules.own))

@@ -27,8 +27,6 @@ class FirstResults:
     def __init__(self, store: RunStore, rank: int, ranks: int, *, is_new: bool) -> None:
         self._store, self._rank = store, rank % ranks
         self._is_new, self._writes = is_new, rank < ranks and not is_new
-        self.was_source = False
-        """Whether the program has broadcast a value from this replica, which may have got an older one instead."""
 
     def take(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
         """Fill the tensors with the result that the others got. Return False if it is not known."""

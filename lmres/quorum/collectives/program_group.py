@@ -24,6 +24,7 @@ get the same.
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -33,7 +34,6 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 
-from lmres.adapters.resume.patches.collectives import is_collective
 from lmres.adapters.runtime.any_source import may_come_from_any
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import HostCopy, overwrite, writable
@@ -202,8 +202,6 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         slot, rank = divmod(opts.rootRank, self._ranks)
         options = dist.BroadcastOptions()
         options.rootTensor = opts.rootTensor
-        if self.replicas.first_results is not None and slot == self.replicas.slot and not self.has_equal_values:
-            self.replicas.first_results.was_source = True
 
         def attempt(group: GlooGroup) -> None:
             if not (self.has_equal_values or may_come_from_any()) and self.replicas.is_missing(slot):
@@ -308,6 +306,11 @@ def _done(result: Any, tensors: Sequence[torch.Tensor] | None = None) -> Work:
     return work
 
 
+def _is_collective(method: str) -> bool:
+    """Return whether this method of a process group returns a work, according to its signature."""
+    return re.search(r"\) -> \S*Work\b", getattr(dist.ProcessGroup, method, None).__doc__ or "") is not None
+
+
 def refuse_other_collectives(kind: type, message: str) -> None:
     """Let each collective of this version of torch raise that the class does not define. ``message`` gets its name."""
 
@@ -317,7 +320,7 @@ def refuse_other_collectives(kind: type, message: str) -> None:
 
         return refuse
 
-    for name in filter(is_collective, dir(dist.ProcessGroup)):
+    for name in filter(_is_collective, dir(dist.ProcessGroup)):
         if name not in vars(kind):
             setattr(kind, name, refusing(name))
 

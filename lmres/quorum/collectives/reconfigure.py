@@ -73,9 +73,9 @@ def exchange(
 ) -> tuple[MemberProgress, ...]:
     """Return the progress of all members. Raises GroupBroken. ``meanwhile``: see ``GlooGroup.wait``."""
     counts = [mine.batches, mine.missed, *mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
-    place = mine.holds, mine.can_give, mine.step, mine.log_bytes
+    place = mine.holds, mine.can_give, mine.step, mine.is_in_loop
     row = torch.tensor(
-        [*place, mine.needs_step, mine.precopy, mine.compares_every, *counts],
+        [*place, mine.is_far, mine.precopy, mine.compares_every, *counts],
         dtype=torch.int64,
         device="cpu",  # the program may have made a GPU the default
     )
@@ -86,13 +86,13 @@ def exchange(
             holds=Holds(holds),
             can_give=bool(can_give),
             step=step,
-            log_bytes=log_bytes,
-            needs_step=bool(needs_step),
+            is_in_loop=bool(is_in_loop),
+            is_far=bool(is_far),
             precopy=PreCopy(precopy),
             compares_every=every,
             batches=counts[0],
             missed=counts[1],
             finished=tuple(counts[2:]),
         )
-        for holds, can_give, step, log_bytes, needs_step, precopy, every, *counts in (t.tolist() for t in everyone)
+        for holds, can_give, step, is_in_loop, is_far, precopy, every, *counts in (t.tolist() for t in everyone)
     )

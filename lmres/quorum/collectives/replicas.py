@@ -129,9 +129,9 @@ class Replicas:
         self.contributors = Contributors()
         self.state = state
         self.step = 0
-        self.log_bytes = -1
-        """See ``MemberProgress``. If it is not negative, this process takes part only after ``take_part``."""
-        self.needs_step = False
+        self.is_in_loop = False
+        """See ``MemberProgress``. If it is set, this process takes part only after ``take_part``."""
+        self.is_far = False
         """See ``MemberProgress``."""
         self.precopy = PreCopy.NONE
         """What this process asks for as a newcomer (see ``MemberProgress``)."""
@@ -151,6 +151,8 @@ class Replicas:
         """Where to receive the state of another member, if it fits there."""
         self.trains_alone = False
         """Whether gradients are not averaged. Then newcomers enter only when the parameters are."""
+        self.uneven = ""
+        """Set if a newcomer must have as many batches as the others: what to say if it has not."""
         self.can_give = False
         """Whether the state is still that of the step after which all enter the epoch: newcomers can start from it."""
         self.first_results: FirstResults | None = None
@@ -179,8 +181,6 @@ class Replicas:
         """Epochs in which this process was not present."""
         self._place: MemberProgress | None = None
         self._is_reconfiguring = False
-        self._owes_step = False
-        """See ``Agreement``."""
 
     @property
     def slot(self) -> int:
@@ -240,10 +240,10 @@ class Replicas:
         self.contributors.slots = self.slots
         return received
 
-    def catch_up(self, step: int, log_bytes: int, *, needs_step: bool) -> Any:
-        """Ask the others for what has happened since the last time. The program has repeated ``step`` steps."""
+    def catch_up(self, step: int, *, is_far: bool) -> Any:
+        """Ask the others for what has happened since the last time. This process has followed ``step`` steps."""
         with self.presence:
-            self.step, self.log_bytes, self.needs_step = step, log_bytes, needs_step
+            self.step, self.is_in_loop, self.is_far = step, True, is_far
             after = self.expected_after if self.expected_after is not None else self.announce()
             received = self.meet(after)
             self.expected_after = None
@@ -266,7 +266,7 @@ class Replicas:
     def take_part(self) -> None:
         """Use the groups of the others from now on. This process has their state."""
         assert self._place is not None
-        self._now, self.log_bytes, self.compares_every = self._met, -1, self._place.compares_every
+        self._now, self.is_in_loop, self.compares_every = self._met, False, self._place.compares_every
         for reconfiguration in self._watched:
             self._leave(reconfiguration)
         self._watched.clear()
@@ -574,7 +574,7 @@ class Replicas:
         if entry is not None and entry.forget_if_missed(step):  # else a newcomer would wait there for ever
             self.start_thread(lambda: self._epochs.renew(newest.epoch.number), "lmres-renew")
         with self.presence:
-            self.can_give, self._owes_step = is_due and self._met is met, False
+            self.can_give = is_due and self._met is met
             if self.can_give:
                 if len(newest.epoch.members) > len(self.slots):
                     self.before_giving(step)
@@ -629,14 +629,14 @@ class Replicas:
         if self.least == 1 or step % self.enters_every:
             return False
         are_few = self._now.takes_part and len(self.slots) < self.least
-        return any(self.max_of_ranks(are_few and not self._is_last and not self._owes_step))
+        return any(self.max_of_ranks(are_few and not self._is_last))
 
     def _stand_in(self, met: Reconfiguration) -> None:
         """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
         own for another rank of this replica, which needs a result from its partner in another replica, whose own ranks
         wait for a result from here.
 
-        The program of a newcomer may repeat its loop for minutes, so it stays away."""
+        The program of a newcomer may move its loaders for minutes, so it stays away."""
         while self._met is met:
             is_new = self._holds < Holds.TRAINED
             if self._leaving.wait(POLL_S if is_new else STAND_IN_S):
@@ -694,7 +694,7 @@ class Replicas:
         self._met.close_entry()
         if result.place is not None:
             self._place, self.step = result.place, result.place.step
-            if self.log_bytes < 0:
+            if not self.is_in_loop:
                 self.take_part()
         elif self._met.takes_part:
             before, self._now = self.slots, self._met
@@ -764,7 +764,7 @@ class Replicas:
             self._end_with_others()
             raise GroupBroken("the other replicas have not finished")
         if is_divided(progress):
-            if self.log_bytes >= 0:
+            if self.is_in_loop:
                 raise StateLost("the other replicas begin the program again, so this one does too")
             raise GroupBroken("a member has to begin its program again")
         agreed = agree(progress)
@@ -776,7 +776,7 @@ class Replicas:
                         transport.send(control, receiver, units.result(), self.secret)
             elif control.rank in order.receivers:
                 units.take(transport.receive(control, order.sender, self.secret))
-        now.present, self._owes_step = agreed.present, agreed.owes_step
+        now.present = agreed.present
         now.takes_part = control.rank in agreed.present
         if control.rank == agreed.sender:
             self._give(now, agreed, progress)
@@ -842,8 +842,8 @@ class Replicas:
             holds=holds,
             can_give=self.can_give,
             step=self.step,
-            log_bytes=self.log_bytes,
-            needs_step=self.needs_step,
+            is_in_loop=self.is_in_loop,
+            is_far=self.is_far,
             compares_every=self.compares_every,
             precopy=self._offer() if holds is Holds.TRAINED else self.precopy,
             batches=batches,

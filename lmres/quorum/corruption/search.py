@@ -25,7 +25,8 @@ from lmres.adapters.capture.tensors import quiet
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.digests import LateDigest
 from lmres.adapters.replay.player import Player
-from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.resume.checkpointer import Checkpointer
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.pace import FADES, RECENT
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
@@ -119,7 +120,8 @@ class CorruptionSearch:
 
     def __init__(
         self,
-        engine: ReplicaEngine,
+        engine: ResumeEngine,
+        checkpointer: Checkpointer,
         replicas: Replicas,
         program: RunStore,
         report: Reporter,
@@ -129,6 +131,7 @@ class CorruptionSearch:
         averaged: Callable[[], list[Any]] | None = None,
     ) -> None:
         self._engine, self._replicas, self._program, self._report = engine, replicas, program, report
+        self._protection = checkpointer
         self._settings, self._leave, self._averaged = settings, leave, averaged
         self._is_fixed = settings.capture_steps > 0 and averaged is None
         self._node_id = os.environ["LMRES_NODE_ID"]
@@ -149,12 +152,12 @@ class CorruptionSearch:
         noted = json.loads(program.get(self._key)) if program.check([self._key]) else {}
         self._removals = {subject: Removal(*removal) for subject, removal in noted.items()}
         self._player: _TimedPlayer | None = None
-        if settings.policy.replay and engine.checkpointer is not None:
+        if settings.policy.replay and engine.is_protected:
             every = self._least if self._is_fixed else interval_for(0.0, 1.0, 1.0, self._least)
             self._player = _TimedPlayer(
                 every * replicas.enters_every, learns=False, tell=self._note_replay, covered=report.replays
             )
-            engine.checkpointer.replay_with(self._player)
+            checkpointer.replay_with(self._player)
         if settings.policy.action == "replace":
             replicas.before_giving = lambda step: self._compare(step, settings.timeout_s)
 
@@ -166,6 +169,10 @@ class CorruptionSearch:
     def _rank(self, slot: int) -> int:
         """Return the program's rank of the process that this lane has in a slot."""
         return slot * len(self._replicas.me.pulses) + self._replicas.rank
+
+    @property
+    def _checkpointer(self) -> Checkpointer | None:
+        return self._protection if self._engine.is_protected else None
 
     def at_boundary(self, step: int) -> None:
         """Compare if that is due. ``step`` steps are over."""
@@ -183,7 +190,7 @@ class CorruptionSearch:
     # -- a comparison --------------------------------------------------------------------------------------------------
 
     def _compare(self, step: int, wait_s: float) -> None:
-        checkpointer = self._engine.checkpointer
+        checkpointer = self._checkpointer
         if self._open is not None or step <= self._compared_step or not self._engine.attempts:
             return
         began = time.perf_counter()
@@ -202,7 +209,7 @@ class CorruptionSearch:
     def _state(self, step: int) -> _Check:
         """Digest the state. The host waits for its device, which reads the state once."""
         engine, averaged = self._engine, self._averaged
-        state = State(roots=tuple(engine.roots), optimizers=tuple(engine.optimizers))
+        state = State(roots=tuple(engine.objects.roots), optimizers=tuple(engine.objects.optimizers))
         try:
             snapshot = collect(State(roots=tuple(averaged())) if averaged is not None else state)
             with quiet():
@@ -240,7 +247,7 @@ class CorruptionSearch:
 
     def _wanted(self, step: int, now_s: float) -> tuple[int, int]:
         """Return the intervals of comparisons and of replays that this rank can afford, 0 if it does not know yet."""
-        costs, checkpointer, budget = self._costs, self._engine.checkpointer, self._settings.budget
+        costs, checkpointer, budget = self._costs, self._checkpointer, self._settings.budget
         if self._is_fixed:
             return self._settings.capture_steps, 0
         (then, then_s), costs.since = costs.since or (step, now_s), (step, now_s)

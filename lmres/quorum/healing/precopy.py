@@ -3,10 +3,10 @@
 The newcomer follows one replica step by step, over a link of their own::
 
     replica that trains                     newcomer
-    before an optimizer steps   Update  ──▶ makes the same step (``updates.py``)
-    after the step              Logged  ──▶ its program repeats this step
+    before an optimizer steps   Update   ──▶ makes the same step (``updates.py``)
+    after the step              StepOver ──▶ counts the step
     ...                                     once it has all parameters, it asks for a new epoch
-    when the members meet       Meets   ──▶ comes too, and gets only the tensors that differ (``digests.py``)
+    when the members meet       Meets    ──▶ comes too, and gets only the tensors that differ (``digests.py``)
 
 The results never depend on a pre-copy. If it ends early or predicts wrongly, more tensors differ, and the others wait
 while those are sent.
@@ -20,13 +20,14 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 
+from lmres.adapters.capture.state import ProgramSnapshot
 from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.memory import host_room
 from lmres.gemini.populate import forget
@@ -35,6 +36,7 @@ from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import POLL_S, Replicas
 from lmres.quorum.epoch import PreCopy
 from lmres.quorum.healing.digests import digests, large_tensors
+from lmres.quorum.healing.records import ForNewcomer
 from lmres.quorum.healing.updates import (
     Update,
     UpdateSource,
@@ -56,12 +58,10 @@ MAX_STEPS = 50
 """After so many steps the newcomer enters with what it has: an optimizer may have stopped stepping."""
 
 
-class Logged(NamedTuple):
-    """A step is over. ``log``: what the program has read in it. ``is_complete``: all parameters have been sent.
-    ``has_gradients``: the program has not dropped them."""
+class StepOver(NamedTuple):
+    """``is_complete``: all parameters have been sent. ``has_gradients``: the program has not dropped them."""
 
     step: int
-    log: bytes
     is_complete: bool
     has_gradients: bool
 
@@ -87,9 +87,9 @@ class PreCopySender:
     """Sends the steps of this replica over ``link``, from the present boundary on. Nothing here raises into the
     program: a failure ends the pre-copy."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas, link: GlooGroup) -> None:
+    def __init__(self, engine: ResumeEngine, replicas: Replicas, link: GlooGroup) -> None:
         self._engine, self._replicas, self._link = engine, replicas, link
-        self._step, self._logged = replicas.step, engine.journal.length if engine.journal is not None else 0
+        self._step = replicas.step
         self._source = UpdateSource()
         self._waiting: queue.Queue[object] = queue.Queue()
         self._memory: torch.Tensor | None = None
@@ -100,8 +100,8 @@ class PreCopySender:
         self.is_over = self.is_complete = False
         size, self._patience_s = 0, PATIENCE_S
         with self.guarded():
-            size = largest_update(engine.optimizers)
-            self._patience_s = max(PATIENCE_S, repeatable_bytes(engine.optimizers) / PATIENCE_BYTES_PER_S)
+            size = largest_update(engine.objects.optimizers)
+            self._patience_s = max(PATIENCE_S, repeatable_bytes(engine.objects.optimizers) / PATIENCE_BYTES_PER_S)
         replicas.start_thread(lambda: self._run(size), "lmres-precopy")
 
     def _run(self, size: int) -> None:
@@ -127,23 +127,19 @@ class PreCopySender:
             self._is_free.set()
 
     def at_boundary(self, step: int) -> None:
-        """Send what the program has read since the last step."""
-        journal, checkpointer = self._engine.journal, self._engine.checkpointer
+        """Report that a step is over."""
         if self.is_over or step == self._step:
             return
         with self.guarded():
-            if journal is None or checkpointer is None:
-                raise RuntimeError("the protection of this worker has ended")
             if self._waiting.qsize() > MAX_WAITING:
                 raise TimeoutError(f"the new replica is more than {MAX_WAITING} steps behind")
-            checkpointer.log_late(0)
-            start = journal.start_of(self._step, self._logged)
-            self._step, self._logged = step, journal.length
-            parameters = (each for one in self._engine.optimizers for g in one.param_groups for each in g["params"])
+            self._step = step
+            parameters = (
+                each for one in self._engine.objects.optimizers for g in one.param_groups for each in g["params"]
+            )
             has_gradients = any(each.grad is not None for each in parameters)
             self.is_complete = self._updated_steps > (0 if self._source.is_complete else MAX_STEPS)
-            read = bytes(journal.memory[start : self._logged])
-            self._waiting.put_nowait(Logged(step, read, self.is_complete, has_gradients))
+            self._waiting.put_nowait(StepOver(step, self.is_complete, has_gradients))
             if self._updated_steps or self._is_free.is_set():
                 self._updated_steps += 1
 
@@ -152,7 +148,7 @@ class PreCopySender:
         if self.is_over or not self._updated_steps:
             return
         with self.guarded(), self._engine.ours:
-            for number, part in repeatable_parts(optimizer, self._engine.optimizers).items():
+            for number, part in repeatable_parts(optimizer, self._engine.objects.optimizers).items():
                 began_s = time.monotonic()
                 if not self._is_free.wait(self._patience_s):
                     raise TimeoutError("the new replica, or the network to it, is slower than the training")
@@ -165,6 +161,11 @@ class PreCopySender:
     def at_reconfiguration(self, epoch: int) -> None:
         """Report that this replica enters an epoch. Call it within ``guarded``."""
         self._waiting.put_nowait(Meets(epoch))
+
+    def stop(self) -> None:
+        """End the pre-copy, unless it is over."""
+        if not self.is_over:
+            self._end(RuntimeError("the protection of this worker has ended"))
 
     @contextlib.contextmanager
     def guarded(self) -> Iterator[None]:
@@ -187,7 +188,7 @@ class PreCopyReceiver:
     """A newcomer's side of the pre-copy. All ranks of its replica must make the same calls. They get one pre-copy at
     most. ``tensors``: those whose digests the next reconfiguration compares."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas) -> None:
+    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
         self._link: GlooGroup | None = None
         self._target: UpdateTarget | None = None
@@ -200,21 +201,20 @@ class PreCopyReceiver:
     def is_running(self) -> bool:
         return self._link is not None
 
-    def before_reconfiguration(self) -> None:
-        """Decide what to ask of the others. Call it once the optimizers have their state."""
-        replicas, optimizers = self._replicas, self._engine.optimizers
+    def before_reconfiguration(self, last: ForNewcomer, snapshot: Callable[[], ProgramSnapshot]) -> None:
+        """Decide what to ask of the others. ``last``: their last answer. ``snapshot`` returns this program's state."""
+        replicas = self._replicas
         if not self._has_decided:
             self._has_decided = True
-            size = largest_update(optimizers)
-            is_small = replicas.trains_alone or repeatable_bytes(optimizers) < LEAST_STATE_BYTES
+            size = last.update_bytes
+            is_small = replicas.trains_alone or last.repeatable_bytes < LEAST_STATE_BYTES
             are_small, have_room = replicas.for_all_ranks(is_small, _has_room(size))
             if not are_small and have_room:
                 replicas.precopy, self._memory = PreCopy.READY, transport.allocate(size)
             elif not are_small:
                 log.warning("too little memory is free to receive the state beside the training, so the others wait")
         elif replicas.precopy is PreCopy.RECEIVED:
-            assert self._engine.checkpointer is not None
-            self.tensors = large_tensors(self._engine.checkpointer.snapshot())
+            self.tensors = large_tensors(snapshot())
             replicas.digests = digests(self.tensors)
 
     def after_reconfiguration(self, *, has_state: bool) -> None:
@@ -223,18 +223,18 @@ class PreCopyReceiver:
         if has_state or replicas.precopy is not PreCopy.READY:
             self._end(PreCopy.NONE)
             return
-        self._link, self._target = replicas.link, UpdateTarget(self._engine.optimizers)
+        self._link, self._target = replicas.link, UpdateTarget(self._engine.objects.optimizers)
         all_have, none_has = replicas.for_all_ranks(self.is_running, not self.is_running)
         if not all_have and not none_has:
             self._end(PreCopy.NONE)
 
-    def next_step(self) -> Logged | None:
+    def next_step(self) -> StepOver | None:
         """Repeat the optimizer steps of the other replica until its step is over. Return None if the pre-copy has
         ended instead: then this process must meet the others."""
         assert self._target is not None
         found = self._receive(self._target)
         is_expected = self._replicas.expected_after is not None
-        # The ranks repeat the same steps, because these may have collectives. A rank that must meet does not wait here.
+        # The ranks follow the same steps. A rank that must meet does not wait here.
         all_go_on, are_complete = self._replicas.for_all_ranks(found is not None, bool(found and found.is_complete))
         if found is None or not all_go_on:
             if self._has_gradients and is_expected:
@@ -246,7 +246,7 @@ class PreCopyReceiver:
         self._has_gradients, self._steps = found.has_gradients, self._steps + 1
         return found
 
-    def _receive(self, target: UpdateTarget) -> Logged | None:
+    def _receive(self, target: UpdateTarget) -> StepOver | None:
         link = self._link
         assert link is not None
         try:
@@ -256,7 +256,7 @@ class PreCopyReceiver:
                 if isinstance(message, Update):
                     target.apply(message, incoming.wait)
                 incoming.wait()
-                if isinstance(message, Logged):
+                if isinstance(message, StepOver):
                     return message
                 if isinstance(message, Meets) and after is not None and message.epoch > after:
                     log.info("received the state beside the training, in %d steps", self._steps)

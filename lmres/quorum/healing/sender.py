@@ -1,18 +1,21 @@
-"""Hand the log and the state of an unchanged program to new replicas (``receiver.py``)."""
+"""Hand the state of an unchanged program to new replicas (``receiver.py``), at the head of its loop."""
 
 from __future__ import annotations
 
+import functools
+import logging
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from types import FrameType
+from typing import Any
 
 import torch
 
 from lmres.adapters.capture.image import in_pieces, plan_layout
 from lmres.adapters.capture.state import ProgramSnapshot
-from lmres.adapters.resume.interfaces import ReplicaEngine
-from lmres.adapters.resume.journal import JournalReader, Mark
-from lmres.adapters.resume.jump import lent_position
-from lmres.adapters.resume.position import Counted
+from lmres.adapters.resume.checkpointer import Moment
+from lmres.adapters.resume.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
+from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.route import Route
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.gloo import GlooGroup
@@ -22,57 +25,92 @@ from lmres.quorum.collectives.transport import Joined
 from lmres.quorum.epoch import MemberProgress
 from lmres.quorum.healing.digests import digests, large_tensors, without_items
 from lmres.quorum.healing.precopy import PreCopySender
+from lmres.quorum.healing.records import ForNewcomer, SharedRoute
+from lmres.quorum.healing.updates import largest_update, repeatable_bytes
+
+log = logging.getLogger("lmres")
+
+ORDERING_STEPS = 2
+"""DDP orders its buckets in the forward after its first step, with ``static_graph`` after its second."""
+VARIABLE_BYTES = 1 << 20
+"""A larger tensor in the program's variables is sent only with the whole state."""
 
 
-class ForNewcomer(NamedTuple):
-    """``mark``: the sender's present step, which is not in its ``log`` yet. ``image``: its state, None if the newcomer
-    is far behind. ``unordered``: the groups of DDP modules that have not ordered their buckets yet. ``counted``: its
-    counters, in the first answer. ``equal``: the tensors that the image lacks, because the newcomer has them.
-    ``position``: where the newcomer's framework may jump to, in the first answer."""
-
-    mark: Mark
-    log: torch.Tensor
-    image: tuple[Any, ...] | None
-    unordered: list[int]
-    counted: Counted | None = None
-    equal: frozenset[str] = frozenset()
-    position: dict[str, Any] | None = None
-
-
-def give(engine: ReplicaEngine, replicas: Replicas, *before: Callable[[int], None]) -> None:
+def give(
+    engine: ResumeEngine,
+    replicas: Replicas,
+    snapshot: Callable[[Moment], ProgramSnapshot],
+    route: SharedRoute,
+    *before: Callable[[int], None],
+) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
-    sender = HealSender(engine, replicas, before)
+    sender = engine.replica = HealSender(engine, replicas, snapshot, route, before)
     replicas.state, replicas.on_link = sender.state, sender.begin_precopy
     replicas.on_reconfiguration = sender.at_reconfiguration
-    engine.replicate(sender.at_boundary, sender.before_change)
 
 
 class HealSender:
     """What a program that trains does for newcomers."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas, before: Sequence[Callable[[int], None]]) -> None:
+    def __init__(
+        self,
+        engine: ResumeEngine,
+        replicas: Replicas,
+        snapshot: Callable[[Moment], ProgramSnapshot],
+        route: SharedRoute,
+        before: Sequence[Callable[[int], None]],
+    ) -> None:
         self._engine, self._replicas, self._before = engine, replicas, before
-        self._arguments: tuple[Any, Any] = ((), {})
+        self._take_snapshot, self._route = snapshot, route
+        self._moment: Moment | None = None
+        self._told: set[tuple[Any, ...]] = set()
+        self._first_step: int | None = None
         self._sender: PreCopySender | None = None
         self._digested: tuple[ProgramSnapshot, dict[str, str]] | None = None
         """The state in the present reconfiguration, with its digests."""
 
-    def at_boundary(self, step: int, arguments: tuple[Any, Any]) -> None:
-        self._arguments, self._replicas.first_results = arguments, None
+    def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None:
+        engine, replicas = self._engine, self._replicas
+        replicas.first_results = None
         for call in self._before:
             call(step)
+        if not engine.is_protected:
+            replicas.refuse("its protection is off (its event protection_off has the reason)")
+        elif engine.attempts and (arguments is None or engine.loops.problem):  # else no newcomer could be brought here
+            self._moment = frame, arguments
+            try:
+                self._meet(step)
+            finally:  # the program's variables change from now on
+                self._moment, self._digested, replicas.can_give = None, None, False
+        if self._sender is not None and (self._sender.is_over or not engine.is_protected):  # it may hold an update
+            self._sender.stop()
+            self._sender = None
+
+    def _meet(self, step: int) -> None:
+        self._tell_route(is_asked=False)
         if self._sender is not None:
             self._sender.at_boundary(step)
-            if self._sender.is_over:  # it may hold an update
-                self._sender = None
-        if self._engine.checkpointer is not None:
+        self._first_step = step if self._first_step is None else self._first_step
+        if step >= self._first_step + ORDERING_STEPS or not any(map(_will_order, ddp_modules().values())):
             self._replicas.at_boundary(step)
-        else:
-            self._replicas.refuse("its protection is off (its event protection_off has the reason)")
-        self._digested = None
+
+    def _tell_route(self, *, is_asked: bool) -> None:
+        assert self._moment is not None
+        frame, arguments = self._moment
+        running, ended = self._engine.loops.route(frame)[0] if arguments is None else ((), ())
+        key = tuple(running), tuple(ended)
+        if is_asked or key not in self._told:  # two loops may take turns
+            self._told.add(key)
+            self._replicas.start_thread(functools.partial(self._write_route, Route(running, ended)), "lmres-route")
+
+    def _write_route(self, route: Route) -> None:
+        try:
+            self._route.write(route)
+        except RuntimeError as error:  # a newcomer learns it from its first answer
+            log.debug("the route of the program can not be stored: %s", error)
 
     def before_change(self, optimizer: Any) -> None:
-        self._replicas.can_give, self._replicas.first_results, self._digested = False, None, None
+        self._replicas.can_give, self._replicas.first_results = False, None
         if self._replicas.local is not None and optimizer is not None:  # first, because a pre-copy sends them
             equalize_copies(each.grad for group in optimizer.param_groups for each in group["params"])
         if self._sender is not None and optimizer is not None:
@@ -98,40 +136,49 @@ class HealSender:
         return self._digested[1]
 
     def _snapshot(self) -> ProgramSnapshot:
-        assert self._engine.checkpointer is not None
-        return self._digested[0] if self._digested is not None else self._engine.checkpointer.snapshot(self._arguments)
+        assert self._moment is not None
+        return self._digested[0] if self._digested is not None else self._take_snapshot(self._moment)
 
     def state(self, newcomer: MemberProgress, far: bool) -> object:
-        """Return the log that a newcomer lacks, and unless it is ``far`` behind the state too."""
-        checkpointer, journal = self._engine.checkpointer, self._engine.journal
-        assert checkpointer is not None and journal is not None
-        start = journal.start
-        if newcomer.log_bytes > 0:  # it may have the first part from a replica that read values of other sizes
-            start = journal.start_of(newcomer.step, start + newcomer.log_bytes)
-        checkpointer.log_late(0)
+        """Return the state. A newcomer that is ``far`` from entering gets only the variables."""
         mine = self.digests() if newcomer.digests else {}
-        image, equal = None, frozenset(name for name, _ in mine.items() & newcomer.digests.items())
+        whole, optimizers = self._snapshot(), self._engine.objects.optimizers
+        left_out = (
+            _beside_variables(whole) if far else frozenset(name for name, _ in mine.items() & newcomer.digests.items())
+        )
+        sent = without_items(whole, left_out)
+        answer = ForNewcomer(
+            self._replicas.step, tuple(map(Joined, in_pieces(sent, plan_layout(sent)))), not far, left_out
+        )
         if not far:
-            snapshot = without_items(self._snapshot(), equal)
-            image = tuple(map(Joined, in_pieces(snapshot, plan_layout(snapshot))))
-        return ForNewcomer(
-            mark=Mark(self._replicas.step, checkpointer.fingerprint(), self._engine.iterators, 0, 0),
-            log=_as_tensor(journal.memory[start : journal.length]),
-            image=image,
-            unordered=[group for group, ddp in ddp_modules().items() if not ddp._has_rebuilt_buckets],
-            counted=checkpointer.counted() if newcomer.log_bytes == 0 else None,
-            equal=equal,
-            position=lent_position(self._engine) if newcomer.log_bytes == 0 else None,
+            return answer
+        self._tell_route(is_asked=True)
+        return answer._replace(
+            state_bytes=plan_layout(whole).total_bytes,
+            update_bytes=largest_update(optimizers),
+            repeatable_bytes=repeatable_bytes(optimizers),
         )
 
 
-def stored_state(stored: Restored, log: memoryview, newcomer: MemberProgress, far: bool) -> object:
+def _will_order(ddp: Any) -> bool:
+    return not ddp._has_rebuilt_buckets and (ddp.static_graph or not ddp.find_unused_parameters)
+
+
+def _beside_variables(snapshot: ProgramSnapshot) -> frozenset[str]:
+    items = dict(snapshot.meta["extra_tensors"])
+    notes, variables = {items[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}, set(items.values())
+    return frozenset(
+        item.name
+        for item in (*snapshot.shared, *snapshot.own)
+        if item.name not in notes and (item.name not in variables or item.tensor.nbytes > VARIABLE_BYTES)
+    )
+
+
+def stored_state(stored: Restored, newcomer: MemberProgress, far: bool) -> object:
     """Return what another replica needs to continue from a stored state."""
-    start = JournalReader(log, stored.log_length).start
-    text, own, shared = map(_as_tensor, (log[start : stored.log_length], stored.own, stored.shared))
-    return ForNewcomer(Mark(stored.step, 0, 0, 0, 0), text, (own, shared), [])
+    return ForNewcomer(stored.step, (_as_tensor(stored.own), _as_tensor(stored.shared)))
 
 
-def _as_tensor(memory: memoryview | bytes | bytearray) -> torch.Tensor:
+def _as_tensor(memory: memoryview) -> torch.Tensor:
     """Return a copy of these bytes."""
     return torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0, device="cpu")

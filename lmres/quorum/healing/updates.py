@@ -54,12 +54,12 @@ def is_repeatable(optimizer: Any) -> bool:
 
 
 def repeatable_parts(optimizer: Any, known: WeakRegistry) -> dict[int, Any]:
-    """Return the repeatable optimizers that make this one's step, by their numbers: itself, or those that have its
-    parameters, as in TorchTitan's container."""
+    """Return the repeatable optimizers that make this one's step, by their places from 1 on: itself, or those
+    that have its parameters, as in TorchTitan's container."""
     if is_repeatable(optimizer):
-        return {number: each for number, _, each in known.all() if each is optimizer}
+        return {number: each for number, each in enumerate(known, 1) if each is optimizer}
     own = set(map(id, _trained(optimizer).values()))
-    inner = {number: each for number, _, each in known.all() if own.issuperset(map(id, _trained(each).values()))}
+    inner = {number: each for number, each in enumerate(known, 1) if own.issuperset(map(id, _trained(each).values()))}
     return {number: each for number, each in inner.items() if is_repeatable(each)}
 
 
@@ -153,7 +153,7 @@ class UpdateTarget:
 
         Raises KeyError or torch's errors if this program's optimizers are not those of the other replica."""
         self._last = []
-        optimizer = {number: each for number, _, each in self._optimizers.all()}[update.optimizer]
+        optimizer = dict(enumerate(self._optimizers, 1))[update.optimizer]
         parameters = _trained(optimizer)
         wait(_tensors((update.settings, update.of_scaler, update.added)))
         with torch.no_grad():
@@ -213,7 +213,7 @@ def _put_state(
     state: dict[str, Any], received: Mapping[str, Any], parameter: torch.Tensor, counts_on: torch.device | str
 ) -> dict[str, Any]:
     """Write the received optimizer state of a parameter into its ``state``, and return the local shards. Tensors may
-    be missing there, for example if a gradient scaler has skipped the only real step. ``counts_on``: the device on
+    be missing there, since the optimizer has made no step. ``counts_on``: the device on
     which this optimizer keeps its scalars."""
     for key, value in received.items():
         if not isinstance(value, torch.Tensor):

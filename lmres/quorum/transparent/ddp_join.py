@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
-from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup
 from lmres.quorum.collectives.replicas import Replicas
@@ -25,28 +25,22 @@ UNEVEN = (
 
 
 class JoinBlock:
-    """The ``with model.join()`` blocks of this process. They are a part of the training state."""
+    """The ``with model.join()`` blocks of this process."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas) -> None:
+    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
-        self._begun_at: list[int] = []
-        """The steps after which a block began."""
         self._idle = 0
         """How many forwards of other ranks this one has only answered."""
 
     def begin(self) -> None:
         """Raises RuntimeError if the policy needs collectives between two steps, which idle ranks do not answer."""
-        replicas, checkpointer = self._replicas, self._engine.checkpointer
+        replicas = self._replicas
         if replicas.trains_alone or (replicas.local is not None and replicas.least > 1):
             raise ProgramError(
                 "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or give"
                 " all ranks the same number of batches, for example with DistributedSampler"
             )
-        self._idle = 0
-        if checkpointer is not None:
-            checkpointer.states["lmres.join"] = self
-            if self._engine.phase != "setup":
-                self._begun_at.append(self._engine.steps)
+        self._idle, replicas.uneven = 0, UNEVEN
 
     def note_uneven(self, *, is_idle: bool) -> None:
         self._idle += is_idle
@@ -61,18 +55,8 @@ class JoinBlock:
         with self._engine.ours:
             return int(order) % int(group.size())
 
-    def state_dict(self) -> dict[str, list[int]]:
-        return {"begun_at": list(self._begun_at)}
 
-    def load_state_dict(self, state: dict[str, list[int]]) -> None:
-        """Raises ValueError if this rank's data has ended at other steps than that of the state's sender."""
-        start = self._engine.started_at or 0  # the program may have loaded a checkpoint of its own
-        if any(step > start for step in set(state["begun_at"]) ^ set(self._begun_at)):
-            raise ValueError(UNEVEN)
-        self._begun_at = list(state["begun_at"])
-
-
-def install(engine: ReplicaEngine, replicas: Replicas) -> None:
+def install(engine: ResumeEngine, replicas: Replicas) -> None:
     """Adapt ``join()`` of those DDP modules that join replicas."""
     block = JoinBlock(engine, replicas)
     enter, notify = Join.__enter__, Join.notify_join_context

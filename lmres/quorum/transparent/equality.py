@@ -12,7 +12,7 @@ from datetime import timedelta
 import msgspec
 import torch
 
-from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.errors import ConfigError
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.collectives.replicas import Replicas
@@ -27,7 +27,7 @@ WAIT_S = 5.0
 class Equality:
     """``program``: the store for what concerns the program of all replicas."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas, program: RunStore) -> None:
+    def __init__(self, engine: ResumeEngine, replicas: Replicas, program: RunStore) -> None:
         self._engine, self._replicas, self._program = engine, replicas, program
         self._is_checked = False
 
@@ -59,7 +59,7 @@ class Equality:
         return [float(each.numel()) for each in some] + [value.item() for value in middle]
 
     def _tensors(self) -> Iterator[torch.Tensor]:
-        for optimizer in self._engine.optimizers:
+        for optimizer in self._engine.objects.optimizers:
             for group in optimizer.param_groups:
                 for parameter in group["params"]:
                     for tensor in (parameter, *optimizer.state.get(parameter, {}).values()):

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.runtime.untraced import untraced
 from lmres.errors import ProgramError
@@ -115,7 +115,7 @@ def _as_backends(kind: type[ProgramGroup]) -> Iterator[None]:
         vars(distributed_c10d).update(ordinary)
 
 
-def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> None:
+def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> None:
     """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""

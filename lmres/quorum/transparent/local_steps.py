@@ -1,7 +1,7 @@
 """``quorum.algorithm`` for unchanged programs: replicas train by themselves, and average now and then.
 
 DDP gets its own gradients back as if those of all replicas were equal. After every ``every`` steps, before the next
-forward, all replicas get the same parameters: the mean (LocalSGD), or a step of an outer optimizer along the mean of
+step, all replicas get the same parameters: the mean (LocalSGD), or a step of an outer optimizer along the mean of
 how far they have moved (DiLoCo, with the settings of its authors). In between they differ, so new ones enter only then.
 The first average of a model is the mean also with DiLoCo.
 
@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from lmres.adapters.resume.interfaces import ReplicaEngine
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
@@ -38,7 +38,7 @@ STATE = "lmres.outer"
 class LocalSteps:
     """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
+    def __init__(self, engine: ResumeEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
         self._engine, self._replicas = engine, replicas
         self._reductions = Reductions(replicas, replicas.new_group())
         self._is_diloco, self._every = algorithm == "diloco", every
@@ -81,7 +81,7 @@ class LocalSteps:
     def _models(self) -> dict[int, torch.nn.Module]:
         """Return the models that the program has used, by their age: 0 for the newest. So a model has the same number
         on all ranks, also if one of them has called another one before, for example to print a summary."""
-        roots = self._engine.roots
+        roots = self._engine.objects.roots
         models = {roots.count - n: root for n, _, root in roots.all() if isinstance(root, torch.nn.Module)}
         return {age: models[age] for age in sorted(models) if age < MAX_MODELS}
 

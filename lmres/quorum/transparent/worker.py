@@ -5,8 +5,8 @@ from __future__ import annotations
 import atexit
 import functools
 import logging
+import mmap
 import os
-import sys
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,18 +15,19 @@ from typing import Any
 import msgspec
 
 from lmres.adapters.bootstrap import crash
-from lmres.adapters.bootstrap.assemble import build
+from lmres.adapters.bootstrap.assemble import Attachment, build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
-from lmres.adapters.resume import reads_env
-from lmres.adapters.resume.interfaces import SetupEngine
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.own_checkpoint import step_of_optimizers
 from lmres.adapters.resume.pace import FIRST_OF_REPLICA
-from lmres.adapters.resume.patches import checkpoint_loads
 from lmres.adapters.resume.settings import ResumeSettings, decode
+from lmres.adapters.resume.way_back import Failure, WayBack
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import LmresError, StateError
+from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.desync import DesyncWatch
 from lmres.quorum.collectives.first_results import FirstResults
@@ -36,8 +37,10 @@ from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.search import CorruptionSearch, SearchSettings
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
-from lmres.quorum.healing.loop_start import LoopStart
-from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
+from lmres.quorum.healing.newcomer import Newcomer
+from lmres.quorum.healing.precopy import PreCopyReceiver
+from lmres.quorum.healing.receiver import HealReceiver
+from lmres.quorum.healing.records import Begun, SharedRoute
 from lmres.quorum.healing.sender import give
 from lmres.quorum.kept_state import RARELY
 from lmres.quorum.membership.membership import Membership
@@ -53,13 +56,34 @@ WITHOUT_VAULT = ResumeSettings(
     vault="",
     run_id="",
     generation=1,
-    resume="fast_forward",
+    resume="auto",
     resume_step=0,
     interval_steps=1 << 40,
     overhead_budget=0.01,
     topology="",
 )
-"""For a program whose states are not kept. It can only repeat its loop."""
+"""For a program whose states are not kept."""
+EVIDENCE_BYTES = 1 << 20
+
+
+class NoVault:
+    """Stands in for a vault, and takes no captures."""
+
+    interval = replay_interval = gate = round_s = 0
+    memories = ()
+
+    def __init__(self) -> None:
+        self.log = memoryview(mmap.mmap(-1, EVIDENCE_BYTES))
+        self.pid = os.getpid()
+
+    def poll_grant(self, step: int | None = None) -> None:
+        return None
+
+    def reserve(self, **wanted: object) -> None:
+        """Do nothing: there are no captures."""
+
+    def pace(self, **numbers: Any) -> None:
+        """Do nothing: there are no captures."""
 
 
 class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,7 +115,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     """Take part in the training with the rank that torchrun has given. ``text``: the ``ReplicaSettings`` as JSON.
     ``state``: the encoded ``ResumeSettings``, None if no states are kept."""
     settings = msgspec.json.decode(text, type=ReplicaSettings)
-    log_handler = set_up_log(settings.log_level)
+    set_up_log(settings.log_level)
     rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     ranks, keys = local_ranks * settings.nodes, Keys(run=settings.run)
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
@@ -124,22 +148,21 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
 
     def on_step(step: int) -> None:
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
+            has_loaded = attachment.saves.before_load is not None
             with engine.ours:
-                made = attachment.checkpointer.step_of_optimizers() if engine.has_loaded else None
-            reporter.began((made or 1) - 1, loaded=engine.has_loaded and made != 1)
+                made = step_of_optimizers(engine.objects, engine.objects.roots) if has_loaded else None
+            reporter.began((made or 1) - 1, loaded=has_loaded and made != 1)
         counter.reached(step)
 
     def on_failure(error: Exception) -> None:
         end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
 
-    attachment = build(resume, vault, stored, reporter, on_step, on_failure=on_failure, is_replica=True)
-    session.attachment = attachment
-    engine, log_handler.say = attachment.engine, attachment.suppressor.say
-    if stored is None:  # else it does so already
-        checkpoint_loads.watch(engine)
+    # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
+    attachment = build(replace(resume, resume="auto"), vault, None, reporter, on_step, on_failure=on_failure)
+    session.attachment, engine = attachment, attachment.engine
     replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
-    loop_start = LoopStart(engine, program, rank, replicas.first_results)
-    before, averaged = [loop_start.at_boundary], None
+    before: list[Callable[[int], None]] = []
+    averaged = None
     if settings.algorithm != "ddp":
         steps = LocalSteps(engine, replicas, settings.algorithm, settings.sync_every)
         before, averaged = [*before, steps.at_boundary], steps.averaged
@@ -149,18 +172,53 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         before.append(Equality(engine, replicas, program).at_boundary)
     if settings.search is not None and replicas.size > 1:
         end = functools.partial(_end_as_wrong, session, membership)
-        search = CorruptionSearch(engine, replicas, program, reporter, settings.search, leave=end, averaged=averaged)
+        search = CorruptionSearch(
+            engine, attachment.checkpointer, replicas, program, reporter, settings.search, leave=end, averaged=averaged
+        )
         before.append(search.at_boundary)
-    give(engine, replicas, *before)
-    receiver = HealReceiver(engine, replicas, membership, vault, begun, loop_start, stored)
-    receiver.follow() if is_new else receiver.begin_together()
-    if resume.resume == "env":
-        _tell_first_step(engine, receiver)
+    route = SharedRoute(RunStore(store.clone(), f"{keys.quorum}program/"), place.rank)
+    give(engine, replicas, attachment.checkpointer.snapshot, route, *before)
+    receiver = HealReceiver(replicas, membership, begun, PreCopyReceiver(engine, replicas), stored)
+    lead(attachment, replicas, receiver, route, resume, reporter, stored=stored, is_new=is_new, fail=on_failure)
     replicas.least = settings.least
     replicas.nccl = NcclUse() if settings.backend == "nccl" else None
     ProgramGroup.replicas = replicas
     interpose.install(engine, program, rank, size)
     atexit.register(leave, replicas, membership)
+
+
+def lead(
+    attachment: Attachment,
+    replicas: Replicas,
+    receiver: HealReceiver,
+    route: SharedRoute,
+    settings: ResumeSettings,
+    report: Reporter,
+    *,
+    stored: Restored | None,
+    is_new: bool,
+    fail: Callable[[Failure], None],
+) -> None:
+    """Choose how the program gets to the step of the others. ``is_new``: they have begun without this replica."""
+    engine, attachment.verdict.is_alone = attachment.engine, True
+    received = None if is_new else receiver.begin_together()
+    state = received.as_restored() if received is not None else stored
+    if is_new or (received is not None and Captured(state).has_graph):
+        attachment.way_back = Newcomer(
+            attachment, replicas, receiver, route, report, stored=stored, received=received, fail=fail
+        )
+    elif state is not None:  # as after a restart
+        engine.resume_step = state.step
+        is_sought = bool(Captured(state).route.running)
+        attachment.way_back = WayBack(
+            *(engine, attachment.contents, attachment.saves, attachment.verdict, attachment.evidence),
+            replace(settings, resume="auto" if is_sought else settings.resume, distrusts_log=True),
+            state,
+            report,
+            on_arrival=attachment.checkpointer.reserve_like,
+            fail=fail,
+        )
+    engine.way_back = attachment.way_back
 
 
 def _end_as_wrong(session: WorkerSession, membership: Membership) -> None:
@@ -181,39 +239,26 @@ def _watch_waits(replicas: Replicas, store: RunStore, session: WorkerSession) ->
     gloo.on_wait, ProgramGroup.before_unit = on_wait, desync.before_unit
 
 
-def _tell_first_step(engine: SetupEngine, receiver: HealReceiver) -> None:
-    """Set the step at which the program starts its loop by itself."""
-    step = receiver.choose_first_step(int(os.environ[reads_env.NAMES[0]]))
-    os.environ.update(dict.fromkeys(reads_env.NAMES, str(step)))
-    reads_env.watch(engine)
-    engine.leaves_out(sys.maxsize)
-
-
 class _SayingHandler(logging.Handler):
-    """Writes with ``say``, because the standard error is muted while the program repeats its loop."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.say: Callable[[str], None] = say
+    """Writes with ``say``, because the program may replace the standard error."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.say(self.format(record))
+        say(self.format(record))
 
 
-def set_up_log(level: str) -> _SayingHandler:
+def set_up_log(level: str) -> None:
     """Leave the root logger to the program: its ``basicConfig`` does nothing if there is a handler already."""
     log, handler = logging.getLogger("lmres"), _SayingHandler()
     handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
     log.addHandler(handler)
     log.setLevel(level.upper())
     log.propagate = False
-    return handler
 
 
 def _open_vault(
     state: str | None, rank: int, session: WorkerSession, reporter: Reporter
 ) -> tuple[ResumeSettings, Any, Any]:
-    """Return the settings for this program, the memory for its log and its states, and the newest state there.
+    """Return the settings for this program, the memory for its states, and the newest state there.
     ``rank``: the place of this process within its replica. Ends this process if that state is damaged."""
     if state is not None:
         settings = decode(state)
@@ -231,5 +276,4 @@ def _open_vault(
             end_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:
             reporter.off(str(error))
-            return replace(WITHOUT_VAULT, resume=settings.resume), LogMemory(), None  # all ranks agree on a jump
-    return WITHOUT_VAULT, LogMemory(), None
+    return WITHOUT_VAULT, NoVault(), None

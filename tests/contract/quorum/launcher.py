@@ -19,6 +19,7 @@ import sys
 import uuid
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import torch
 import torch._dynamo  # optimizers import it, and then each replica would need seconds for that
@@ -26,18 +27,18 @@ from torch.distributed import distributed_c10d
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.bootstrap.assemble import build
-from lmres.adapters.resume.variables import frames
 from lmres.drill.cluster import free_port
 from lmres.quorum.collectives import nccl, transport
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import ENDPOINT, RankPlace, join_replicas, leave
-from lmres.quorum.healing.loop_start import LoopStart
-from lmres.quorum.healing.receiver import Begun, HealReceiver, LogMemory
+from lmres.quorum.healing.precopy import PreCopyReceiver
+from lmres.quorum.healing.receiver import HealReceiver
+from lmres.quorum.healing.records import Begun, SharedRoute
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent import interpose
-from lmres.quorum.transparent.worker import WITHOUT_VAULT, set_up_log
+from lmres.quorum.transparent.worker import WITHOUT_VAULT, NoVault, lead, set_up_log
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
@@ -52,35 +53,32 @@ PROGRAMS = Path(__file__).parents[2] / "e2e" / "programs"
 
 def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_new: bool) -> None:
     """Run ``program`` as a worker does. ``is_new``: the others have begun without this replica."""
-    frames._users[__file__] = False
     store = TcpStore(("127.0.0.1", port), client_id=uuid.uuid4().hex)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     membership, replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", size=slots, timeout_s=30.0)
-    memory = LogMemory()
-    report = SimpleNamespace(off=print, restored=print, returned=print, captured=print, armed=print, pause_at=lambda: 0)
-    report.forecast = lambda *values: None
-    attachment = build(WITHOUT_VAULT, memory, None, report, lambda step: None, on_failure=fail, is_replica=True)
-    engine, set_up_log("info").say = attachment.engine, attachment.suppressor.say
+    report: Any = SimpleNamespace(off=print, restored=print, returned=print, unsought=print, pause_at=lambda: 0)
+    report.alive = lambda: None
+    attachment = build(WITHOUT_VAULT, NoVault(), None, report, lambda step: None, on_failure=fail)
+    engine = attachment.engine
+    set_up_log(os.environ.get("LOG_LEVEL", "info"))
     trouble.install(out, slot)
     shared = RunStore(store.clone(), "/lmres/test/program/")
     replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
-    loop_start = LoopStart(engine, shared, slot, replicas.first_results)
-    give(engine, replicas, loop_start.at_boundary)
-    receiver = HealReceiver(engine, replicas, membership, memory, Begun(store.clone(), Keys(run="test")), loop_start)
+    route = SharedRoute(RunStore(store.clone(), "/lmres/test/program/"), 0)
+    give(engine, replicas, attachment.checkpointer.snapshot, route)
+    begun = Begun(store.clone(), Keys(run="test"))
+    receiver = HealReceiver(replicas, membership, begun, PreCopyReceiver(engine, replicas), None)
     received: list[StorageWeakRef] = []
     allocate = receiver._allocate
 
-    def allocate_and_note() -> torch.Tensor:
-        state = allocate()
+    def allocate_and_note(size: int) -> torch.Tensor:
+        state = allocate(size)
         received.append(StorageWeakRef(state.untyped_storage()))
         return state
 
     receiver._allocate = allocate_and_note
     transport.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
-    if is_new:
-        receiver.follow()
-    else:
-        receiver.begin_together()
+    lead(attachment, replicas, receiver, route, WITHOUT_VAULT, report, stored=None, is_new=is_new, fail=fail)
     replicas.least = int(os.environ.get("LEAST", "1"))
     ProgramGroup.replicas = replicas
     if os.environ.get("BACKEND") == "nccl":  # torch must not refuse it on a host without a GPU
@@ -91,11 +89,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     atexit.register(leave, replicas, membership)
     os.environ["RANK"] = str(slot)
     sys.argv = [str(program), str(out), str(PAUSE_S)]
-    try:
-        runpy.run_path(str(program), run_name="__main__")
-    except BaseException:
-        engine.end_return()  # else the traceback would be muted
-        raise
+    runpy.run_path(str(program), run_name="__main__")
     assert all(state.expired() for state in received), "the state of another replica must not stay in memory"
 
 

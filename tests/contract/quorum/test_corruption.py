@@ -51,13 +51,16 @@ class Training:
             raise Left
 
         withdraw = self.withdrawn.setdefault(slot, []).extend
-        checkpointer = SimpleNamespace(saved_step=self._saved_step, interval=64, before_step=withdraw)
-        engine: Any = SimpleNamespace(checkpointer=checkpointer, roots=[model], optimizers=[], attempts=1, steps=0)
+        checkpointer: Any = SimpleNamespace(saved_step=self._saved_step, interval=64, before_step=withdraw)
+        objects = SimpleNamespace(roots=[model], optimizers=[])
+        engine: Any = SimpleNamespace(
+            checkpointer=checkpointer, is_protected=True, objects=objects, attempts=1, steps=0
+        )
         report: Any = SimpleNamespace(compared=lambda reason, armed: None, differs=lambda **all: self.found.append(all))
         policy = Corruption(interval_steps=self._every, replay=False)
         settings = search.SearchSettings(policy=policy, budget=0.01, capture_steps=self._every, timeout_s=60.0)
         program = RunStore(self._members.store.clone(), "/program/")
-        looking = search.CorruptionSearch(engine, replicas, program, report, settings, leave=leave)
+        looking = search.CorruptionSearch(engine, checkpointer, replicas, program, report, settings, leave=leave)
         with contextlib.suppress(Left):
             for engine.steps in itertools.count(1):
                 units.begin([])

@@ -23,7 +23,7 @@ def compare(parameters: Callable[[int], list[torch.Tensor]]) -> dict[tuple[int, 
             members, here = both.create(slot, rank)
             here.enter(members.join().number, Holds.ALIKE, least=2)
             optimizer = torch.optim.AdamW(parameters(slot))
-            engine = SimpleNamespace(attempts=0, optimizers=[optimizer])
+            engine = SimpleNamespace(attempts=0, objects=SimpleNamespace(optimizers=[optimizer]))
             equality = Equality(engine, here, RunStore(both.store.clone(), "/program/"))  # type: ignore[arg-type]
             equality.at_boundary(0)
             for group in optimizer.param_groups:

@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar, cast
 
 import pytest
 import torch
@@ -371,7 +371,7 @@ def test_the_results_of_the_set_up_end_with_the_first_step() -> None:
     here = Replicas(me, 1, Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"))
     here.first_results = FirstResults(RunStore(store, "/program/"), 0, 1, is_new=False)
     engine = ResumeEngine(resume_step=0, on_step=print, on_problem=print)
-    give(engine, here)
+    give(engine, here, cast(Any, None), cast(Any, None))
     engine.phase = "live"
     engine.before_step()
     assert here.first_results is None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import struct
@@ -17,7 +16,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.resume.journal import Mark, ResumeJournal
 from lmres.drill.cluster import wait_until
 from lmres.quorum.collectives import replicas as replicas_module
 from lmres.quorum.collectives import transport
@@ -27,8 +25,8 @@ from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import Holds, MemberProgress
-from lmres.quorum.healing.receiver import HealReceiver, LogMemory
-from lmres.quorum.healing.sender import ForNewcomer, HealSender
+from lmres.quorum.healing.receiver import HealReceiver
+from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import Epoch
 from tests.contract.quorum.members import Members
@@ -130,21 +128,21 @@ def test_a_newcomer_says_why_it_gets_no_state(
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
-        unprotected: Any = SimpleNamespace(checkpointer=None)
-        sender, steps = HealSender(unprotected, here, ()), itertools.count(1)
-        sender.at_boundary(next(steps), ((), {}))
+        unprotected: Any = SimpleNamespace(is_protected=False)
+        sender, steps = HealSender(unprotected, here, unprotected, unprotected, ()), itertools.count(1)
+        sender.at_boundary(next(steps), sys._getframe(), None)
         assert not caplog.messages, "no newcomer is there"
         join(others, newcomer)
 
         def has_said() -> bool:
-            sender.at_boundary(next(steps), ((), {}))
+            sender.at_boundary(next(steps), sys._getframe(), None)
             return any(mentions(each, "waits", "replica 0", "protection is off") for each in caplog.messages)
 
         wait_until("the newcomer's warning", has_said)
         assert sum(each.startswith("replica 0") for each in caplog.messages) == 1, "the other one says so once"
 
 
-def test_the_others_do_not_wait_for_a_newcomer_that_repeats_its_loop() -> None:
+def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
     """After a long training that takes minutes. Meanwhile another one may die or join."""
     is_over = threading.Event()
 
@@ -157,16 +155,16 @@ def test_the_others_do_not_wait_for_a_newcomer_that_repeats_its_loop() -> None:
 
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.state = lambda newcomer, far: "log" if far else "state"
+        here.state = lambda newcomer, far: "variables" if far else "state"
         training = threading.Thread(target=train, daemon=True)
         training.start()
         wait_until("steps", lambda: here.step)
-        newcomer.log_bytes, newcomer.needs_step = 0, True
-        assert newcomer.enter(others.join().number, Holds.NOTHING, least=1) == "log"
+        newcomer.is_in_loop = newcomer.is_far = True
+        assert newcomer.enter(others.join().number, Holds.NOTHING, least=1) == "variables"
         number = here.epoch
         members.renew(number)
         wait_until("a newer epoch", lambda: here.epoch > number)
-        wait_until("the state", lambda: newcomer.catch_up(here.step, 9, needs_step=False) == "state")
+        wait_until("the state", lambda: newcomer.catch_up(here.step, is_far=False) == "state")
         is_over.set()
         training.join()
 
@@ -185,23 +183,23 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
 
     def work(slot: int, rank: int) -> int:
         members, here = both.create(slot, rank)
-        here.state = lambda newcomer, far: ("log" if far else "state", here.step)
+        here.state = lambda newcomer, far: ("variables" if far else "state", here.step)
         if slot == 0:
             here.enter(members.join().number, Holds.ALIKE, least=1)
             trained[rank] = here
             train(here)
             return here.step
         wait_until("steps", lambda: len(trained) == 2 and all(each.step for each in trained.values()))
-        here.log_bytes, here.needs_step = 0, True
-        assert here.enter(members.join().number, Holds.NOTHING, least=1)[0] == "log"
+        here.is_in_loop = here.is_far = True
+        assert here.enter(members.join().number, Holds.NOTHING, least=1)[0] == "variables"
         for _ in range(2):
             number = max(each.epoch for each in trained.values())
             members.renew(number)
             wait_until("a newer epoch", lambda: all(each.epoch > number for each in trained.values()))  # noqa: B023
         both_ranks.wait()  # a rank that catches up waits for the other, which must not wait for the trainers then
-        kind, step = "log", 0
-        while kind == "log":
-            kind, step = here.catch_up(trained[rank].step, 9, needs_step=False)
+        kind, step = "variables", 0
+        while kind == "variables":
+            kind, step = here.catch_up(trained[rank].step, is_far=False)
         is_back.set()
         return step
 
@@ -331,33 +329,6 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
         assert both.run(work) == {(0, 0): (0, 3), (0, 1): (0, 3), (1, 0): (3, 0), (1, 1): (3, 0)}
 
 
-def test_a_worker_that_is_past_the_newest_state_starts_once_more(has_ended: threading.Event) -> None:
-    """The replica that trained is lost while this one repeats its loop, and the state in a vault is older."""
-    engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), resume_step=450, steps=500, roots=())
-    here: Any = SimpleNamespace(log_bytes=9, take_part=print)
-    receiver = HealReceiver(engine, here, SimpleNamespace(), LogMemory(), SimpleNamespace(note=print), None)  # type: ignore[arg-type]
-    receiver._has_state = True
-    with pytest.raises(SystemExit):
-        assert not receiver.read_on()
-    assert has_ended.is_set()
-
-
-def test_a_newcomer_reads_each_part_of_the_log_once() -> None:
-    memory, anything = LogMemory(), SimpleNamespace(note=print, aim_at=print)
-    receiver = HealReceiver(anything, anything, anything, memory, anything, None)  # type: ignore[arg-type]
-    for first, present in ((0, 3), (3, 3), (3, 5)):
-        log = ResumeJournal(bytearray(1 << 10))
-        for step in range(first, present):
-            log.mark(step, 100 + step, 0, is_whole=True)
-            log.scalar(step, 7)
-        part = torch.frombuffer(log.memory, dtype=torch.uint8)[: log.length]
-        receiver._learn(ForNewcomer(Mark(present, 100 + present, 0, 0, 0), part, None, []))
-        memory.log[:1] = b"?"  # to read it again would fail
-        assert [mark.fingerprint - 100 for mark in receiver.marks] == list(range(present + 1))
-        receiver.pass_mark(present - 1)
-        assert receiver.scalar(7) == present - 1
-
-
 def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
     asked: list[int] = []
 
@@ -365,12 +336,11 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
         asked.append(least)
         sys.exit()
 
-    engine: Any = SimpleNamespace(ours=contextlib.nullcontext(), end_return=lambda: None)
     here: Any = SimpleNamespace(least=2, state=None, enter=enter)
     membership: Any = SimpleNamespace(join=lambda: Epoch(number=1, members=()))
-    has_begun: Any = SimpleNamespace(note=print, aim_at=print)
+    has_begun: Any = SimpleNamespace(note=print)
     with pytest.raises(SystemExit):
-        HealReceiver(engine, here, membership, LogMemory(), has_begun, None).open()  # type: ignore[arg-type]
+        HealReceiver(here, membership, has_begun, None, None).first()  # type: ignore[arg-type]
     assert asked == [2]
 
 

@@ -33,21 +33,25 @@ def models_of(*models: torch.nn.Module) -> WeakRegistry:
     return found
 
 
+def engine_with(roots: WeakRegistry) -> Any:
+    return SimpleNamespace(objects=SimpleNamespace(roots=roots))
+
+
 def test_replicas_are_equal_if_the_program_calls_several_models() -> None:
     """When the first model is called, the second is not known yet."""
 
     def work(group: GlooGroup) -> list[float]:
         encoder, decoder = linear(), linear()
-        engine: Any = SimpleNamespace(roots=models_of(encoder))
+        engine: Any = engine_with(models_of(encoder))
         steps = LocalSteps(engine, replicas_in(group), "diloco", 2)
         steps.at_boundary(0)
-        engine.roots.use(decoder, 0)
+        engine.objects.roots.use(decoder, 0)
         for step in range(1, 5):
             with torch.no_grad():
-                for model in engine.roots:
+                for model in engine.objects.roots:
                     model.weight += step + group.rank
             steps.at_boundary(step)
-        return [model.weight.item() for model in engine.roots]
+        return [model.weight.item() for model in engine.objects.roots]
 
     results = on_all(2, work)
     assert results[0] == results[1]
@@ -59,7 +63,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
     def work(group: GlooGroup) -> list[float]:
         def train(engine: Any, steps: LocalSteps, model: torch.nn.Linear, first: int) -> float:
             for step in range(first, first + 4):
-                engine.roots.use(model, step)
+                engine.objects.roots.use(model, step)
                 steps.at_boundary(step)
                 with torch.no_grad():
                     model.weight += 1 + group.rank
@@ -68,7 +72,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
 
         runs = []
         for _ in range(2):
-            engine: Any = SimpleNamespace(roots=WeakRegistry())
+            engine: Any = engine_with(WeakRegistry())
             runs.append((engine, LocalSteps(engine, replicas_in(group), "diloco", 2)))
         kept, dropped = linear(), [linear()]
         complete = train(*runs[0], kept, 0)
@@ -88,15 +92,15 @@ def test_one_rank_may_have_called_another_model_first() -> None:
     """Some programs print a summary on rank 0. It calls the model before DDP makes its parameters equal."""
 
     def work(group: GlooGroup) -> float:
-        engine: Any = SimpleNamespace(roots=WeakRegistry())
+        engine: Any = engine_with(WeakRegistry())
         steps, bare = LocalSteps(engine, replicas_in(group), "diloco", 2), linear()
         if group.rank == 0:
-            engine.roots.use(bare, 0)
+            engine.objects.roots.use(bare, 0)
             with torch.no_grad():
                 bare.weight += 1
         steps.at_boundary(0)
         model = torch.nn.Sequential(bare)
-        engine.roots.use(model, 0)
+        engine.objects.roots.use(model, 0)
         for step in range(1, 7):
             with torch.no_grad():
                 bare.weight += step + group.rank
@@ -115,7 +119,7 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
 
         def work(local: GlooGroup) -> float:
             model = models[local.rank]
-            engine: Any = SimpleNamespace(roots=models_of(model))
+            engine: Any = engine_with(models_of(model))
             living = 3 - local.rank
             lane = Lane(living, sum(range(1, living + 1)))
             LocalSteps(engine, replicas_in(lane, local), "local_sgd", 1).at_boundary(1)
@@ -133,7 +137,7 @@ def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     engine.checkpointer = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
     replicas: Any = SimpleNamespace(refuse=lambda reason: None)
-    give(engine, replicas, averages.append)
+    give(engine, replicas, replicas, replicas, averages.append)
     engine.refuse("a communication hook keeps a state")
     model = linear()
     for _ in range(3):

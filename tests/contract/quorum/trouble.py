@@ -12,7 +12,7 @@ import os
 import pkgutil
 import signal
 import sys
-import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ def install(out: Path, slot: int) -> None:
     owner, _, method = name.rpartition(".")
     kind = pkgutil.resolve_name(f"lmres.quorum.healing.{owner}")
     original, calls = getattr(kind, method), itertools.count(1)
-    done = os.open(out / "trouble", os.O_CREAT | os.O_WRONLY)  # no file can be written while the loop is repeated
+    done = os.open(out / "trouble", os.O_CREAT | os.O_WRONLY)
 
     def harmed(*args: Any, **settings: Any) -> Any:
         if next(calls) == int(call) and not os.fstat(done).st_size:
@@ -44,7 +44,7 @@ def install(out: Path, slot: int) -> None:
             if action == "fails":
                 raise MemoryError("planted")
             if action == "sleeps":
-                threading.Event().wait(2)  # fast-forward skips ``time.sleep``
+                time.sleep(2)
         return original(*args, **settings)
 
     setattr(kind, method, harmed)

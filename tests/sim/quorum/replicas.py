@@ -272,7 +272,7 @@ class Replicas:
             return
         self._met, self._unconnected_ms = epoch, 0
         progress = [
-            MemberProgress(holds=r.holds, can_give=True, step=r.step, finished=(), log_bytes=0 if r.is_in_loop else -1)
+            MemberProgress(holds=r.holds, can_give=True, step=r.step, finished=(), is_in_loop=r.is_in_loop)
             for r in members
         ]
         if epoch.is_last and all(r.holds < Holds.TRAINED for r in members):

@@ -154,19 +154,21 @@ def test_a_newcomer_waits_while_no_member_can_give_its_state() -> None:
     assert (agreed.present, agreed.sender, agreed.receivers) == ((0, 2), None, ())
 
 
-def test_a_newcomer_that_repeats_its_loop_gets_nothing_now() -> None:
-    away = MemberProgress(holds=Holds.AWAY, can_give=True, step=3, finished=(0,), log_bytes=9)
+def test_a_newcomer_that_is_away_gets_nothing_now() -> None:
+    away = MemberProgress(holds=Holds.AWAY, can_give=True, step=3, finished=(0,), is_in_loop=True)
     agreed = agree([progress_of(5, can_give=True), away, progress_of(0, holds=Holds.NOTHING)])
     assert (agreed.present, agreed.sender, agreed.receivers, agreed.far) == ((0, 2), 0, (2,), ())
 
 
 TRAINS = MemberProgress(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
-ASKS = MemberProgress(holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), log_bytes=9, precopy=PreCopy.READY)
+ASKS = MemberProgress(
+    holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), is_in_loop=True, precopy=PreCopy.READY
+)
 
 
 def test_one_near_newcomer_gets_a_precopy_from_a_member_that_sends_none() -> None:
     busy = replace(TRAINS, precopy=PreCopy.SENDING)
-    agreed = agree([busy, TRAINS, replace(ASKS, step=1), ASKS, ASKS])
+    agreed = agree([busy, TRAINS, replace(ASKS, is_far=True), ASKS, ASKS])
     assert agreed == Agreement(hand_overs=(), present=(0, 1), sender=1, far=(2, 3, 4), linked=3)
     assert agree([busy, ASKS]) == Agreement(hand_overs=(), present=(0,), sender=0, far=(1,))
 
@@ -176,7 +178,7 @@ def test_members_that_wait_anyway_send_their_state_at_once() -> None:
     assert agreed == Agreement(hand_overs=(), present=(0, 1), sender=0, receivers=(1,))
 
 
-def test_tensors_are_compared_only_if_the_newcomer_has_no_step_to_repeat() -> None:
+def test_tensors_are_compared_only_if_the_newcomer_has_followed_all_steps() -> None:
     filled = replace(ASKS, precopy=PreCopy.RECEIVED)
     agreed = agree([TRAINS, filled, replace(filled, step=499), replace(ASKS, precopy=PreCopy.NONE)])
     assert (agreed.receivers, agreed.with_digests) == ((1, 2, 3), (1,))
@@ -272,11 +274,8 @@ def test_the_game_finds_replicas_that_only_repeat_what_failed() -> None:
     assert not all(play(seed, naive) for seed in range(20))
 
 
-def test_a_replica_that_needs_a_step_of_its_own_gets_only_the_log() -> None:
+def test_a_replica_that_is_far_gets_only_the_variables() -> None:
     trained = MemberProgress(holds=Holds.TRAINED, can_give=True, step=20, finished=(7,))
-    newcomer = MemberProgress(holds=Holds.NOTHING, can_give=True, step=20, finished=(0,), log_bytes=9, needs_step=True)
+    newcomer = MemberProgress(holds=Holds.NOTHING, can_give=True, step=20, finished=(0,), is_in_loop=True, is_far=True)
     agreed = agree([trained, newcomer])
     assert (agreed.sender, agreed.far, agreed.receivers, agreed.present) == (0, (1,), (), (0,))
-    assert agreed.owes_step
-    assert not agree([trained, replace(newcomer, step=19)]).owes_step
-    assert not agree([trained, replace(newcomer, holds=Holds.STORED)]).owes_step, "its loop has not begun yet"

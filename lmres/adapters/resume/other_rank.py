@@ -1,0 +1,131 @@
+"""Decide what a rank keeps when it continues from the state of another one, its *donor*.
+
+That happens when the number of ranks has changed, and when a replica is healed in quorum mode.
+
+1. The loop continues in the donor's round, with its counters. What the set-up has made, such as the rank, stays.
+2. A data loader is moved to the same part of its pass, with this rank's own sampler or stream.
+3. What a loop has taken from its iterator is this rank's data, and stays. So do open files, and the offset of a range
+   with a stride.
+4. What the loop has made keeps its rank: a number with a name such as ``rank``, and the arguments of a generator.
+5. A random generator stays if the ranks have seeded it differently.
+"""
+
+from __future__ import annotations
+
+import re
+import types
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture import rng
+from lmres.adapters.resume import generators
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.variables import values
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import Kind, Node, is_node
+from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.walk import Walk
+
+_OF_RANK = re.compile(
+    r"(?i)(^|[._:])(rank|process_index|shard_(id|index)|world(_size)?|num_(replicas|samples|shards)|total_size)$"
+)
+
+
+class OtherRank:
+    """The rules for one state. A ``ProgramWriter`` asks for them."""
+
+    may_end_elsewhere = True
+    """Whether the outermost loop ends where this process would end it."""
+
+    def __init__(self, captured: Captured, contents: ProgramContents, mover: Mover | None = None) -> None:
+        self.mover = mover or Mover(contents.passes, captured.graph, is_others=True)
+        self._captured, self._contents = captured, contents
+
+    def own_generators(self) -> list[Callable[[], object]]:
+        """Return what sets those generators of the process to their present state that this rank must keep."""
+        mine, donors = self._contents.set_up["generators"], self._captured.notes["set_up"]["generators"]
+        present = generators.states({})
+        return [again for name, (_, again) in present.items() if not generators.began_alike(name, mine, donors)]
+
+    def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
+        """Return the nodes in whose place this rank keeps what it has. ``twins``: the node in ``present`` of each.
+
+        A number has no node. So the graph gets one more, which takes the place of each part that stays."""
+        graph = self._captured.graph
+        stays = len(graph)
+        graph.append(Node(Kind.INERT, ""))
+        own = {stays}
+        for index, twin in twins.items():
+            node, here, live = graph[index], present.graph[twin], present.objects[twin]
+            if self._is_own(node, here, live):
+                own.add(index)
+            elif node.kind is here.kind is Kind.ITERATOR and node.items and here.items:
+                _keep_offset(
+                    *(
+                        g[each[0]]
+                        for g, each in ((graph, node.items[0]), (present.graph, here.items[0]))
+                        if is_node(each)
+                    )
+                )
+            elif places := set(self._own_parts(index, here, live)):
+                places &= here.parts().keys()
+                node.values = [
+                    [stays] if name in places else each for name, each in zip(node.names, node.values, strict=True)
+                ]
+                node.items = [
+                    [stays] if at in places else each for at, each in zip(node.places(), node.items, strict=True)
+                ]
+        return own
+
+    def _is_own(self, node: Node, here: Node, live: Any) -> bool:
+        if node.kind is Kind.STATE and _is_random(live):
+            if node.first is not None and here.first is not None:
+                node, here = self._captured.first[node.first], self._contents.baseline.graph[here.first]
+            return _origin(node) != _origin(here)
+        return node.kind is Kind.FILE or (is_made_data(node) and self._is_taken(live))
+
+    def _is_taken(self, tensor: Any) -> bool:
+        """Return whether this process's loop has made a tensor that it holds."""
+        return True
+
+    def _own_parts(self, index: int, here: Node, live: Any) -> Iterator[Any]:
+        node = self._captured.graph[index]
+        if isinstance(live, torch.utils.data.IterableDataset):  # reading it up to its place sets the others
+            yield from (name for name in node.names if "epoch" not in name)
+        elif node.first is None:
+            mine = here.parts() if node.names else {}
+            yield from (name for name in node.names if type(mine.get(name)) is int and _OF_RANK.search(name))
+            if type(live) is types.GeneratorType:
+                code = live.gi_code
+                arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+                yield from (name for name in arguments if type(mine.get(name)) is list)
+
+
+def is_made_data(node: Node) -> bool:
+    """Return whether this is a tensor that a loop has made, and that may be a batch."""
+    if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.first is not None:
+        return False
+    described = Described(*node.data)
+    return (
+        described.holds != Holds.KEPT and bool(described.shape) and not (described.is_parameter or described.is_sharded)
+    )
+
+
+def _is_random(value: Any) -> bool:
+    return isinstance(value, torch.Generator) or rng.is_generator(value)
+
+
+def _origin(node: Node) -> str:
+    return generators.origins(generators.states({"": values.with_state(node, MISSING)}))[""]
+
+
+def _keep_offset(*ranges: Node) -> None:
+    """Shift what is left of the donor's ``range(rank, count, ranks)`` to this rank."""
+    if [each.label for each in ranges] == ["range"] * 2:
+        (start, stop, step), (my_start, _, my_step) = (each.data for each in ranges)
+        if step == my_step > 1:
+            ranges[0].data = [start - start % step + my_start % step, stop, step]

@@ -1,0 +1,168 @@
+"""The rules by which a new replica takes the variables of another one, again and again until it takes part.
+
+They add three to those of ``adapters/resume/other_rank.py``:
+
+1. The batch that the loop has taken stays in its place through all writes. Its loader fills it again.
+2. A stream is read on from where it is.
+3. If the slot's own state was restored first, a value stays that the donor's loop has never changed. Rank 0 may
+   evaluate the model alone, and keep the best result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.resume.loaders.passes import Passes, Place, is_stream, pass_of
+from lmres.adapters.resume.other_rank import OtherRank, is_made_data
+from lmres.adapters.variables import compare, nodes
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import Graph, Kind, Node, is_node, same
+from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.walk import Walk
+
+NEAR_BATCHES = 32
+"""To fetch so many batches is faster than to start the workers of a loader again."""
+
+
+class Taken:
+    """What the loops of this process have taken, when it has just reached its last head."""
+
+    def __init__(self, present: Walk, passes: Passes) -> None:
+        made = zip(present.objects, present.graph, strict=True)
+        self._tensors = {id(each): each for each, node in made if is_made_data(node)}
+        self._batches = {id(each): (each, list(mine.batches)) for each in passes if (mine := pass_of(each)) is not None}
+        self.beginnings: dict[int, tuple[bytes, ...]] = {}
+        """For each iterator, how the donor had begun the pass to which it was moved."""
+
+    def __contains__(self, tensor: Any) -> bool:
+        return id(tensor) in self._tensors
+
+    def batches(self, iterator: Any) -> list[Any]:
+        return self._batches.get(id(iterator), (None, []))[1]
+
+
+class _Follower(Mover):
+    """Moves the loaders to the donor's place, which is so many ``steps`` ahead."""
+
+    def __init__(self, passes: Passes, graph: Graph, taken: Taken, steps: int) -> None:
+        super().__init__(passes, graph, is_others=True)
+        self._taken, self._steps = taken, steps
+
+    def move(self, iterator: Any, loader: Any, place: Place, state: Any = None) -> None:
+        mine, held, beginning = (
+            pass_of(iterator),
+            self._taken.batches(iterator),
+            (place.made, place.first, place.sampler),
+        )
+        assert mine is not None
+        ahead, is_same_pass = place.delivered - mine.delivered, self._taken.beginnings.get(id(iterator)) == beginning
+        self._taken.beginnings[id(iterator)] = beginning
+        if is_stream(iterator):  # one that has begun again has fewer batches than steps
+            reads_on = ahead >= max(0, self._steps) or (is_same_pass and ahead == 0)
+        else:
+            reads_on = is_same_pass and mine.length == place.length and max(0, self._steps) <= ahead <= NEAR_BATCHES
+        mine.batches.clear()
+        if reads_on and not mine.is_over:
+            self._fetch(iterator, ahead, held)
+        else:
+            mine.batches.extend(held)
+            super().move(iterator, loader, place, state)
+
+
+class Unchanged:
+    """The places that no donor was seen to change. A counter may be back at its first value by chance, so one counts
+    only after two steps were seen, and the variable of a loop never does."""
+
+    def __init__(self) -> None:
+        self.of_loops: set[str] = set()
+        self._found: dict[tuple[str, Any], Any] | None = None
+        self._steps: set[int] = set()
+
+    def add(self, captured: Captured) -> dict[int, set[Any]]:
+        """Look at one more state. Return the unchanged places of each of its nodes."""
+        graph, first = captured.graph, captured.first
+        scopes, indices = compare.pairs(graph, first), {id(node): index for index, node in enumerate(graph)}
+        found = {}
+        for path, node in nodes.below(graph, [0]):
+            index = indices[id(node)]
+            was = scopes.get(index) if node.kind is Kind.SCOPE else node.first if node.kind is Kind.OBJECT else None
+            before = first[was].parts() if was is not None and index else {}
+            for place, part in node.parts().items() if before else ():
+                is_named = type(place) is not int and place not in self.of_loops
+                if is_named and _is_as_before(graph, part, first, before.get(place, MISSING)):
+                    found[path, place] = index, part
+        self._steps.add(captured.step)
+        self._found = {key: each for key, each in found.items() if self._found is None or key in self._found}
+        places: dict[int, set[Any]] = {}
+        for (_, place), (index, part) in self._found.items():
+            if len(self._steps) > 1 or type(part) not in (int, bool):
+                places.setdefault(index, set()).add(place)
+        return places
+
+
+def _is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
+    """Return whether a part is that of the baseline, and holds no object that may have changed."""
+    if not compare.is_unchanged(graph, part, first, was):
+        return False
+    if not is_node(part):
+        return True
+    node, old = graph[part[0]], first[was[0]]
+    if node.kind in (Kind.TENSOR, Kind.ARRAY):
+        return Described(*node.data).holds == Holds.CONSTANT
+    parts = [*node.values, *node.items]
+    is_plain = node.kind in (Kind.OBJECT, Kind.TUPLE, Kind.VALUE) and not any(map(is_node, parts))
+    return is_plain and same(parts, [*old.values, *old.items])
+
+
+class Donor(OtherRank):
+    """The rules for the state of another replica. ``steps``: by which it is ahead of this process's variables.
+    ``unchanged``: from ``Unchanged.add``. ``lacking``: the items that it has not sent."""
+
+    may_end_elsewhere = False
+
+    def __init__(
+        self,
+        captured: Captured,
+        contents: ProgramContents,
+        taken: Taken | None,
+        *,
+        steps: int = 0,
+        unchanged: Mapping[int, Collection[Any]] | None = None,
+        lacking: Collection[str] = (),
+    ) -> None:
+        super().__init__(captured, contents, taken and _Follower(contents.passes, captured.graph, taken, steps))
+        self._taken, self._unchanged, self._lacking = taken or (), unchanged or {}, lacking
+
+    def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
+        names = {name for name, item in self._captured.items.items() if item in self._lacking}
+        tensors = ((at, node) for at, node in enumerate(self._captured.graph) if node.kind in (Kind.TENSOR, Kind.ARRAY))
+        lacking = {at for at, node in tensors if node.data[0] == Holds.STORED and node.data[1][0] in names}
+        return lacking | super().own_nodes(twins, present)
+
+    def _is_taken(self, tensor: Any) -> bool:
+        return tensor in self._taken
+
+    def _own_parts(self, index: int, here: Node, live: Any) -> Iterator[Any]:
+        yield from self._unchanged.get(index, ())
+        yield from super()._own_parts(index, here, live)
+
+
+class EarlierLife(OtherRank):
+    """The rules for the slot's own state. The steps after it are not lost, so no log is cut."""
+
+    may_end_elsewhere = False
+
+    def __init__(self, captured: Captured, contents: ProgramContents) -> None:
+        super().__init__(captured, contents, Mover(contents.passes, captured.graph))
+        self.taken: Taken | tuple[()] = ()
+
+    def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
+        graph = self._captured.graph
+        logs = {at for at in twins if graph[at].kind is Kind.FILE and "r" not in graph[at].data[1]}
+        return logs | {
+            at for at, twin in twins.items() if is_made_data(graph[at]) and present.objects[twin] in self.taken
+        }

@@ -1,0 +1,328 @@
+"""Bring the program of a new replica to the step of the others.
+
+It runs its set-up alone, and seeks along the route of the others, as after a restart (``adapters/resume``). At its
+first loop it asks them for their variables, so that the outer loops begin in the right round. At the last head it
+restores the state of its own slot, if the vault has one. Then it writes each answer of the others (``receiver.py``) by
+the rules of ``donor.py``. No step is computed.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any, NoReturn
+
+import torch
+
+from lmres.adapters.bootstrap.assemble import Attachment
+from lmres.adapters.capture import rng
+from lmres.adapters.resume import restore
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume.contents import ARGUMENTS, LEFT
+from lmres.adapters.resume.engine import Arguments
+from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.loaders.passes import pass_of
+from lmres.adapters.resume.other_rank import OtherRank
+from lmres.adapters.resume.outputs import places, repeats
+from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.registry import KINDS
+from lmres.adapters.resume.route import Site
+from lmres.adapters.resume.seeker import Seeker
+from lmres.adapters.resume.source import Loop
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.spi.registry import managed, misfits
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.scopes import scopes
+from lmres.errors import ResumeError, StateError
+from lmres.gemini.client.mapped import Restored
+from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
+from lmres.quorum.epoch import StateLost
+from lmres.quorum.healing.donor import Donor, EarlierLife, Taken, Unchanged
+from lmres.quorum.healing.receiver import HealReceiver
+from lmres.quorum.healing.records import ForNewcomer, SharedRoute
+from lmres.system.file_times import dividing_time
+from lmres.system.torch_names import describe
+
+log = logging.getLogger("lmres")
+
+FAST_S = 0.2
+"""A newcomer that has written the variables in this time asks for the whole state."""
+MAX_ROUNDS = 16
+SHRINKS = 0.8
+"""So does one whose last round has taken at least this share of the time of the one before."""
+
+
+class Newcomer:
+    """Create it before any code of the program runs. ``stored``: the state of this slot. ``received``: that of another
+    replica, if all begin together from it. ``fail`` ends the process with an error."""
+
+    def __init__(
+        self,
+        attachment: Attachment,
+        replicas: Replicas,
+        receiver: HealReceiver,
+        shared: SharedRoute,
+        report: Reporter,
+        *,
+        stored: Restored | None,
+        received: ForNewcomer | None,
+        fail: Callable[[ResumeError | StateError], None],
+    ) -> None:
+        self._parts, self._replicas, self._receiver, self._shared = attachment, replicas, receiver, shared
+        self._engine, self._contents = engine, contents = attachment.engine, attachment.contents
+        self._report, self._on_failure = report, fail
+        self._stored, self._answer, self._is_together = stored, received, received is not None
+        self._own = _readable(stored)
+        self._route = Captured(received.as_restored()).route if received is not None else shared.read()
+        self._fresh: Any = None
+        self._early: ProgramWriter | None = None
+        self._of_own: tuple[ProgramWriter, EarlierLife] | None = None
+        self._unchanged = Unchanged()
+        self._fence = Fence(engine, functools.partial(places.is_of_loop, engine))
+        engine.resume_step = received.step if received is not None else stored.step if stored is not None else 1
+        if self._own is not None:
+            notes, now = self._own.notes, dividing_time()
+            engine.learned, engine.lost_times = notes["learned"], [*notes["lost_times"], (now, now)]  # none is lost
+            contents.initial_rng = self._own.initial_rng
+            rng.set_rng(rng.unpack(contents.initial_rng))
+        self._seeker = Seeker(self._route, self, self._fence, is_loose=False) if self._route.running else None
+        if self._seeker is not None:
+            self._seeker.start()
+
+    def stop(self) -> None:
+        """Stop seeking without arriving."""
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._fence.take_down(keeps_files=False)
+
+    @contextlib.contextmanager
+    def _failing(self) -> Iterator[None]:
+        try:
+            with self._engine.ours:
+                self._report.alive()
+                yield
+        except (SystemExit, StateLost):
+            self.stop()
+            self._engine.way_back = None
+            raise
+        except Exception as error:
+            pass_on(error)
+            log.debug("the way to the step of the others has failed", exc_info=True)
+            self._fail(f"could not take the state of the others: {describe(error)}")
+
+    def _fail(self, what: str) -> NoReturn:
+        self.stop()
+        self._engine.way_back, error = None, ResumeError(f"the new replica {what}")
+        self._on_failure(error)
+        raise error
+
+    # -- called by the seeker ------------------------------------------------------------------------------------------
+
+    def at_first_loop(self, frame: FrameType) -> None:
+        with self._failing():
+            self._end_set_up(frame)
+            self._fence.put_up()
+
+    def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
+        self._fence.excuses += 1
+        with self._failing():
+            assert self._early is not None
+            self._early.leave_out(frame, loop, number, is_deep=False)
+
+    def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None:
+        names = ast.walk(loop.target) if loop.target is not None else ()
+        self._unchanged.of_loops.update(each.id for each in names if isinstance(each, ast.Name))
+        with self._failing():
+            assert self._early is not None
+            if is_last:
+                self._arrive(frame, None, loop)
+            else:  # objects would get the donor's rank and data, and could not be told from this rank's afterwards
+                self._early.write_early(frame, is_deep=False)
+
+    def is_lost(self, site: Site) -> None:
+        self._fail(f"has left its loop {site} before it was at the step of the others")
+
+    # -- called by the engine ------------------------------------------------------------------------------------------
+
+    def starts_at_step(self) -> None:
+        """Do nothing: the others are at a later step."""
+
+    def before_module(self) -> None:
+        """Do nothing: the model comes last."""
+
+    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
+        if self._seeker is None and (is_in_loop or self._engine.objects.optimizers):
+            with self._failing():
+                self._end_set_up(frame)
+                self._arrive(frame, arguments, None)
+
+    def stepped_in_loop(self) -> None:
+        self._fail("has made a step before it was in the loop of the others")
+
+    def ended(self) -> None:
+        self._on_failure(
+            ResumeError("the program of the new replica has ended before it was in the loop of the others")
+        )
+
+    # -- the steps of the way ------------------------------------------------------------------------------------------
+
+    def _end_set_up(self, frame: FrameType) -> None:
+        engine, contents, own = self._engine, self._contents, self._own
+        engine.phase = "seek"
+        self._fresh = contents.begin(frame)
+        self._answer = self._answer or self._receiver.first()
+        captured = self._read(self._answer)
+        self._early = self._writer(captured, Donor(captured, contents, None, lacking=self._lacking))
+        if own is not None and own.step <= captured.step and own.route.running == captured.route.running:
+            rules = EarlierLife(own, contents)
+            self._of_own = self._writer(own, rules), rules
+            with self._fence.at_ends():
+                places.complete(engine, self._of_own[0].renames, own.notes["set_up"]["files"], contents.set_up["files"])
+            self._unchanged.add(captured)
+
+    @property
+    def _lacking(self) -> frozenset[str]:
+        return self._answer.left_out if self._answer is not None and not self._answer.is_whole else frozenset()
+
+    def _read(self, answer: ForNewcomer | None) -> Captured:
+        """Return the state of an answer, or the stored one. End this process if the state is in another loop."""
+        lacking = dict.fromkeys(self._lacking, torch.empty(0, device="cpu"))
+        captured = Captured(
+            answer.as_restored() if answer is not None else self._stored, lacking or self._receiver.equal
+        )
+        if list(captured.route.running) != list(self._route.running):
+            log.warning("the other replicas train in another loop now, so this worker starts once more")
+            self._shared.write(captured.route)
+            os._exit(NOT_FIT)
+        return captured
+
+    def _writer(self, captured: Captured, rules: OtherRank) -> ProgramWriter:
+        changes = Changes(
+            then=captured.notes["set_up"],
+            now=self._contents.set_up,
+            before_load=self._parts.saves.before_load if isinstance(rules, EarlierLife) else None,
+            is_new_job=False,
+        )
+        return ProgramWriter(self._engine, captured, self._contents, self._fresh, changes, self._parts.verdict, rules)
+
+    def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: Loop | None) -> None:
+        contents, replicas = self._contents, self._replicas
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._fence.take_down()
+        self._early, replicas.first_results = None, None
+        taken = Taken(contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes)
+        snapshot = functools.partial(self._parts.checkpointer.snapshot, (frame, arguments))
+        step = self._restore_own(frame, arguments, loop, taken)
+        if self._answer is None:  # no replica trains, and the state of this slot is the newest
+            assert self._own is not None and self._stored is not None
+            self._take_part(self._own, self._stored, time.perf_counter(), is_at_forward=arguments is not None)
+            return
+        if step and not self._answer.is_whole:
+            self._answer = self._receiver.next(self._answer, snapshot, is_ready=False)
+        before_s, rounds, is_ready, has_own = float("inf"), 0, False, step > 0
+        while True:
+            began_s, answer = time.perf_counter(), self._answer
+            captured = self._read(answer)
+            unchanged = self._unchanged.add(captured) if has_own else {}
+            rules = Donor(
+                captured, contents, taken, steps=captured.step - step, unchanged=unchanged, lacking=self._lacking
+            )
+            self._write(
+                captured, rules, self._writer(captured, rules), (frame, arguments, loop), is_whole=answer.is_whole
+            )
+            if answer.is_whole:
+                self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
+                return
+            took_s, step, rounds = time.perf_counter() - began_s, captured.step, rounds + 1
+            is_fast = took_s < FAST_S or took_s > before_s * SHRINKS or rounds >= MAX_ROUNDS
+            is_ready, before_s = is_ready or replicas.for_all_ranks(is_fast)[0], took_s
+            self._answer = self._receiver.next(answer, snapshot, is_ready=is_ready)
+
+    def _restore_own(self, frame: FrameType, arguments: Arguments | None, loop: Loop | None, taken: Taken) -> int:
+        """Restore the state of this slot, and return its step. 0: there is none that fits."""
+        of_own, self._of_own = self._of_own, None
+        if of_own is None or self._own is None:
+            return 0
+        writer, rules = of_own
+        rules.taken = taken if self._answer is not None else ()
+        self._write(self._own, rules, writer, (frame, arguments, loop), is_whole=True)
+        return self._own.step
+
+    def _write(
+        self,
+        captured: Captured,
+        rules: OtherRank,
+        writer: ProgramWriter,
+        where: tuple[FrameType, Arguments | None, Loop | None],
+        *,
+        is_whole: bool,
+    ) -> None:
+        (frame, arguments, loop), engine, objects = where, self._engine, self._engine.objects
+        is_own, differences = isinstance(rules, EarlierLife), self._parts.verdict.differences
+        is_last = is_whole and (not is_own or self._answer is None)
+        own_rng = [] if is_own else rules.own_generators()
+        if loop is not None and (problem := writer.take_items(frame, loop)):
+            differences.append(problem)
+        written = writer.write(frame, arguments, moves=True)
+        if self._replicas.uneven and writer.stretch != 1:
+            raise ResumeError(self._replicas.uneven)
+        found = restore.counterparts(captured, written, objects, searches=True)
+        self._parts.checkpointer.forget()
+        if is_whole:
+            left_out = differences if is_last else []
+            restore.put(
+                captured, found, self._contents, objects, tensors=writer.shards, left_out=left_out, resharding=None
+            )
+        else:  # a pre-copy needs them in the donor's order
+            for kind in KINDS:
+                here = [each for each in found[kind] if each is not MISSING]
+                getattr(objects, kind).reset(here, [captured.step] * len(here))
+        if is_last:
+            engine.loops.recall(captured.route.ended, written[LEFT])
+            differences += rules.mover.differences
+            with rng.kept_rng():
+                self._put_internals(captured, found)
+        for put_back in own_rng:
+            put_back()
+
+    def _put_internals(self, captured: Captured, found: restore.Found) -> None:
+        if not self._is_together:
+            # The others order DDP's buckets in their next forward. This replica proposes any order then.
+            for root, states in zip(found["roots"], captured.notes.get("internals", ()), strict=False):
+                for (_, part), state in zip(managed(root) if root is not MISSING else (), states, strict=False):
+                    if isinstance(part, torch.nn.parallel.DistributedDataParallel) and state[0] and not state[1]:
+                        state[0] = None
+                        part.reducer._push_all_rebuilt_params()
+        restore.put_internals(captured, found)
+
+    def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
+        engine, verdict = self._engine, self._parts.verdict
+        self._receiver.take_part()
+        if is_at_forward:
+            verdict.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
+        verdict.differences += misfits(engine.objects.roots, "exactness", "position")
+        self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
+        verdict.restored(captured.step, self._contents.fingerprint())
+        places.note_loop(engine)
+        repeats.allow(engine)
+        for mine in filter(None, map(pass_of, self._contents.passes)):
+            mine.batches.clear()
+        self._answer = self._own = self._stored = self._fresh = self._seeker = None
+        numbers = [number for number, _, _ in engine.objects.optimizers.all()]
+        engine.resume_step, engine.evaluation_counts = captured.step, captured.notes["evaluation_counts"]
+        engine.go_on(captured.step, [numbers[at] for at in captured.notes["stepped"] if 0 <= at < len(numbers)])
+
+
+def _readable(stored: Restored | None) -> Captured | None:
+    """Return the slot's state if it has the program's variables."""
+    captured = Captured(stored) if stored is not None else None
+    return captured if captured is not None and captured.has_graph else None
