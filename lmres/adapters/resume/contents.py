@@ -82,7 +82,7 @@ class ProgramContents:
             "built": tuning.built_settings(self._engine.objects),
             "numbers": command_numbers(),
             "life": life(),
-            "generators": generators.digests(generators.states({})),
+            "generators": generators.origins(generators.states({})),
             "files": places.written_files(),
         }
         return found
@@ -139,7 +139,7 @@ class ProgramContents:
             "lifetime": process.lifetime(),
             "settings": process.changed_since(self._first_settings),
             "used": {kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
-            "stepped": [at for at, number in enumerate(numbers) if number in engine.rounds.stepped],
+            "stepped": [numbers.index(each) if each in numbers else -1 for each in engine.rounds.stepped if each >= 0],
             "evaluation_counts": engine.evaluation_counts,
             "internals": [[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
         }

@@ -9,6 +9,7 @@ of devices need not repeat their last bits. The next steps are compared too, and
 from __future__ import annotations
 
 import functools
+from collections import deque
 from collections.abc import Callable, Sequence
 
 from lmres.adapters.resume import ranks
@@ -19,6 +20,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import NotExact, ResumeError
 
 MAX_SHOWN = 6
+MAX_BATCHES = 16
 _WAYS_OUT = "Set workers.resume: auto to continue all the same, or start the loop at LMRES_RESUME_STEP"
 
 
@@ -37,7 +39,7 @@ class Verdict:
         self._equal: set[Subject] = set()
         self._step = self._before = 0
         self._pending: Callable[[], None] | None = None
-        self._batch: Number = 0
+        self._batches: deque[Number] = deque(maxlen=MAX_BATCHES)
         self._level = ""
 
     def expect(self, process: int) -> None:
@@ -60,14 +62,16 @@ class Verdict:
         self._pending = lambda: self._report.returned("own_checkpoint", step, reason, "none")
 
     def note_batch(self, step: int, number: Number) -> None:
-        """Keep the hash of a batch. With several optimizers, the last one before the step counts."""
-        self._batch = number
+        """Keep the hash of a batch. With several optimizers a step has several, and the last one is kept."""
+        self._batches.append(number)
         self._evidence.add("batches", step, number)
 
     def note_step(self, step: int, weights: Number) -> None:
         """Keep the fingerprint after a step. Compare it and the batch with those of the earlier process."""
-        batch, self._batch = self._batch, 0
-        self._evidence.add("batches", step, batch, functools.partial(self._compare, "batches", step, True))
+        if then := self._expected.get("batches", {}).get(step):  # the earlier process may have died before its last one
+            found = [each if isinstance(each, int) else each.number() for each in self._batches]
+            self._compare("batches", step, True, then if then in found else next(iter(found), 0))
+        self._batches.clear()
         self._evidence.add("weights", step, weights, functools.partial(self._compare, "weights", step, isinstance(weights, int)))
 
     def _compare(self, subject: Subject, step: int, is_repeatable: bool, number: int) -> None:

@@ -10,6 +10,7 @@ from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, path_of, same
 from lmres.adapters.variables.tensors import Described, Holds
 from lmres.adapters.variables.values import SHARED
+from lmres.adapters.variables.views import REFERENCE
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
 _OF_ANYONE = ("builtins", "collections", "types", "argparse", "itertools", "")
@@ -108,7 +109,7 @@ def differences(
     while waiting:
         path, a, b, was, began, is_own = waiting.popleft()
         node = then[a[0]] if is_node(a) else None
-        if node is not None and (a[0] in seen or node.kind is Kind.INERT):
+        if node is not None and (a[0] in seen or node.kind is Kind.INERT or node.label == REFERENCE):
             continue
         old = first_of(then, a, first, was) if node is not None else None
         is_settled = is_unchanged(then, a, first, was)

@@ -10,6 +10,7 @@ import itertools
 import os
 import pickle
 import queue
+import stat
 import sys
 import types
 import warnings
@@ -32,6 +33,7 @@ from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, mo
 Viewer = Callable[[Any], Node]
 ENDED = -1
 """Instead of the number of a ``yield``."""
+REFERENCE = "weak reference"
 NAMED = "named"
 """The data of a function or a class, which is found by its name and cannot be made."""
 CONTAINERS = (OrderedDict, dict, list, deque, set)
@@ -372,17 +374,17 @@ def _iterator(value: Any) -> Node:
 def _file(file: Any) -> Node:
     """A file that is written is flushed, so that it has the lines of all captured steps."""
     try:
-        if file.closed or not isinstance(file.name, str) or file.fileno() <= 2 or not file.seekable():
+        if file.closed or file.fileno() <= 2 or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             return _inert(file)
-        if file.writable():
+        try:
+            at = file.tell()
+        except OSError:
+            at = frames.next_line_at(file)
+        else:
             file.flush()
+        data = [file.name if isinstance(file.name, str) else "", file.mode, getattr(file, "encoding", None), at]
     except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
         return _inert(file)
-    try:
-        at = file.tell()
-    except OSError:
-        at = frames.next_line_at(file)
-    data = [file.name, file.mode, getattr(file, "encoding", None), at]
     return _hidden(file) if at is None else Node(Kind.FILE, "file", data=data)
 
 
@@ -395,7 +397,7 @@ _BOUND = "method in C"
 _JOINERS: dict[str, Callable[..., Any]] = {
     "method": lambda function, owner: types.MethodType(function, owner),
     "partial": lambda function, args, keywords: functools.partial(function, *args, **keywords),
-    "reference": lambda target: weakref.ref(set() if target is None else target),
+    REFERENCE: lambda target=None: weakref.ref(set() if target is None else target),
     "slice": slice,
 }
 _BY_TYPE: dict[type, Viewer] = {
@@ -404,7 +406,7 @@ _BY_TYPE: dict[type, Viewer] = {
     Scope: lambda scope: _frame(Kind.SCOPE, "", scope),
     slice: lambda value: Node(Kind.TUPLE, "slice", items=[value.start, value.stop, value.step]),
     functools.partial: lambda value: Node(Kind.TUPLE, "partial", items=[value.func, value.args, value.keywords]),
-    weakref.ref: lambda value: Node(Kind.TUPLE, "reference", items=[value()]),
+    weakref.ref: lambda value: Node(Kind.TUPLE, REFERENCE, items=[value()]),
     types.MethodType: lambda value: Node(Kind.TUPLE, "method", items=[value.__func__, value.__self__]),
     types.BuiltinFunctionType: _builtin,
     types.FunctionType: _function,

@@ -95,7 +95,7 @@ def walk(
             elif node.kind is Kind.SCOPE and is_first:
                 _keep_set_up(node)
             elif node.kind is Kind.ITERATOR and is_first:
-                node.values = ()  # what it has stored is of the first round
+                node.names = node.values = ()  # what it has stored is of the first round
             elif node.label == "itertools:cycle" and node.values[0] and _bytes(node.values[0][0]) > MAX_BYTES:
                 node = Node(Kind.HIDDEN, node.label)  # it may have stored a whole data set
             if node.values:

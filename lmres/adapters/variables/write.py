@@ -216,7 +216,7 @@ class Writer:
         if view and len(items) == len(view.items) and all(map(_is_same, items, view.items)):
             return live
         self._drain()  # a partial copies its keywords
-        return views.joined(node, items, live) if len(items) == len(node.items) else MISSING
+        return views.joined(node, items, live) if len(items) == len(node.items) or node.label == views.REFERENCE else MISSING
 
     def _mutable(self, index: int, live: Any, like: Any, was: _Was, is_member: bool) -> Any:
         """``live``: the object that may be changed. ``like``: the one whose parts may be."""

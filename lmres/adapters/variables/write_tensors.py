@@ -153,7 +153,7 @@ def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
 def file_at(node: Node, path: str, live: Any) -> Any:
     """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
     _, mode, encoding, at = node.data
-    is_open = not getattr(live, "closed", True) and getattr(live, "name", None) == path
+    is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)
     if "r" in mode and "+" not in mode:
         with contextlib.suppress(OSError):  # the comparison names it
             live = live if is_open else open(path, "rb" if "b" in mode else "r", encoding=encoding)  # noqa: SIM115
@@ -167,6 +167,6 @@ def file_at(node: Node, path: str, live: Any) -> Any:
     live.flush()
     if "a" not in mode and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:
         live.seek(at)
-        if "r" not in mode:
+        if "r" not in mode and "+" not in mode:
             live.truncate()
     return live
