@@ -178,7 +178,7 @@ class ProgramContents:
 
     def fingerprint(self) -> int | Late:
         """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
-        root, sample = next(iter(self._engine.objects.roots), None), self._sample
+        root, sample = self._engine.objects.roots.in_use(), self._sample
         if root is None:
             return 0
         if sample is None or sample[0]() is not root or not sample[1].holds():

@@ -173,7 +173,7 @@ class Fence:
         """Return whether this is a file or a folder from before the fence."""
         if not isinstance(path, (str, bytes, os.PathLike)) or _CACHES.search(
             name := os.path.abspath(os.fsdecode(path))
-        ):  # noqa: PTH100
+        ):
             return False
         if not self._is_up:
             return self._is_of_loop(name)
@@ -256,7 +256,7 @@ class Fence:
                 self._refuse(f"{event} of {paths[-1]}")
             self._saved += (
                 [os.path.abspath(paths[1])] if len(paths) > 1 and os.path.abspath(paths[0]) in self._saved else []
-            )  # noqa: PTH100
+            )
         elif event in _COMMANDS and (running := stack(sys._getframe())) and _is_called_by(running[-1]):
             self._refuse(f"the command {arguments[0]}")
         elif (

@@ -14,17 +14,24 @@ import torch
 from lmres.adapters.resume.source import function_of
 from lmres.adapters.variables.nodes import Graph
 
-_NOT_CARRIED = re.compile(r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|PATH|DIR|HOME|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL")
+_NOT_CARRIED = re.compile(
+    r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|PATH|DIR|HOME|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL"
+)
 """Environment variables that belong to one host, or must not be stored."""
 _FLAGS = {
     "matmul precision": (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
     "deterministic": (torch.are_deterministic_algorithms_enabled, torch.use_deterministic_algorithms),
     **{
-        f"cudnn.{name}": (lambda name=name: getattr(torch.backends.cudnn, name), lambda value, name=name: setattr(torch.backends.cudnn, name, value))
+        f"cudnn.{name}": (
+            lambda name=name: getattr(torch.backends.cudnn, name),
+            lambda value, name=name: setattr(torch.backends.cudnn, name, value),
+        )
         for name in ("enabled", "benchmark", "deterministic")
     },
 }
-CLOCKS = re.compile(r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)")
+CLOCKS = re.compile(
+    r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
+)
 """Names that may hold a time."""
 _FROM_CLOCK = re.compile(r"([\w.]+) = [\w.]*(monotonic|perf_counter|default_timer)\(\)$")
 _BEGAN_S = time.monotonic()

@@ -74,6 +74,10 @@ class Roots(WeakRegistry):
         self._parts: weakref.WeakKeyDictionary[Any, weakref.ref[Any]] = weakref.WeakKeyDictionary()
         """Modules that the program calls separately, each with the root that contains it."""
 
+    def in_use(self) -> Any:
+        """Return the first root of the latest step, or None. Earlier ones may belong to a finished fold or phase."""
+        return max(self.all(), key=lambda found: found[1], default=(0, 0, None))[2]
+
     def contain(self, module: Any) -> bool:
         """Return whether this module is inside a root, so that its state is known already. Some programs call a part of
         their model separately, such as the last layer for one piece of a long text after the other."""

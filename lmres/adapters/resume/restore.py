@@ -45,13 +45,24 @@ def check_model(captured: Captured, fresh: Graph) -> None:
                 )
 
 
-def counterparts(captured: Captured, written: Mapping[str, Any], objects: ProgramObjects, *, searches: bool, is_taken: Callable[[Any], bool] = lambda _: False) -> Found:
+def counterparts(
+    captured: Captured,
+    written: Mapping[str, Any],
+    objects: ProgramObjects,
+    *,
+    searches: bool,
+    is_taken: Callable[[Any], bool] = lambda _: False,
+) -> Found:
     """Return the program's objects. ``written``: what a ``Writer`` has returned. ``searches``: look for the models that
     no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured one."""
     meta = captured.loaded.meta
     found = {kind: [written.get(f"{BESIDE}{kind} {at}", MISSING) for at in range(len(meta[kind]))] for kind in KINDS}
     for kind in KINDS[1:]:  # one of another class is named by the restore
-        others = [each for each in getattr(objects, kind) if not any(each is known for known in found[kind]) and not is_taken(each)]
+        others = [
+            each
+            for each in getattr(objects, kind)
+            if not any(each is known for known in found[kind]) and not is_taken(each)
+        ]
         if len(others) == sum(each is MISSING for each in found[kind]):
             found[kind] = [others.pop(0) if each is MISSING else each for each in found[kind]]
     for at, root in enumerate(found["roots"]):
@@ -60,7 +71,9 @@ def counterparts(captured: Captured, written: Mapping[str, Any], objects: Progra
     return found
 
 
-def _search(captured: Mapping[str, Any], taken: Sequence[Any], objects: ProgramObjects, is_taken: Callable[[Any], bool]) -> Any:
+def _search(
+    captured: Mapping[str, Any], taken: Sequence[Any], objects: ProgramObjects, is_taken: Callable[[Any], bool]
+) -> Any:
     """Return the outermost module with these parameters; rather one that was called, or that an optimizer trains."""
     wanted = {restore.unwrapped(name) for name, _ in captured["parameters"]}
     trained = {
@@ -69,7 +82,9 @@ def _search(captured: Mapping[str, Any], taken: Sequence[Any], objects: ProgramO
     used = {id(module) for root in taken if root is not MISSING for _, module in walk(root)}
     found = []
     for module in (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Module)):
-        parts = list(walk(module)) if "_modules" in vars(module) and id(module) not in used and not is_taken(module) else []
+        parts = (
+            list(walk(module)) if "_modules" in vars(module) and id(module) not in used and not is_taken(module) else []
+        )
         named = {prefix + name: p for prefix, part in parts for name, p in part._parameters.items() if p is not None}
         if named and set(map(restore.unwrapped, named)) == wanted:
             found.append((module in objects.roots, not trained.isdisjoint(map(id, named.values())), len(parts), module))

@@ -72,7 +72,9 @@ class Verdict:
             found = [each if isinstance(each, int) else each.number() for each in self._batches]
             self._compare("batches", step, True, then if then in found else next(iter(found), 0))
         self._batches.clear()
-        self._evidence.add("weights", step, weights, functools.partial(self._compare, "weights", step, isinstance(weights, int)))
+        self._evidence.add(
+            "weights", step, weights, functools.partial(self._compare, "weights", step, isinstance(weights, int))
+        )
 
     def _compare(self, subject: Subject, step: int, is_repeatable: bool, number: int) -> None:
         then = self._expected.get(subject, {}).pop(step, 0)

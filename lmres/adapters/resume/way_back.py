@@ -116,7 +116,9 @@ class WayBack:
             yield
         except Exception as error:
             pass_on(error)
-            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)) or (is_needed and self._captured.has_graph and not self._settings.direct):
+            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)) or (
+                is_needed and self._captured.has_graph and not self._settings.direct
+            ):
                 raise
             self._verdict.differences.append(f"{what} could not be restored ({describe(error):.300})")
 
@@ -297,7 +299,13 @@ class WayBack:
 
     def _put(self, written: Mapping[str, Any], left_out: list[str], *, searches: bool) -> restore.Found:
         objects = self._engine.objects
-        found = restore.counterparts(self._captured, written, objects, searches=searches, is_taken=self._writer.has_taken if self._writer is not None else lambda _: False)
+        found = restore.counterparts(
+            self._captured,
+            written,
+            objects,
+            searches=searches,
+            is_taken=self._writer.has_taken if self._writer is not None else lambda _: False,
+        )
         shards = self._writer.shards if self._writer is not None else {}
         restore.put(
             self._captured,
@@ -339,7 +347,10 @@ class WayBack:
             self._on_arrival(self._restored)
         numbers = {id(each): number for number, _, each in engine.objects.optimizers.all()}
         stepped = [found["optimizers"][at] for at in captured.notes.get("stepped", ()) if at >= 0]
-        self._leave(captured.step, [numbers.get(id(each), 0) for each in stepped] or [0] * (-1 in captured.notes.get("stepped", ())))
+        self._leave(
+            captured.step,
+            [numbers.get(id(each), 0) for each in stepped] or [0] * (-1 in captured.notes.get("stepped", ())),
+        )
 
     def _tune(self) -> None:
         then, writer = self._captured.notes["set_up"]["built"], self._writer

@@ -39,7 +39,13 @@ NAMED = "named"
 CONTAINERS = (OrderedDict, dict, list, deque, set)
 MEMBERS = {".": "_parameters", ":": "_buffers", "/": "_modules"}
 """The members of a module are shown as attributes whose names begin with these signs."""
-HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_hooks", "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+HOOKS = (
+    "_forward_pre_hooks",
+    "_forward_hooks",
+    "_backward_hooks",
+    "_optimizer_step_pre_hooks",
+    "_optimizer_step_post_hooks",
+)
 SPECIAL: dict[type, Viewer] = {}
 """Viewers for further classes and their subclasses."""
 ITERATORS = {

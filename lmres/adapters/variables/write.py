@@ -108,7 +108,7 @@ class Writer:
     def write(self, roots: Mapping[str, Any]) -> dict[str, Any]:
         """Write everything. Return for each root what is in its place now. Raises TooShort."""
         self._is_final = self._is_deep = True
-        for self._round in range(MAX_ROUNDS):  # noqa: B020
+        for self._round in range(MAX_ROUNDS):
             found = self._write(roots)
             if not self._has_moved and self._round:
                 break
@@ -147,8 +147,6 @@ class Writer:
             raise
         except Exception as error:  # code of the program, or a graph that does not fit it
             pass_on(error)
-            import os, traceback
-            os.environ.get('LMDEBUG') and traceback.print_exc()
             self.problems.append(f"{describe(error):.200}")
             return MISSING
 
@@ -216,7 +214,11 @@ class Writer:
         if view and len(items) == len(view.items) and all(map(_is_same, items, view.items)):
             return live
         self._drain()  # a partial copies its keywords
-        return views.joined(node, items, live) if len(items) == len(node.items) or node.label == views.REFERENCE else MISSING
+        return (
+            views.joined(node, items, live)
+            if len(items) == len(node.items) or node.label == views.REFERENCE
+            else MISSING
+        )
 
     def _mutable(self, index: int, live: Any, like: Any, was: _Was, is_member: bool) -> Any:
         """``live``: the object that may be changed. ``like``: the one whose parts may be."""

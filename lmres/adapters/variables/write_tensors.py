@@ -163,7 +163,7 @@ def file_at(node: Node, path: str, live: Any) -> Any:
         is_missing = live is None or live is MISSING
         return (
             open(path, "ab" if "b" in mode else "a", encoding=encoding) if is_missing and os.path.isfile(path) else live
-        )  # noqa: PTH113, SIM115
+        )
     live.flush()
     if "a" not in mode and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:
         live.seek(at)

@@ -138,9 +138,7 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Any, Path, 
         is_numbered = re.search(r"\d", str(name)) and "tfevents" not in source.name
         if not os.path.lexists(target):
             is_lost = (
-                is_numbered
-                and engine.is_lost(str(source))
-                and not (source.suffix in (".log", ".txt", ".csv", ".jsonl"))
+                is_numbered and engine.is_lost(str(source)) and source.suffix not in (".log", ".txt", ".csv", ".jsonl")
             )
             if then.st_mtime >= engine.learned.get(LOOP_BEGAN, 0) and not is_lost:
                 yield copying.copy_folder if is_folder else copying.copy_file, source, target
