@@ -1,6 +1,7 @@
 """DeepSpeed: its engine runs the backward and the optimizer step.
 
-One call of ``step`` at the end of an accumulation counts as one optimizer step, however many parts DeepSpeed makes of it.
+One call of ``step`` at the end of an accumulation counts as one optimizer step, however many parts DeepSpeed makes of
+it.
 
 With bf16 and fp16 the optimizer has its own parameters in float32. They are captured too.
 

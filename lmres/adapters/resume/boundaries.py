@@ -1,7 +1,7 @@
 """Decide at which boundaries of a live program a state can be captured.
 
-A boundary lies between an optimizer step and the next training forward. With several optimizers, a forward from before the
-boundary may still be needed after it: a GAN computes a fake image once, for the step of its critic and then for the
+A boundary lies between an optimizer step and the next training forward. With several optimizers, a forward from before
+the boundary may still be needed after it: a GAN computes a fake image once, for the step of its critic and then for the
 step of its generator. A graph cannot be captured, so such a boundary is not restorable. This shows only when the
 backward runs. The state captured there is then discarded, and boundaries after steps of the same optimizer are skipped
 from then on.

@@ -1,5 +1,4 @@
-"""Collect everything that belongs to a captured state, beside model and optimizer: the graph of the program's variables,
-the route to its loop, and notes about this process."""
+"""Collect what a state holds beside model and optimizer: the program's variables, the route to its loop, and notes."""
 
 from __future__ import annotations
 

@@ -9,8 +9,8 @@ live    with the process                                                 it trai
 ======= ================================================================ ==========================================
 
 A step that a gradient scaler skips counts too, since the program counts it. With several optimizers a new step begins
-when an optimizer steps that has already stepped in the current one. After each step comes one *boundary*: at the head of
-the loop if something is due there, else at the next training forward.
+when an optimizer steps that has already stepped in the current one. After each step comes one *boundary*: at the head
+of the loop if something is due there, else at the next training forward.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Keep hashes of the steps after each capture, so that the process that repeats them can show that it is exact.
 
-For ``STEPS`` steps after a capture, the arguments of the step's first forward are hashed, and a sample of the parameters
-after it. The hashes lie at the end of the rank's log in its vault, which outlives the worker. They are no part of a
-state, and do not leave the host. No step waits for a device: its samples are hashed when they have arrived.
+For ``STEPS`` steps after a capture, the arguments of the step's first forward are hashed, and a sample of the
+parameters after it. The hashes lie at the end of the rank's log in its vault, which outlives the worker. They are no
+part of a state, and do not leave the host. No step waits for a device: its samples are hashed when they have arrived.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Keep the code that runs once more on the way back from doing harm.
 
-From the first loop until the arrival, the head of an outer loop and the code between two phases of a training run again.
+From the first loop until the arrival, the head of an outer loop and the code between two phases of a training run
+again.
 
 1. A file that exists is not replaced or appended to. The program writes to a scratch file instead. If it still has that
    open at the arrival, it goes on at the end of the real one. In the set-up this holds for files that the loop has
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import fcntl
 import functools
 import io
 import os
@@ -165,15 +167,11 @@ class Fence:
 
     @staticmethod
     def _flags(number: int) -> int:
-        import fcntl
-
         return fcntl.fcntl(number, fcntl.F_GETFL) & os.O_APPEND
 
     def _is_kept(self, path: Any) -> bool:
         """Return whether this is a file or a folder from before the fence."""
-        if not isinstance(path, (str, bytes, os.PathLike)) or _CACHES.search(
-            name := os.path.abspath(os.fsdecode(path))
-        ):
+        if not isinstance(path, (str, bytes, os.PathLike)) or _CACHES.search(name := _absolute(path)):
             return False
         if not self._is_up:
             return self._is_of_loop(name)
@@ -254,9 +252,7 @@ class Fence:
                     else []
                 )
                 self._refuse(f"{event} of {paths[-1]}")
-            self._saved += (
-                [os.path.abspath(paths[1])] if len(paths) > 1 and os.path.abspath(paths[0]) in self._saved else []
-            )
+            self._saved += [_absolute(paths[1])] if len(paths) > 1 and _absolute(paths[0]) in self._saved else []
         elif event in _COMMANDS and (running := stack(sys._getframe())) and _is_called_by(running[-1]):
             self._refuse(f"the command {arguments[0]}")
         elif (
@@ -326,3 +322,7 @@ def _is_below(frame: FrameType | None, modules: tuple[str, ...], last: FrameType
             return True
         frame = frame.f_back
     return False
+
+
+def _absolute(path: Any) -> str:
+    return os.path.abspath(os.fsdecode(path))  # noqa: PTH100 -- a link and its target are different files here

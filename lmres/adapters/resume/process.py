@@ -1,4 +1,4 @@
-"""Carry over what a loop has changed in its process, outside of any variable, and what depends on the process's clock."""
+"""Carry over what a loop has changed in its process outside of any variable, and what depends on its clock."""
 
 from __future__ import annotations
 

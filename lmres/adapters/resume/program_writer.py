@@ -1,4 +1,4 @@
-"""Write the captured variables into the running program, by the rules that follow from its new set-up, and check them."""
+"""Write the captured variables into the running program, by the rules of its new set-up, and check them."""
 
 from __future__ import annotations
 
@@ -66,7 +66,8 @@ class ProgramWriter:
         self.renames = places.renames(engine, {each.then: each.now for each in names})
         if self.renames and changes.is_new_job:
             say(
-                f"lmres: this job continues with other names: {sentence([each for each in names if each.then in self.renames])}"
+                "lmres: this job continues with other names: "
+                + sentence([each for each in names if each.then in self.renames])
             )
         self._mover = other.mover if other is not None else Mover(contents.passes, captured.graph)
         self._rules = Rules(

@@ -1,6 +1,7 @@
 """Agree with the other ranks through torch's store, without a collective.
 
-Often only rank 0 loads the program's checkpoint, and the other ranks get the parameters from rank 0. All ranks must count their steps from the same one, so rank 0 decides.
+Often only rank 0 loads the program's checkpoint, and the other ranks get the parameters from rank 0. All ranks must
+count their steps from the same one, so rank 0 decides.
 """
 
 from __future__ import annotations

@@ -54,7 +54,8 @@ def counterparts(
     is_taken: Callable[[Any], bool] = lambda _: False,
 ) -> Found:
     """Return the program's objects. ``written``: what a ``Writer`` has returned. ``searches``: look for the models that
-    no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured one."""
+    no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured
+    one."""
     meta = captured.loaded.meta
     found = {kind: [written.get(f"{BESIDE}{kind} {at}", MISSING) for at in range(len(meta[kind]))] for kind in KINDS}
     for kind in KINDS[1:]:  # one of another class is named by the restore
@@ -138,7 +139,8 @@ def put(
 
 
 def _is_held(graph: Graph, name: str) -> bool:
-    """Return whether a variable that is still needed leads to this object. The model of the last round may be in none."""
+    """Return whether a variable that is still needed leads to this object. The model of the last round may be in
+    none."""
     roots = graph[0].parts()
     scopes = (part for key, part in roots.items() if not key.startswith(BESIDE))
     return any(node is graph[roots[name][0]] for part in scopes for _, node in nodes.below(graph, part))

@@ -1,8 +1,9 @@
 """Know the loops in which a live program trains, and stop it at the head of one.
 
 A state is captured at a *head*: where the body of the innermost loop around a forward and its step begins again. No
-function is called there, so the lines of that one function are traced, from the step on, and only when a capture is due.
-The *route* to a head is captured with the state: the loops that run, and those that have made steps and have ended.
+function is called there, so the lines of that one function are traced, from the step on, and only when a capture is
+due. The *route* to a head is captured with the state: the loops that run, and those that have made steps and have
+ended.
 """
 
 from __future__ import annotations

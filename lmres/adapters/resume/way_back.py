@@ -266,8 +266,8 @@ class WayBack:
         return not (ranks.decides() or self._verdict.is_alone)
 
     def _own_step(self, objects: list[Any]) -> int:
-        """Return the step of the checkpoint that the program has loaded: at least 1 if it has loaded one, and none after
-        the captured step if the later steps were given up."""
+        """Return the step of the checkpoint that the program has loaded: at least 1 if it has loaded one, and none
+        after the captured step if the later steps were given up."""
         if self._asks_rank_0() or self._verdict.is_alone:
             return 0
         step, captured = 0, self._captured
@@ -363,9 +363,8 @@ class WayBack:
         if self._resharding is None:
             self._verdict.differences += map(str, built)
         elif ranks.decides():
-            say(
-                f"lmres: {self._resharding.meaning(f'These settings of the program take effect: {sentence(built)}' if built else '')}"
-            )
+            settings = f"These settings of the program take effect: {sentence(built)}" if built else ""
+            say(f"lmres: {self._resharding.meaning(settings)}")
 
     def _note_findings(self, *, is_at_forward: bool) -> None:
         engine, differences = self._engine, self._verdict.differences

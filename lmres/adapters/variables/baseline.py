@@ -1,4 +1,4 @@
-"""Remember what the program's set-up has made, and recognise what has not changed since: data sets, masks, frozen models.
+"""Remember what the program's set-up has made, and recognise what has not changed since, such as data sets.
 
 The set-up of the next process makes these again, so they are not captured. Only a hash of a sample is, because a set-up
 may make other data each time. A tensor is constant while it has the same version counter and the same values in a

@@ -230,6 +230,7 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
         own.pop(key, None)
     else:
         own[key] = value
+    return None
 
 
 def set_items(owner: Any, keys: Sequence[Any] | None, items: Sequence[Any]) -> None:
@@ -401,7 +402,7 @@ def _queue(value: Any) -> Node:
 
 _BOUND = "method in C"
 _JOINERS: dict[str, Callable[..., Any]] = {
-    "method": lambda function, owner: types.MethodType(function, owner),
+    "method": types.MethodType,
     "partial": lambda function, args, keywords: functools.partial(function, *args, **keywords),
     REFERENCE: lambda target=None: weakref.ref(set() if target is None else target),
     "slice": slice,

@@ -1,6 +1,7 @@
 """Write a captured graph into the objects of a new process.
 
-Three graphs decide: the captured one, the baseline of that process (``first``), and the baseline of this one (``fresh``).
+Three graphs decide: the captured one, the baseline of that process (``first``), and the baseline of this one
+(``fresh``).
 
 1. An object that the set-up has made is changed in place. The two baselines show which object is which.
 2. A part that the loop has never changed stays as the new set-up has made it. That is how new settings take effect.

@@ -7,6 +7,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -162,7 +163,7 @@ def file_at(node: Node, path: str, live: Any) -> Any:
     if not is_open:
         is_missing = live is None or live is MISSING
         return (
-            open(path, "ab" if "b" in mode else "a", encoding=encoding) if is_missing and os.path.isfile(path) else live
+            open(path, "ab" if "b" in mode else "a", encoding=encoding) if is_missing and Path(path).is_file() else live
         )
     live.flush()
     if "a" not in mode and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:

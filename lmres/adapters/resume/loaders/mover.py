@@ -210,13 +210,15 @@ class Mover:
             if time.monotonic() - told_s >= PROGRESS_EVERY_S:
                 told_s = time.monotonic()
                 say(
-                    f"lmres: {_name(iterator)} has no state that can be loaded, so it is read up to its place: batch {number} of {count}"
+                    f"lmres: {_name(iterator)} has no state that can be loaded, so it is read up to its place:"
+                    f" batch {number} of {count}"
                 )
         for old, new in zip(reversed(held), reversed(mine.batches), strict=False):
             _overwrite(old, new)
         if count and not held and not mine.workers and before != rng.pack(rng.get_rng()):
             self.doubts.append(
-                f"{_name(iterator)} was read again, and draws from the process's random generators: give it one of its own"
+                f"{_name(iterator)} was read again, and draws from the process's random generators:"
+                " give it one of its own"
             )
 
 
