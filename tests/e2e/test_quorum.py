@@ -63,11 +63,10 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         assert {note["run"] for note in run.notes(1)} == {f"run {first}"}, "what the set-up has agreed on still holds"
         last = [run.notes(slot)[-1] for slot in (0, 1)]
         assert last[0]["best"] == last[1]["best"], "the program's own variables are those of the others"
-        assert last[1]["alone"] > 0, "what only this rank reads is not in the log of the others"
+        assert last[1]["alone"] > 0, "what only this rank reads is its own"
         assert {note["share"] for note in run.notes(1)} == {1}, "it keeps its own part of the data"
         averages = [[note["average"] for note in run.notes(1) if (note["pid"] == victim) == was] for was in (1, 0)]
         assert averages[1][0] > averages[0][MORE_STEPS // 2], "what only this rank keeps comes from its vault"
-        assert mentions(node.log, "__main__.average", "only this rank")
 
 
 def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path) -> None:

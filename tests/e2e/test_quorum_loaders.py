@@ -19,7 +19,7 @@ NEAR = 120
 
 @pytest.mark.parametrize(("kind", "batches"), [("stream", 1 << 20), ("map", 1 << 20), ("map", 300)])
 def test_a_new_replica_leaves_out_old_batches(tmp_path: Path, kind: str, batches: int) -> None:
-    """A stream needs the bookmarks in its own vault. A sampler needs none, so its node may be lost."""
+    """A stream needs the state in its own vault. A sampler needs none, so its node may be lost."""
     env, names = {"KIND": kind, "BATCHES": str(batches)}, "ab" if kind == "stream" else "abs"
     policy = "checkpoint: {interval_steps: 10}\n"
     with training(tmp_path, *names, program="quorum_loader.py", policy=policy, env=env) as run:

@@ -43,7 +43,7 @@ def states(named: Mapping[str, Any]) -> States:
     if numpy is not None:
         add("numpy", numpy.random.get_state(), numpy.random.set_state)
     for path, generator in named.items():
-        if isinstance(generator, torch.Generator):
+        if hasattr(generator, "get_state"):  # of torch, or a ``RandomState`` of NumPy
             add(path, generator.get_state(), generator.set_state)
         elif isinstance(generator, random.Random):
             add(path, generator.getstate(), generator.setstate)

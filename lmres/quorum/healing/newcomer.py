@@ -19,6 +19,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture import rng
@@ -43,8 +44,10 @@ from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import Restored
+from lmres.quorum.collectives.gradients import ddp_modules
 from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
 from lmres.quorum.epoch import StateLost
+from lmres.quorum.healing import buckets
 from lmres.quorum.healing.donor import Donor, EarlierLife, Taken, Unchanged
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.records import ForNewcomer, SharedRoute
@@ -81,7 +84,8 @@ class Newcomer:
         self._report, self._on_failure = report, fail
         self._stored, self._answer, self._is_together = stored, received, received is not None
         self._own = _readable(stored)
-        self._route = Captured(received.as_restored()).route if received is not None else shared.read()
+        self._has_joined = self._is_together
+        self._route = self._find_route()
         self._fresh: Any = None
         self._early: ProgramWriter | None = None
         self._of_own: tuple[ProgramWriter, EarlierLife] | None = None
@@ -96,6 +100,22 @@ class Newcomer:
         self._seeker = Seeker(self._route, self, self._fence, is_loose=False) if self._route.running else None
         if self._seeker is not None:
             self._seeker.start()
+
+    def _find_route(self) -> Route:
+        """The others know it only after their first step, which they may not make without this replica."""
+        route = None if self._has_joined else self._shared.read()
+        if route is not None:
+            return route
+        try:
+            self._join()
+        except StateLost as error:
+            log.warning("%s", error)
+            os._exit(NOT_FIT)
+        return Captured(self._answer.as_restored() if self._answer is not None else self._stored).route
+
+    def _join(self) -> None:
+        if not self._has_joined:
+            self._answer, self._has_joined = self._receiver.first(), True
 
     def stop(self) -> None:
         """Stop seeking without arriving."""
@@ -178,7 +198,7 @@ class Newcomer:
         engine, contents, own = self._engine, self._contents, self._own
         engine.phase = "seek"
         self._fresh = contents.begin(frame)
-        self._answer = self._answer or self._receiver.first()
+        self._join()
         captured = self._read(self._answer)
         self._early = self._writer(captured, Donor(captured, contents, None, lacking=self._lacking))
         if own is not None and own.step <= captured.step and own.route.running == captured.route.running:
@@ -277,6 +297,8 @@ class Newcomer:
             raise ResumeError(self._replicas.uneven)
         found = restore.counterparts(captured, written, objects, searches=True)
         self._parts.checkpointer.forget()
+        if self._answer is not None and not self._answer.is_whole:  # the others have trained
+            buckets.create_hidden(each for each in found["roots"] if each is not MISSING)
         if is_whole:
             left_out = differences if is_last else []
             restore.put(
@@ -295,14 +317,17 @@ class Newcomer:
             put_back()
 
     def _put_internals(self, captured: Captured, found: restore.Found) -> None:
-        if not self._is_together:
-            # The others order DDP's buckets in their next forward. This replica proposes any order then.
-            for root, states in zip(found["roots"], captured.notes.get("internals", ()), strict=False):
+        answer = self._answer
+        if not self._is_together:  # else they agree on the order of DDP's buckets, with a collective
+            for root, states in zip(found["roots"], captured.notes["internals"], strict=False):
                 for (_, part), state in zip(managed(root) if root is not MISSING else (), states, strict=False):
-                    if isinstance(part, torch.nn.parallel.DistributedDataParallel) and state[0] and not state[1]:
+                    if isinstance(part, DistributedDataParallel) and part in ddp_modules().values() and not state[1]:
                         state[0] = None
-                        part.reducer._push_all_rebuilt_params()
         restore.put_internals(captured, found)
+        if answer is not None and answer.orders is not None:
+            buckets.put_orders(answer.orders)
+            if (mine := len(self._replicas.units)) < answer.groups:
+                raise ResumeError(f"the others have {answer.groups} process groups, but the set-up has made {mine}")
 
     def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
         engine, verdict = self._engine, self._parts.verdict

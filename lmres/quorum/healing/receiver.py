@@ -65,7 +65,7 @@ class HealReceiver:
         return received
 
     def first(self) -> ForNewcomer | None:
-        """Join the others after the set-up. Return None if none trains, and the stored state is the newest."""
+        """Join the others, which have begun. Return None if none trains, and the stored state is the newest."""
         replicas = self._replicas
         if not self._begun:  # the others wait for this replica to begin together
             raise StateLost("all replicas begin again, because the training state was lost during this one's set-up")

@@ -17,7 +17,8 @@ from lmres.store.api import Store
 class ForNewcomer(NamedTuple):
     """``image``: the own and the shared part of the sender's state after ``step``. ``left_out``: the items that it
     lacks. If it ``is_whole``, the newcomer has equal ones and takes part. Else it has only the variables.
-    ``state_bytes``: the size of the whole state. ``update_bytes``, ``repeatable_bytes``: see ``updates.py``."""
+    ``state_bytes``: the size of the whole state. ``update_bytes``, ``repeatable_bytes``: see ``updates.py``.
+    ``orders``: see ``buckets.py``; None with a stored state. ``groups``: how many process groups join the replicas."""
 
     step: int
     image: tuple[Any, ...]
@@ -26,6 +27,8 @@ class ForNewcomer(NamedTuple):
     state_bytes: int = 0
     update_bytes: int = 0
     repeatable_bytes: int = 0
+    orders: dict[int, Any] | None = None
+    groups: int = 0
 
     def as_restored(self) -> Restored:
         own, shared = map(memory_of, self.image)
@@ -56,10 +59,9 @@ class SharedRoute:
     def __init__(self, program: RunStore, rank: int) -> None:
         self._program, self._key = program, f"route/{rank}"
 
-    def read(self) -> Route:
-        """Return an empty route if none is known. Raises RuntimeError if the store fails."""
-        is_known = self._program.check([self._key])
-        return Route.read(json.loads(self._program.get(self._key)) if is_known else ((), ()))
+    def read(self) -> Route | None:
+        """Return None if no replica has made a step yet. Raises RuntimeError if the store fails."""
+        return Route.read(json.loads(self._program.get(self._key))) if self._program.check([self._key]) else None
 
     def write(self, route: Route) -> None:
         """Raises RuntimeError if the store fails."""

@@ -19,10 +19,10 @@ from lmres.adapters.resume.route import Route
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.gradients import ddp_modules
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.transport import Joined
 from lmres.quorum.epoch import MemberProgress
+from lmres.quorum.healing import buckets
 from lmres.quorum.healing.digests import digests, large_tensors, without_items
 from lmres.quorum.healing.precopy import PreCopySender
 from lmres.quorum.healing.records import ForNewcomer, SharedRoute
@@ -91,7 +91,8 @@ class HealSender:
         if self._sender is not None:
             self._sender.at_boundary(step)
         self._first_step = step if self._first_step is None else self._first_step
-        if step >= self._first_step + ORDERING_STEPS or not any(map(_will_order, ddp_modules().values())):
+        # A newcomer as the first rank would give all a slow order. That is better than a step of too few replicas.
+        if step >= self._first_step + ORDERING_STEPS or buckets.are_ordered(or_will_be=self._replicas.least > 1):
             self._replicas.at_boundary(step)
 
     def _tell_route(self, *, is_asked: bool) -> None:
@@ -151,17 +152,13 @@ class HealSender:
             self._replicas.step, tuple(map(Joined, in_pieces(sent, plan_layout(sent)))), not far, left_out
         )
         if not far:
-            return answer
+            return answer._replace(orders=buckets.orders(), groups=len(self._replicas.units))
         self._tell_route(is_asked=True)
         return answer._replace(
             state_bytes=plan_layout(whole).total_bytes,
             update_bytes=largest_update(optimizers),
             repeatable_bytes=repeatable_bytes(optimizers),
         )
-
-
-def _will_order(ddp: Any) -> bool:
-    return not ddp._has_rebuilt_buckets and (ddp.static_graph or not ddp.find_unused_parameters)
 
 
 def _beside_variables(snapshot: ProgramSnapshot) -> frozenset[str]:

@@ -1,6 +1,6 @@
 """A DDP program with epochs, a share of the data for each rank, and sums of its own losses. Each rank notes its rows,
-and how many steps its process has run. It starts its loop at ``LMRES_RESUME_STEP`` if ``STARTS_ITSELF`` is set. With
-``HIDDEN`` it counts in the global state of a package. It ends when there is a file ``stop``."""
+and how many steps its process has run. It starts its loop at ``LMRES_RESUME_STEP`` if ``STARTS_ITSELF`` is set. It
+ends when there is a file ``stop``."""
 
 import hashlib
 import json
@@ -21,7 +21,7 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(BATCH, BATCH))
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-2, momentum=0.5)
 sampler = DistributedSampler(range(ROWS))
 loader = DataLoader(range(ROWS), batch_size=BATCH, sampler=sampler, num_workers=int(os.environ.get("WORKERS", "0")))
-sys.steps_run = json.calls = 0  # where no hop reaches
+sys.steps_run = 0  # where no restore reaches
 
 
 def note(step, rows, loss, total):
@@ -32,7 +32,7 @@ def note(step, rows, loss, total):
 
 
 def train(step):
-    total = calls = 0
+    total = 0
     for epoch in range(step // len(loader), 1 << 30):
         sampler.set_epoch(epoch)
         for at, rows in enumerate(loader):
@@ -45,9 +45,7 @@ def train(step):
             step, value = step + 1, loss.item()
             total += value
             sys.steps_run += 1
-            if "HIDDEN" in os.environ:
-                calls = json.calls = json.calls + 1
-            note(step, rows, value, calls or total)
+            note(step, rows, value, total)
             told = torch.tensor(int(Path(out, "stop").exists()))
             dist.all_reduce(told, dist.ReduceOp.MAX)
             if told:
