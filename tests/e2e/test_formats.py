@@ -23,7 +23,7 @@ def continued(folder, files, *arguments, **env):
 @pytest.mark.parametrize("arguments", [(), ("own",)], ids=["from the start", "from its own checkpoint"])
 @pytest.mark.parametrize("name", kit.NAMES)
 def test_a_new_job_continues_from_the_files_of_each_release(tmp_path, name, arguments):
-    """After a further restart the log has entries of both versions."""
+    """The further restart is from a state of the present format."""
     files = kit.unpack(name, tmp_path)
     with continued(tmp_path, files, *arguments, HOLD_AT=str(STEP + 7)) as run:
         run.expected = clean_end((PROGRAM,), RANKS)
@@ -34,9 +34,9 @@ def test_a_new_job_continues_from_the_files_of_each_release(tmp_path, name, argu
         first, second = (plan["recovery_step"] for plan in run.cluster.all_events("plan_committed"))
         assert first == STEP < second
         assert run.cluster.all_events("protection_off") == []
-        # Its own checkpoint lacks its sums. They are written back, and files have no later step that proves them right.
-        allowed = {("state", STEP)} if arguments else set()
-        assert {(told["to"], told["step"]) for told in run.cluster.all_events("resume_degraded")} <= allowed
+        degraded = run.cluster.all_events("resume_degraded")
+        assert [(told["to"], told["step"]) for told in degraded] == [("state", STEP)] * (name != kit.PRESENT)
+        assert all("no record of the loops" in told["reason"] for told in degraded)
 
 
 def test_what_the_first_release_did_not_store_is_named(tmp_path):
@@ -45,7 +45,7 @@ def test_what_the_first_release_did_not_store_is_named(tmp_path):
         assert node.wait_exit() == 0, run.logs()
         (told,) = run.cluster.all_events("resume_degraded")
         assert (told["to"], told["step"]) == ("state", STEP)
-        assert "main.sums" in told["reason"] and "randperm" in told["reason"]
+        assert "left out the tensors" in told["reason"] and "in batches(loader)" in told["reason"]
 
 
 def test_what_is_stored_changes_only_with_the_format(tmp_path):

@@ -11,7 +11,8 @@ import msgspec
 
 from lmres.adapters.capture.image import META
 from lmres.adapters.capture.state import FORMAT
-from lmres.adapters.resume import contents, entries
+from lmres.adapters.resume import contents
+from lmres.adapters.variables import nodes
 from tests.stored.make import HERE
 
 PRESENT = f"format-{FORMAT}"
@@ -41,7 +42,7 @@ def parts(manifest: Path) -> tuple[memoryview, memoryview]:
 
 def structure(manifest: Path) -> dict[str, Any]:
     """Return the names and types in the files of one rank, as they are written: nothing is upgraded."""
-    data, log = manifest.with_suffix(".safetensors").read_bytes(), manifest.with_suffix(".log").read_bytes()
+    data = manifest.with_suffix(".safetensors").read_bytes()
     start = 8 + int.from_bytes(data[:8], "little")
     header = json.loads(data[8:start])
     meta = json.loads(header.pop("__metadata__")[META])
@@ -52,17 +53,19 @@ def structure(manifest: Path) -> dict[str, Any]:
 
     items, fields = dict(meta["extra_tensors"]), json.loads(manifest.read_bytes())
     notes = json.loads(meta["extra"])
-    initial, loaders = msgspec.msgpack.decode(item(items[contents.RNG_NOTES]))
+    graph = nodes.decode(item(items[contents.GRAPH]))
     return {
         "versions": (meta["format"], fields["version"]),
         "manifest": _types(fields, 3),
         "meta": _types({**meta, "extra_tensors": None}, 4),
         "notes": _types(notes, 1),
-        "notes that are tensors": sorted(items.keys() - notes["tensors"].keys()),
-        "set-up": _types(json.loads(item(items[contents.SETUP_NOTES])), 1),
-        "loaders": _types(list(loaders.values()), 2),
-        "generators": [_types(msgspec.msgpack.decode(each), 2) for each in (initial, item(meta["rng"]["cpu"]))],
-        "log": sorted({tag.replace(b"D", b"F") for tag, *_ in entries.entries(log, 0, len(log))}),  # floats, by value
+        "set-up": _types(notes["set_up"], 1),
+        "route": _types(notes["route"][0][:1], 4),
+        "nodes": sorted({(int(node.kind), node.kind.name) for node in graph}),
+        "data of passes": [_types(node.data, 1) for node in graph if node.kind is nodes.Kind.PASS][:1],
+        "generators": [
+            _types(msgspec.msgpack.decode(item(name)), 2) for name in (items[contents.FIRST_RNG], meta["rng"]["cpu"])
+        ],
     }
 
 

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
-from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.framework import Framework, Running
 
 
 class Accelerate(Framework):
@@ -27,6 +27,16 @@ class Accelerate(Framework):
     def is_used(self, roots: Iterable[Any]) -> bool:
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
         return bool(getattr(state, "_shared_state", None))
+
+    def after_move(self, running: Running) -> None:
+        """The last batch of an epoch ends an accumulation."""
+        held = (value for _, variables in running for value in variables.values())
+        for each in (each for value in held for each in (value, *getattr(value, "__dict__", {}).values())):
+            is_accumulating = type(each).__name__ == "Accelerator" and each.step and not each.sync_gradients
+            if is_accumulating and each.gradient_state.sync_with_dataloader and each.gradient_state.end_of_dataloader:
+                each._do_sync()
+                for model in each._models:
+                    model.require_backward_grad_sync = True
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         self.after_import(

@@ -60,6 +60,8 @@ class Lightning(Framework):
             _count_on(loop.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers))
         loop._batches_that_stepped = step
         lost = "the state lacks Lightning's metrics and what its callbacks have counted"
+        if size > 1 and before + 1 == length:  # it has already decided not to step after this batch
+            lost += "; the epoch's last batch is added to the next step"
         return Counters(
             is_of_loop=True, variables={"advance.batch_idx": before}, epoch=epoch, batches=before, lost=lost
         )

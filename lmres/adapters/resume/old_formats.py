@@ -12,19 +12,23 @@ otherwise. So the level is always ``state``, although most programs continue wit
 from __future__ import annotations
 
 import functools
+import gc
 import itertools
 import json
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
 import msgspec
 import torch
 import xxhash
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture import rng, upgrade
+from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.resume import generators, old_loops, old_paths
 from lmres.adapters.resume.captured import Captured
@@ -55,6 +59,16 @@ _ARGUMENT = "argument "
 _PLAIN = (bool, int, float, str)
 
 
+def prepare(captured: Captured, contents: ProgramContents, *, moves: bool) -> None:
+    """Call it before any code of the program runs."""
+    contents.passes.held = HELD_BATCHES
+    used = [number for number, step in captured.notes["living"]["optimizers"] if step >= captured.step - 1]
+    if moves and max(used, default=0) > len(used):  # optimizers have come and gone, as in a loop over folds
+        old_loops.begin_at_rounds(
+            {path: then for path, then in captured.notes["changed"].items() if type(then) in _PLAIN}
+        )
+
+
 class OldWriter(ProgramWriter):
     """Create it at the first training forward in a loop. No loop is sought, so it writes only at the arrival."""
 
@@ -68,6 +82,7 @@ class OldWriter(ProgramWriter):
         verdict: Verdict,
         resharding: Resharding | None,
     ) -> None:
+        old_loops.stop_tracing()
         self.written: dict[str, Any] = {}
         self._shards: dict[str, torch.Tensor] = {}
         self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
@@ -101,23 +116,39 @@ class OldWriter(ProgramWriter):
         loops = [loop for path, scope in self._with_generators() for loop in old_loops.for_loops(path, scope)]
         self._check_phase()
         values = dict(self._notes["changed"])
-        counters = self._counters()
+        running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._roots.items() if scope.frame]
+        frameworks = used_frameworks(self._engine.objects.roots)
+        counters = self._counters([each.move_to(self._captured.step, running) for each in frameworks])
         for name, (path, scope) in itertools.product(counters.variables, self._roots.items()):
             if path[0] == LIBRARY and name.startswith(f"{path.partition(':')[2]}."):
                 values[f"{path}.{name.partition('.')[2]}"] = counters.variables[name]
         if moves:
             with rng.kept_rng():
-                values |= self._move(loops, self._values | values, counters, arguments)
+                values |= self._move(loops, self._values | values, counters)
         self._write_variables(values, arguments)
+        for each in frameworks:
+            each.after_move(running)
         self.written = {LEFT: []}
-        for kind in KINDS[1:]:  # both releases number them as they are made
-            here = {number: thing for number, _, thing in getattr(self._engine.objects, kind).all()}
-            numbers = enumerate(number for number, _ in self._notes["living"][kind])
-            self.written |= {f"{BESIDE}{kind} {at}": here[number] for at, number in numbers if number in here}
+        for kind in KINDS:
+            self.written |= {f"{BESIDE}{kind} {at}": thing for at, thing in self._counterparts(kind)}
         optimizers = enumerate(self._engine.objects.optimizers)
         self._notes["stepped"] = [at for at, each in optimizers if id(each) in self._stepped]
         self._engine.evaluation_counts &= not self.early_steps
         return self.written
+
+    def _counterparts(self, kind: str) -> Iterable[tuple[int, Any]]:
+        """Pair the known objects with the captured ones that were used last: the others may have been garbage."""
+        here, used = list(getattr(self._engine.objects, kind)), self._notes["used"][kind]
+        if kind == "roots":  # the others have not been called yet, and are searched for
+            classes = [each["class"] for each in self._captured.loaded.meta[kind]]
+            first = [at for at, step in enumerate(used) if step >= self._captured.step - 1][:1]
+            return [(at, here[0]) for at in first if classes[at] == class_name(here[0]) and len(here) == 1]
+        numbers = [number for number, _ in self._notes["living"][kind]]
+        if len(here) > len(used):
+            return [
+                (numbers.index(n), each) for n, _, each in getattr(self._engine.objects, kind).all() if n in numbers
+            ]
+        return zip(sorted(sorted(range(len(used)), key=used.__getitem__)[len(used) - len(here) :]), here, strict=True)
 
     def has_taken(self, thing: Any) -> bool:
         return False
@@ -128,7 +159,7 @@ class OldWriter(ProgramWriter):
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
         self._differences += [*self._mover.differences, *map(str, self._settings if self.has_new_settings else ())]
         wrapped = (each for root in self._engine.objects.roots for each in root.modules())
-        if any(type(each).__name__ == "DistributedDataParallel" and each.process_group.size() > 2 for each in wrapped):
+        if any(isinstance(each, DistributedDataParallel) and each.process_group.size() > 2 for each in wrapped):
             self._differences.append("the state lacks the order of DDP's buckets, so the last bits may differ")
         if self._notes.get("may_lack_tensors"):
             self._differences.append("that release left out the tensors under keys that are no texts or numbers")
@@ -166,10 +197,7 @@ class OldWriter(ProgramWriter):
         running = ((path, scope.frame) for path, scope in self._roots.items() if scope.frame is not None)
         return {f"{path}.{name}" for path, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[which]}
 
-    def _counters(self) -> Counters:
-        running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._roots.items() if scope.frame]
-        frameworks = used_frameworks(self._engine.objects.roots)
-        found = [each.move_to(self._captured.step, running) for each in frameworks]
+    def _counters(self, found: list[Counters]) -> Counters:
         self._differences += [each.lost for each in found if each.lost]
         counters = next((each for each in found if each.is_of_loop), Counters())
         outermost = next((path for path, scope in self._roots.items() if scope.is_in_loop), "")
@@ -178,9 +206,7 @@ class OldWriter(ProgramWriter):
             self._differences.append(f"the state lacks the counters of the loop in {name}, so it may make more steps")
         return counters
 
-    def _move(
-        self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters, arguments: Arguments | None
-    ) -> dict[str, Any]:
+    def _move(self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters) -> dict[str, Any]:
         """Move all iterators. Return the new values of the loops' targets, by path."""
         moved, targets = self._move_loaders(values, counters), dict[str, Any]()
         limit = MAX_ITEMS_A_STEP * (self._captured.step + 1)
@@ -191,15 +217,19 @@ class OldWriter(ProgramWriter):
             is_found = True
             if batches:
                 is_found = loop.count_on(goals, batches[0])
-            elif goals:
-                is_found = loop.take_until(functools.partial(_has_values, goals), limit) is not None
-                if not is_found and loop is loops[0]:
+            elif goals or (loop.path[0] != LIBRARY and type(loop.parts[0]) in old_loops.SEQUENCES):
+                held = [loop.scope.variables().get(name) for name in loop.names]
+                is_there = (
+                    functools.partial(old_loops.has_values, goals)
+                    if goals
+                    else functools.partial(self._has_batch, loop.names)
+                )
+                found = loop.take_until(is_there, limit) if goals or _tensors(held) else {}
+                if found is None and goals and loop is loops[0]:
                     raise TooShort(f"its loop '{loop.text}' does not reach {goals}")
-            elif loop.path[0] != LIBRARY and type(loop.parts[0]) in old_loops.SEQUENCES:
-                found = loop.take_until(functools.partial(self._has_batch, loop.names), limit)
-                is_found = found is not None
-                self._lend({name: loop.scope.variables().get(name) for name in found or ()}, found or {})
-                goals = found or {}
+                if loop is loops[-1] and found:
+                    self._lend(held, [found.get(name) for name in loop.names])
+                is_found, goals = bool(found), (found or {}) | goals
             targets |= {f"{loop.path}.{name}": value for name, value in goals.items()}
             if not is_found:
                 self._differences.append(f"the state lacks the place or the order of the loop '{loop.text}'")
@@ -213,8 +243,14 @@ class OldWriter(ProgramWriter):
         sets_epoch = any("set_epoch" in s.frame.f_code.co_names for _, s in self._with_generators() if s.frame)
         epochs = [counters.epoch] if counters.epoch is not None else named if sets_epoch else []
         here = [(each, mine) for each in self._contents.passes if (mine := pass_of(each)) and not mine.is_over]
+        cycles = [each for each in gc.get_objects() if type(each) is itertools.cycle]
+        counts = [then for then in values.values() if type(then) is int and 0 <= then <= self._captured.step]
         moved = {}
         for iterator, mine in here:
+            if cycle := next((each for each in cycles if iterator in old_loops.inside(each)), None):
+                self._lend(list(mine.batches), list(mine.batches))
+                moved[id(iterator)] = self._move_cycle(cycle, mine.length)
+                continue
             alike = [each for each in notes if each.length == mine.length] or notes[: len(notes) == len(here)]
             note = min(alike, key=lambda each: each.loader, default=None)
             if note is not None:
@@ -224,18 +260,19 @@ class OldWriter(ProgramWriter):
             if note is not None and not mine.is_in_thread:
                 before = counters.batches if len(here) == 1 else None
                 moved[id(iterator)] = old_loops.move_loader(
-                    self._mover, iterator, note, epochs, before=before, is_others=self._resharding is not None
+                    self._mover, iterator, note, epochs, counts, before=before, is_others=self._resharding is not None
                 )
-            elif not self._move_cycle(iterator, mine.length):
+            else:
                 self._differences.append("the data order differs: the state lacks the place of a data loader")
         return moved
 
-    def _move_cycle(self, iterator: Any, length: int) -> bool:
-        """Find the captured batch in an ``itertools.cycle``, which had dropped its loader's iterator."""
-        held = (each for scope in self._roots.values() for each in scope.variables().values())
-        cycles = [each for each in held if type(each) is itertools.cycle and iterator in old_loops.inside(each)]
-        batches = (batch for each in cycles[:1] for batch in itertools.islice(each, 2 * length))
-        return any(self._has_batch(["batch"], {"batch": batch}) for batch in batches)
+    def _move_cycle(self, cycle: Iterator[Any], length: int) -> int:
+        """An ``itertools.cycle`` has no notes, so a step counts as one batch. Return by how many it has moved."""
+        step = self._captured.step
+        last = deque(itertools.islice(cycle, (step - 1) % length + 1 if length else step), maxlen=1)
+        if not self._has_batch(["batch"], {"batch": list(last)}):
+            self._differences.append("the data may differ: the state lacks the batches that itertools.cycle had kept")
+        return step
 
     def _has_batch(self, names: list[str], found: Mapping[str, Any]) -> bool:
         """Return whether the largest tensor in these variables was captured."""
@@ -291,8 +328,8 @@ class OldWriter(ProgramWriter):
             now[...] = then.numpy()
             return now
         if not isinstance(now, torch.Tensor):
-            is_absent = (now is None or now is MISSING) and list(then.shape) == shape and path[0] != LIBRARY
-            return then.to(self._device(path), copy=True) if is_absent else MISSING
+            is_free = type(now) in (int, float) or ((now is None or now is MISSING) and path[0] != LIBRARY)
+            return then.to(self._device(), copy=True) if is_free and list(then.shape) == shape else MISSING
         is_plain = type(now) is torch.Tensor
         has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes["offsets"].get(path, 0)
         if is_plain and (id(now) in passing or has_moved or (list(now.shape), str(now.dtype)) != (shape, dtype)):
@@ -307,10 +344,10 @@ class OldWriter(ProgramWriter):
         self._shards[path] = now.detach()
         return now
 
-    def _device(self, path: str) -> Any:
+    def _device(self) -> Any:
         """A state does not say where a tensor was. Most are with the model."""
         parameters = (each for root in self._engine.objects.roots for each in root.parameters())
-        return next(parameters, self._tensor(path)).device
+        return next(parameters, torch.empty(0)).device
 
     def _put_generator(self, path: str, state: Any, now: Any) -> Any:
         if not rng.is_generator(now):
@@ -337,10 +374,6 @@ def _after_step(lent: list[tuple[torch.Tensor, torch.Tensor]], stepped: set[int]
     while lent:
         tensor, own = lent.pop()
         tensor.data = own
-
-
-def _has_values(goals: Mapping[str, Any], found: Mapping[str, Any]) -> bool:
-    return all(found.get(name) == value for name, value in goals.items())
 
 
 def _tensors(value: Any) -> list[torch.Tensor]:

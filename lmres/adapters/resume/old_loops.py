@@ -10,8 +10,11 @@ import ast
 import contextlib
 import copy
 import ctypes
+import functools
 import gc
 import itertools
+import sys
+import traceback
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,14 +26,19 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.resume.loaders.mover import Mover, _overwrite
 from lmres.adapters.resume.loaders.passes import Place, is_stateful, is_stream, pass_of
+from lmres.adapters.resume.old_paths import variable
 from lmres.adapters.resume.source import function_of
+from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.scopes import Scope
+from lmres.adapters.variables.scopes import Scope, is_program, module_of, scope_of
 
 MAX_EPOCHS = 256
 """So many epochs are tried for a sampler, after the program's counters."""
+MAX_ROUNDS = 1 << 20
+_tracers: list[Any] = []
+"""The trace function from before ``begin_at_rounds``, and ours."""
 _RANGE = type(iter(range(0)))
 SEQUENCES = (_RANGE, type(iter([])), type(iter(())))
 
@@ -101,6 +109,62 @@ def for_loops(path: str, scope: Scope) -> list[ForLoop]:
     return [ForLoop(path, scope, node, slot) for node, slot in zip(nodes, slots, strict=False)]
 
 
+def begin_at_rounds(values: Mapping[str, Any]) -> None:
+    """Let each outer loop begin with its captured round, so that its body makes the model of that round. ``values``:
+    those that had changed, by path. Call ``stop_tracing`` at the first training forward."""
+    goals = {
+        (path.partition(".")[0].rpartition(":")[2], path.partition(".")[2]): then
+        for path, then in values.items()
+        if path == variable(path)
+    }
+    begun: set[Any] = set()
+
+    def on_line(frame: FrameType, event: str, _: Any) -> Any:
+        scope, function = scope_of(frame), function_of(frame)
+        owner = module_of(frame).replace(".", "/") if scope.names is frame.f_globals else frame.f_code.co_name
+        for head in (
+            each for each in function.loops if each.head == frame.f_lasti and each.target and each not in begun
+        ):
+            begun.add(head)
+            loop = for_loops("", scope)[-1]
+            mine = {name: goals[owner, name] for name in loop.names if (owner, name) in goals}
+            targets = [
+                each.id
+                for other in function.loops
+                if other.target
+                for each in ast.walk(other.target)
+                if isinstance(each, ast.Name)
+            ]
+            if mine and all(targets.count(name) == 1 for name in mine) and not any(map(pass_of, loop.parts)):
+                for name, value in (loop.take_until(functools.partial(has_values, mine), MAX_ROUNDS) or {}).items():
+                    scope.assign(name, value)
+        return on_line
+
+    def on_call(frame: FrameType, event: str, _: Any) -> Any:
+        code = frame.f_code
+        return (
+            on_line if (code.co_name == "<module>" or code.co_name in names) and is_program(code.co_filename) else None
+        )
+
+    names = {owner for owner, _ in goals}
+    for traced in (on_line, on_call):
+        untraced(traced.__code__, all_below=True)
+    _tracers[:] = sys.gettrace(), on_line
+    sys.settrace(on_call)
+
+
+def stop_tracing() -> None:
+    if _tracers:
+        sys.settrace(_tracers[0])
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            frame.f_trace = None if frame.f_trace is _tracers[1] else frame.f_trace
+        _tracers.clear()
+
+
+def has_values(goals: Mapping[str, Any], found: Mapping[str, Any]) -> bool:
+    return all(found.get(name) == value for name, value in goals.items())
+
+
 def inside(iterator: Any, depth: int = 6) -> Iterator[Any]:
     """Yield an iterator, and those that it takes its items from. A generator's own counters are left out."""
     yield iterator
@@ -113,11 +177,18 @@ def inside(iterator: Any, depth: int = 6) -> Iterator[Any]:
 
 
 def move_loader(
-    mover: Mover, iterator: Any, note: Note, epochs: Sequence[int], *, before: int | None, is_others: bool
+    mover: Mover,
+    iterator: Any,
+    note: Note,
+    epochs: Sequence[int],
+    counts: Sequence[int],
+    *,
+    before: int | None,
+    is_others: bool,
 ) -> int:
     """Move an iterator, and give the batches that it has delivered the contents of those at its new place. Return by
-    how many batches it has moved. ``epochs``: those that its sampler may have had, the most likely first. ``before``:
-    the batches of the pass before the present step, if the framework knows that."""
+    how many batches it has moved. ``epochs``: those that its sampler has probably had. ``counts``: other ones to try.
+    ``before``: the batches of the pass before the present step, if the framework knows that."""
     mine = pass_of(iterator)
     assert mine is not None
     loader, held, here = mine.loader(), list(mine.batches), mine.delivered
@@ -130,7 +201,7 @@ def move_loader(
         batches = deque(itertools.chain(held, itertools.islice(iterator, start)), maxlen=len(held))
     else:
         owners = [frames.variables(each.gi_frame).get("self") for each in holders]
-        if not _set_order(loader, owners, note, epochs, is_others=is_others):
+        if not _set_order(loader, owners, note._replace(indices=0) if is_others else note, epochs, counts):
             mover.differences.append("the data order differs: a data loader gives other samples at the same place")
         if note.length not in (0, length):
             mover.stretch = mine.length / note.length
@@ -162,7 +233,7 @@ def _samplers(outer: Any, depth: int = 4) -> Iterator[Any]:
             yield from _samplers(inner, depth - 1)
 
 
-def _set_order(loader: Any, owners: Iterable[Any], note: Note, epochs: Sequence[int], *, is_others: bool) -> bool:
+def _set_order(loader: Any, owners: Iterable[Any], note: Note, epochs: Sequence[int], counts: Sequence[int]) -> bool:
     """Set the generators and the epoch of a loader's samplers. Return False if no epoch gives the noted indices."""
     held = (value for each in _samplers(loader) for value in getattr(each, "__dict__", {}).values())
     generators = {id(each): each for each in held if isinstance(each, torch.Generator)}.values()
@@ -187,9 +258,9 @@ def _set_order(loader: Any, owners: Iterable[Any], note: Note, epochs: Sequence[
         return any(zlib.crc32(repr(each).encode()) == note.indices for each in last)
 
     found: int | None = next(iter(epochs), present)
-    if note.indices and not is_others:
+    if note.indices:
         with contextlib.suppress(TypeError):  # its indices have no length
-            tried = dict.fromkeys([*epochs, present, *range(MAX_EPOCHS)]) if counting else [present]
+            tried = dict.fromkeys([*epochs, present, *counts, *range(MAX_EPOCHS)]) if counting else [present]
             found = next(filter(fits, tried), None)
     begin(next(iter(epochs), present) if found is None else found)
     return found is not None

@@ -87,7 +87,8 @@ def write(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passing: se
 
     def fill(owner: Any, node: dict[str, Any], path: str) -> Any:
         if isinstance(owner, (list, deque)) and ".len" in node:
-            if (count := setters[f"{path}.len"](0)) > MAX_ITEMS:
+            count = setters[f"{path}.len"](0)
+            if count > MAX_ITEMS or not all(_is_plain(node.get(f"[{at}]")) for at in range(len(owner), count)):
                 return owner
             views.set_items(owner, None, [*owner, *[None] * count][:count])
             lost.discard(f"{path}.len")
@@ -111,6 +112,11 @@ def plain(then: Any, now: Any) -> Any:
         return complex(then["real"], then["imag"])
     is_number = type(now).__module__ == "numpy" and not hasattr(now, "__len__") and type(then) in (bool, int, float)
     return type(now)(then) if is_number or (isinstance(now, PurePath) and type(then) is str) else then
+
+
+def _is_plain(node: dict[str, Any] | None) -> bool:
+    """Return whether the paths describe a value, or lists and dictionaries of values. An object cannot be made."""
+    return node is not None and all((part[0] == "[" or part == ".len") and _is_plain(node[part]) for part in node)
 
 
 def _key(owner: Any, part: str) -> Any:

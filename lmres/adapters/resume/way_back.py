@@ -18,14 +18,14 @@ from typing import Any
 
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import OUT_OF_MEMORY
-from lmres.adapters.resume import own_checkpoint, ranks, resizing, restore, tuning
+from lmres.adapters.resume import old_formats, own_checkpoint, ranks, resizing, restore, tuning
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.contents import LEFT, ProgramContents
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.old_formats import HELD_BATCHES, OldWriter
+from lmres.adapters.resume.old_formats import OldWriter
 from lmres.adapters.resume.outputs import places, repeats
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.program_writer import ProgramWriter
@@ -101,7 +101,7 @@ class WayBack:
         engine.lost_times = [*notes["lost_times"], (notes.get("time", now), now)]
         engine.learned.pop(NO_REPEAT, None)
         if not self._captured.has_graph:
-            self._contents.passes.held = HELD_BATCHES
+            old_formats.prepare(self._captured, self._contents, moves=not self.starts_by_itself)
         if self._resharding is None:
             self._verdict.expect(notes.get("process", 0))
         if self._resharding is None or not self._resharding.shares_donor:  # else it would draw another rank's numbers

@@ -192,6 +192,9 @@ class Framework:
         Called at the first training forward."""
         return Counters()
 
+    def after_move(self, running: Running) -> None:
+        """Follow the data loaders, which have moved since ``move_to``."""
+
     def shown(self, module: Any) -> AbstractContextManager[None]:
         """Return a context in which the optimizers hold all of their parameters, for a capture or a restore."""
         return nullcontext()

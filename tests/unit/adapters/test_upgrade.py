@@ -1,38 +1,42 @@
-"""Images and logs of older releases are read as the present format. The files are in ``tests/stored``."""
+"""Images of older releases are read as the present format. The files are in ``tests/stored``."""
 
+import functools
 import json
 import re
-import struct
+import sys
 import tarfile
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 
 from lmres.adapters.capture import rng, upgrade
-from lmres.adapters.capture.fingerprint import Sample
 from lmres.adapters.capture.image import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.resume import entries, journal
+from lmres.adapters.resume import old_loops, old_paths
 from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.patches.steps import _Closure
+from lmres.adapters.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
 from tests.stored import kit
 from tests.stored.make import HERE, STEP
 
+OLD = [name for name in kit.NAMES if name != kit.PRESENT]
+
 
 def captured(name, folder):
     own, shared = kit.parts(kit.newest(kit.unpack(name, folder / name) / "durable"))
-    found = Captured(SimpleNamespace(own=own, shared=shared, step=STEP), {})
-    found.read_notes()
-    return found
+    return Captured(SimpleNamespace(own=own, shared=shared, step=STEP))
 
 
-def replay(name, folder):
-    log = kit.newest(kit.unpack(name, folder / name) / "durable").with_suffix(".log").read_bytes()
-    return journal.JournalReader(log, len(log))
+def loaders(state):
+    return msgspec.msgpack.decode(state.note(upgrade.GENERATORS))[1].values()
+
+
+def write(variables, values):
+    setters = {f"m.{path}": functools.partial(old_paths.plain, then) for path, then in values.items()}
+    return old_paths.write({"m": Scope(None, variables)}, setters, set())
 
 
 @pytest.mark.parametrize("name", kit.NAMES)
@@ -42,62 +46,86 @@ def test_the_files_have_no_path_and_no_host(name, tmp_path):
             assert (entry.uname, entry.gname) == ("", "")
             assert not re.findall(rb"(?<![\w/])(?:/[\w.-]{2,}){2,}", archive.extractfile(entry).read()), entry.name
     assert (HERE / f"{name}.tar.xz").stat().st_size < 100_000
-    life = captured(name, tmp_path).notes["life"]
+    life = captured(name, tmp_path).notes["set_up"]["life"]
     assert life["host"] == life["MASTER_ADDR"] == "host"
 
 
-@pytest.mark.parametrize("name", kit.NAMES)
+@pytest.mark.parametrize("name", OLD)
 def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
-    old, new = captured(name, tmp_path), captured(kit.PRESENT, tmp_path)
-    assert old.loaded.meta["format"] == FORMAT
-    assert old.loaded.meta.keys() == new.loaded.meta.keys()
-    assert old.values[:2] == new.values[:2]
-    for key in ("python_generators", "tensors", "iterators"):
+    old, new, present = (captured(each, tmp_path) for each in (name, "format-4", kit.PRESENT))
+    assert old.loaded.meta["format"] == FORMAT and not old.has_graph
+    assert old.loaded.meta.keys() == present.loaded.meta.keys()
+    assert json.loads(old.note(upgrade.FIRST_VALUES)) == json.loads(new.note(upgrade.FIRST_VALUES))
+    for key in ("changed", "python_generators", "tensors"):
         assert old.notes[key] == new.notes[key], key
     generators = [each.loaded.tensors[each.loaded.meta["rng"]["cpu"]] for each in (old, new)]
     assert torch.equal(*generators)
     assert rng.unpack(as_bytes(generators[0]))[2] is not None
-    (then,), (now,) = (each.generators_and_loaders()[1].values() for each in (old, new))
+    assert rng.unpack(old.initial_rng)
+    (then,), (now,) = loaders(old), loaders(new)
     assert then[:2] == now[:2]
 
 
-def test_generators_in_the_log_of_the_first_release_are_unpacked(tmp_path, monkeypatch):
-    """Its notes have the same packing as its log."""
-    manifest, seen, repacked = kit.newest(kit.unpack("f634b89", tmp_path)), [], upgrade.repacked
-    monkeypatch.setattr(upgrade, "repacked", lambda data: seen.append(data) or repacked(data))
-    read(*kit.parts(manifest))
-    ((_, states, *_),) = captured(kit.PRESENT, tmp_path).generators_and_loaders()[1].values()
-    assert seen[0] != states[0] == rng.pack(rng.unpack(seen[0]))
+def test_pickled_notes_are_dropped(tmp_path):
+    loaded = captured("format-4", tmp_path).loaded
+    kept = {"time at which the loop first began": 1.0, "version of Lightning's log 1": 0}
+    pickled = ("position of the framework's loop", "position of TorchTitan's trainer", "notes for hops, version 1")
+    notes = json.loads(loaded.meta["extra"]) | {"learned": kept | dict.fromkeys(pickled, "80")}
+    meta = loaded.meta | {"format": 4, "extra": json.dumps(notes)}
+    upgrade.upgrade(meta, dict(loaded.tensors))
+    assert json.loads(meta["extra"])["learned"] == kept
 
 
-def test_the_fingerprint_of_the_first_release_is_found(tmp_path):
-    model, state = torch.nn.Linear(8, 2, dtype=torch.float64), captured("f634b89", tmp_path)
-    model.load_state_dict({key: state.loaded.tensors[f"r0.p.module.linear.{key}"] for key in ("weight", "bias")})
-    assert replay("f634b89", tmp_path).marks[STEP].fingerprint == Sample((model,)).first_release_number()
+def test_values_are_written_by_their_paths():
+    def count():
+        at = 0
+        yield
+        yield at
+
+    counter = count()
+    next(counter)
+    variables = {"meter": SimpleNamespace(sums={"a.b[0]": 0}), "pair": (0, 0), "history": [], "counter": counter}
+    values = {"meter.sums['a.b[0]']": 1, "meter.sums[(1, 2)]": 2, "pair[1]": 3, "best": 0.5, "counter<count>.at": 7}
+    assert not write(variables, values | {"history.len": 1, "history[0]['loss']": 4})
+    assert variables["meter"].sums == {"a.b[0]": 1, (1, 2): 2}
+    assert (variables["pair"], variables["best"], variables["history"]) == ((0, 3), 0.5, [{"loss": 4}])
+    assert next(counter) == 7
 
 
-@pytest.mark.parametrize("name", ["f634b89", "c543680"])
-def test_what_lmres_logs_itself_does_not_shift_the_values(name, tmp_path):
-    log = replay(name, tmp_path)
-    log.go_to(log.marks[3])
-    assert log.lacks_arrays == (name == "f634b89")
-    if log.lacks_arrays:
-        with pytest.raises(journal.Unread):
-            log.scalar(0)
-    else:
-        assert type(log.scalar(77)) is bytes
-        assert log.scalar(0) is True
-    assert type(log.scalar(77)) is float
+@pytest.mark.parametrize(
+    "values",
+    [{"items.len": 300, "items[299]": 1}, {"items.len": 1}, {"items.len": 1, "items[0].x": 1}, {"text": [900, "hash"]}],
+    ids=["a long list", "an unknown item", "an object", "a long text"],
+)
+def test_what_was_not_stored_whole_stays(values):
+    variables = {"items": [], "text": ""}
+    assert write(variables, values) == {f"m.{path}" for path in values}
+    assert variables == {"items": [], "text": ""}
 
 
-def test_a_closure_is_called_once_if_the_log_does_not_tell():
-    engine, calls = ResumeEngine(resume_step=5, on_step=print, on_problem=print), []
-    engine.phase, engine.skipping, engine.logging = "skip", True, True
-    log = struct.pack("<cQQI", b"S", 1, 0, 0) + struct.pack("<cHd", b"f", 9, 0.5)
-    engine.reader = journal.JournalReader(log, len(log))
-    engine.reader.go_to(engine.reader.marks[0])
-    _Closure(engine, None, lambda: calls.append(engine.reader.scalar(9))).end()
-    assert calls == [0.5]
+def test_a_path_reaches_no_module_and_no_property():
+    class Guarded:
+        size = property(lambda self: pytest.fail("it ran"))
+
+    values = {"json.planted": 1, "guarded.__class__.planted": 1}
+    assert len(write({"json": json, "guarded": Guarded()}, values | {"guarded.size.x": 1})) == 3
+    assert not hasattr(json, "planted") and not hasattr(Guarded, "planted")
+
+
+def test_running_loops_are_moved():
+    def move(frame):
+        outer, inner = old_loops.for_loops("", scope_of(frame))
+        assert outer.take_until(functools.partial(old_loops.has_values, {"epoch": 9}), 100) is None
+        assert outer.take_until(functools.partial(old_loops.has_values, {"epoch": 3}), 100) == {"epoch": 3}
+        assert inner.count_on({"at": 2}, 2)
+
+    seen = []
+    for epoch in range(5):
+        for at, step in enumerate(range(10, 14)):
+            if not seen:
+                move(sys._getframe())
+            seen.append((epoch, at, step))
+    assert seen[:3] == [(0, 0, 10), (0, 3, 13), (4, 0, 10)]
 
 
 def test_a_part_of_a_root_has_no_number():
@@ -112,10 +140,3 @@ def test_a_later_format_is_refused(tmp_path):
     now, later = (json.dumps(f'"format":{number}')[1:-1].encode() for number in (FORMAT, FORMAT + 1))
     with pytest.raises(CaptureError, match=f"format {FORMAT + 1}.* 1 to {FORMAT}.*newer"):
         read(memoryview(bytes(own).replace(now, later)), shared)
-
-
-def test_the_tags_of_the_log_change_only_with_the_format():
-    """If this fails, follow ``tests/stored/README.md``."""
-    sizes = {b"S": 21, b"Z": 1, b"f": 11, b"i": 11, b"b": 4}
-    sizes |= {b"s": 9, b"K": 16, b"F": 7, b"D": 11, b"I": 7, b"T": 4}
-    assert (FORMAT, entries.SIZES, entries.WITH_LENGTH, entries.HEAD.size) == (4, sizes, b"wrepvj", 7)
