@@ -134,7 +134,8 @@ class Donor(OtherRank):
         unchanged: Mapping[int, Collection[Any]] | None = None,
         lacking: Collection[str] = (),
     ) -> None:
-        super().__init__(captured, contents, taken and _Follower(contents.passes, captured.graph, taken, steps))
+        mover = _Follower(contents.passes, captured.graph, taken, steps) if taken is not None else None
+        super().__init__(captured, contents, mover)
         self._taken, self._unchanged, self._lacking = taken or (), unchanged or {}, lacking
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:

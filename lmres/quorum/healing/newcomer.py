@@ -34,7 +34,7 @@ from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.outputs import places, repeats
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.registry import KINDS
-from lmres.adapters.resume.route import Site
+from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.runtime.interrupts import pass_on
@@ -238,6 +238,8 @@ class Newcomer:
         if self._seeker is not None:
             self._seeker.stop()
         self._fence.take_down()
+        assert self._early is not None
+        self._early.release()
         self._early, replicas.first_results = None, None
         taken = Taken(contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes)
         snapshot = functools.partial(self._parts.checkpointer.snapshot, (frame, arguments))
@@ -295,7 +297,7 @@ class Newcomer:
         written = writer.write(frame, arguments, moves=True)
         if self._replicas.uneven and writer.stretch != 1:
             raise ResumeError(self._replicas.uneven)
-        found = restore.counterparts(captured, written, objects, searches=True)
+        found = restore.counterparts(captured, written, objects, searches=True, is_taken=writer.has_taken)
         self._parts.checkpointer.forget()
         if self._answer is not None and not self._answer.is_whole:  # the others have trained
             buckets.create_hidden(each for each in found["roots"] if each is not MISSING)
@@ -315,6 +317,7 @@ class Newcomer:
                 self._put_internals(captured, found)
         for put_back in own_rng:
             put_back()
+        writer.release()
 
     def _put_internals(self, captured: Captured, found: restore.Found) -> None:
         answer = self._answer

@@ -12,9 +12,8 @@ import torch
 
 from lmres.adapters.capture.image import in_pieces, plan_layout
 from lmres.adapters.capture.state import ProgramSnapshot
-from lmres.adapters.resume.checkpointer import Moment
 from lmres.adapters.resume.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
-from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.engine import Arguments, Moment, ResumeEngine
 from lmres.adapters.resume.route import Route
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.copies import equalize_copies

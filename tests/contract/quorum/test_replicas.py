@@ -141,3 +141,13 @@ def test_each_sample_is_used_once_when_replicas_die_and_come_back(tmp_path: Path
     uses = {round(-1 / weight) if weight else 0 for weight in weights[0].flatten().tolist()}
     assert uses <= {1, 2, 3}, "a weight is -1 / replicas after one use"
     assert torch.allclose(weights[0], -1 / torch.round(-1 / weights[0]))
+
+
+def test_a_new_replica_keeps_its_share_of_data_that_the_loop_divides(tmp_path: Path) -> None:
+    assert different(train("phases.py", tmp_path, 2, 16, "1@12")) == []
+    notes = [json.loads(line) for line in (tmp_path / "1.jsonl").read_text().splitlines()][3:]
+    assert len({note["pid"] for note in notes}) == 2
+    for note in notes:
+        at = note["step"] - 4
+        expected = at // 7, at % 7 * 2 + 1, 2 * at + 1, [at, 1]
+        assert (note["epoch"], note["row"], note["strided"], note["stream"]) == expected

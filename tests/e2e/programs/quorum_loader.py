@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 out, pause = sys.argv[1], float(os.environ.get("STEP_S", sys.argv[2]))
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-fetches = multiprocessing.Value("q", 0)
+sys.fetches = multiprocessing.Value("q", 0)  # where no restore reaches
 
 
 class Stream(IterableDataset):
@@ -36,8 +36,8 @@ class Stream(IterableDataset):
 
 
 def collate(rows):
-    with fetches.get_lock():
-        fetches.value += 1
+    with sys.fetches.get_lock():
+        sys.fetches.value += 1
     return torch.tensor(rows)
 
 
@@ -53,7 +53,7 @@ with open(f"{out}/{rank}.jsonl", "a", buffering=1) as notes:
         model(rows.sin()).square().mean().backward()
         optimizer.step()
         digest = hashlib.sha256(model.module.weight.detach().numpy().tobytes()).hexdigest()[:12]
-        note = {"step": step, "pid": os.getpid(), "digest": digest, "row": int(rows[0]), "fetches": fetches.value}
+        note = {"step": step, "pid": os.getpid(), "digest": digest, "row": int(rows[0]), "fetches": sys.fetches.value}
         notes.write(json.dumps(note) + "\n")
         told = torch.tensor(int(Path(out, "stop").exists()))
         dist.all_reduce(told, dist.ReduceOp.MAX)
