@@ -2,8 +2,8 @@
 
 Such a state was captured at the first training forward after its step. It has the program's plain values and tensors by
 path (``old_paths``) and notes about its data loaders, but no record of its loops, and no counter of a library. So it is
-restored at the first training forward of the new process, into the loops that run there (``old_loops``). Adapters compute
-their frameworks' counters from the step.
+restored at the first training forward of the new process, into the loops that run there (``old_loops``). Adapters
+compute their frameworks' counters from the step.
 
 The body of the loop has run up to that forward as for the first step, and nothing shows what it would have done
 otherwise. So the level is always ``state``, although most programs continue with the same bits.
@@ -87,7 +87,7 @@ class OldWriter(ProgramWriter):
         self._shards: dict[str, torch.Tensor] = {}
         self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
         self._notes, self._differences = captured.notes, verdict.differences
-        self._roots = old_paths.old_scopes(frame)
+        self._scopes = old_paths.old_scopes(frame)
         self._mover = Mover(contents.passes, [], is_others=resharding is not None)
         self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._stepped: set[int] = set()
@@ -101,7 +101,9 @@ class OldWriter(ProgramWriter):
         self.at_set_up = [
             Difference(path.partition(":")[2] or path, then, now, first.get(path, MISSING), path not in changed)
             for path, then in self._values.items()
-            if type(then) in _PLAIN and type(now := old_paths.read(self._roots, path)) in _PLAIN and not same(then, now)
+            if type(then) in _PLAIN
+            and type(now := old_paths.read(self._scopes, path)) in _PLAIN
+            and not same(then, now)
         ]
         settled = [each for each in self.at_set_up if each.is_settled]
         self._settings = [each for each in settled if changes.sort(each) == "setting"]
@@ -116,10 +118,10 @@ class OldWriter(ProgramWriter):
         loops = [loop for path, scope in self._with_generators() for loop in old_loops.for_loops(path, scope)]
         self._check_phase()
         values = dict(self._notes["changed"])
-        running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._roots.items() if scope.frame]
+        running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._scopes.items() if scope.frame]
         frameworks = used_frameworks(self._engine.objects.roots)
         counters = self._counters([each.move_to(self._captured.step, running) for each in frameworks])
-        for name, (path, scope) in itertools.product(counters.variables, self._roots.items()):
+        for name, path in itertools.product(counters.variables, self._scopes):
             if path[0] == LIBRARY and name.startswith(f"{path.partition(':')[2]}."):
                 values[f"{path}.{name.partition('.')[2]}"] = counters.variables[name]
         if moves:
@@ -168,16 +170,16 @@ class OldWriter(ProgramWriter):
     # -- loops ---------------------------------------------------------------------------------------------------------
 
     def _with_generators(self) -> Iterator[tuple[str, Scope]]:
-        yield from self._roots.items()
+        yield from self._scopes.items()
         for path in dict.fromkeys(path[: path.rindex(">.") + 1] for path in self._values if ">." in path):
-            if path not in self._roots and type(scope := old_paths.read(self._roots, path)) is Scope:
+            if path not in self._scopes and type(scope := old_paths.read(self._scopes, path)) is Scope:
                 yield path, scope
 
     def _check_phase(self) -> None:
         """Raise StateMismatch if the state is of a later training, with another optimizer, than the one that runs."""
         newest = min((number for number, _ in self._notes["living"]["optimizers"]), default=0)
-        outer = {path.partition(".")[0] for path in self._notes["changed"]} - self._roots.keys()
-        for path, scope in self._roots.items():
+        outer = {path.partition(".")[0] for path in self._notes["changed"]} - self._scopes.keys()
+        for path, scope in self._scopes.items():
             outer |= {
                 variable(each)
                 for each in self._notes["changed"]
@@ -194,13 +196,13 @@ class OldWriter(ProgramWriter):
 
     def _assigned(self, which: int = 0) -> set[str]:
         """Return the variables that the running loops assign (0), or those whose present values are never read (1)."""
-        running = ((path, scope.frame) for path, scope in self._roots.items() if scope.frame is not None)
+        running = ((path, scope.frame) for path, scope in self._scopes.items() if scope.frame is not None)
         return {f"{path}.{name}" for path, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[which]}
 
     def _counters(self, found: list[Counters]) -> Counters:
         self._differences += [each.lost for each in found if each.lost]
         counters = next((each for each in found if each.is_of_loop), Counters())
-        outermost = next((path for path, scope in self._roots.items() if scope.is_in_loop), "")
+        outermost = next((path for path, scope in self._scopes.items() if scope.is_in_loop), "")
         if outermost.startswith(LIBRARY) and not counters.is_of_loop:
             name = outermost.partition(":")[2]
             self._differences.append(f"the state lacks the counters of the loop in {name}, so it may make more steps")
@@ -277,17 +279,17 @@ class OldWriter(ProgramWriter):
     def _has_batch(self, names: list[str], found: Mapping[str, Any]) -> bool:
         """Return whether the largest tensor in these variables was captured."""
         mine = max(_tensors([found.get(name) for name in names]), key=torch.numel, default=None)
-        stored = map(self._tensor, self._notes["tensors"]) if mine is not None else ()
-        return any(each.dtype == mine.dtype and torch.equal(each, mine.cpu()) for each in stored)
+        stored = map(self._tensor, self._notes["tensors"])
+        return mine is not None and any(each.dtype == mine.dtype and torch.equal(each, mine.cpu()) for each in stored)
 
     # -- variables -----------------------------------------------------------------------------------------------------
 
     def _write_variables(self, values: Mapping[str, Any], arguments: Arguments | None) -> None:
         notes, assigned = self._notes, self._assigned()
-        scopes = list(self._roots.values())
+        scopes = list(self._scopes.values())
         called = list(itertools.dropwhile(lambda each: not each.is_in_loop, scopes))[1:]
         held = [each.variables() for each in called if each.frame is not None]
-        passing = set(map(id, _tensors([arguments, held, [old_paths.read(self._roots, each) for each in assigned]])))
+        passing = set(map(id, _tensors([arguments, held, [old_paths.read(self._scopes, each) for each in assigned]])))
         setters: dict[str, Setter] = {path: functools.partial(self._plain, then) for path, then in values.items()}
         setters |= {path: functools.partial(self._put_tensor, path, passing) for path in notes["tensors"]}
         of_torch = zip(notes["generators"], self._captured.loaded.meta["generators"], strict=True)
@@ -296,7 +298,7 @@ class OldWriter(ProgramWriter):
         for at, leaf in enumerate(pytree.tree_leaves(arguments)):
             if setters.pop(f"{_ARGUMENT}{at}", None) and self._resharding is None:
                 self._lend(leaf, self._tensor(f"{_ARGUMENT}{at}"))
-        lost = {variable(path) for path in old_paths.write(self._roots, setters, assigned) if path[0] != LIBRARY}
+        lost = {variable(path) for path in old_paths.write(self._scopes, setters, assigned) if path[0] != LIBRARY}
         names = sorted(each.partition(":")[2] or each for each in lost - self._assigned(1))
         self._differences += [f"{name} could not be restored" for name in names]
 
@@ -352,9 +354,12 @@ class OldWriter(ProgramWriter):
     def _put_generator(self, path: str, state: Any, now: Any) -> Any:
         if not rng.is_generator(now):
             return MISSING
-        if self._resharding is not None and self._resharding.shares_donor:  # it may be seeded by the rank
-            if generators.digests(generators.states({path: now}))[path] != self._notes["first_generators"].get(path):
-                return now
+        is_added, first = (
+            self._resharding is not None and self._resharding.shares_donor,
+            self._notes["first_generators"],
+        )
+        if is_added and generators.digests(generators.states({path: now}))[path] != first.get(path):
+            return now  # it is seeded by the rank
         if isinstance(now, torch.Generator):
             now.set_state(self._captured.loaded.tensors[state[1]].clone())
         else:

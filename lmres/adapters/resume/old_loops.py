@@ -40,11 +40,11 @@ MAX_ROUNDS = 1 << 20
 _tracers: list[Any] = []
 """The trace function from before ``begin_at_rounds``, and ours."""
 _RANGE = type(iter(range(0)))
-SEQUENCES = (_RANGE, type(iter([])), type(iter(())))
+SEQUENCES: tuple[type, ...] = (_RANGE, type(iter([])), type(iter(())))
 
 
 class Note(NamedTuple):
-    """Of one iterator. ``delivered`` counts the attempt at the end too. ``states``: the packed generators of the process
+    """Of one iterator. ``delivered`` counts the attempt at the end too. ``states``: the process's packed generators
     when it was made, and before its last batches. ``loader``: a number, in the order of their first use. ``indices``: a
     hash of the last ones. ``generators``: the states of the loader's own. What is not known is 0."""
 
@@ -80,7 +80,7 @@ class ForLoop:
         return {name: found[name] for name in self.names if name in found}
 
     def count_on(self, goals: Mapping[str, Any], batches: int) -> bool:
-        """Move the iterators beside a data loader that has moved by so many batches. Return whether all are counters."""
+        """Move the iterators beside a data loader that has moved by so many batches. Return whether all only count."""
         now = self.scope.variables()
         counts = {now[name]: then for name, then in goals.items() if type(then) is type(now.get(name)) is int}
         are_counters = True
@@ -90,8 +90,8 @@ class ForLoop:
                 if index.value == each.__reduce__()[1][1]:
                     index.value = counts.get(index.value - 1, index.value - 1 + batches) + 1
             elif type(each) in (*SEQUENCES, itertools.count):
-                ahead = list(itertools.islice(copy.copy(each), 1)) if type(each) is _RANGE else []
-                last = ahead[0] - 1 if ahead else int(repr(each)[6:-1]) - 1 if repr(each)[6:-1].isdigit() else None
+                shown = str(next(copy.copy(each), "")) if type(each) is _RANGE else repr(each)[len("count(") : -1]
+                last = int(shown) - 1 if shown.isdigit() else MISSING
                 deque(itertools.islice(each, max(0, counts[last] - last if last in counts else batches)), maxlen=0)
                 are_counters &= type(each) in (_RANGE, itertools.count)
             elif type(each) is itertools.islice:
@@ -200,7 +200,7 @@ def move_loader(
     if is_stream(iterator) or is_stateful(loader) or not note.states:  # a new pass may not begin at the beginning
         batches = deque(itertools.chain(held, itertools.islice(iterator, start)), maxlen=len(held))
     else:
-        owners = [frames.variables(each.gi_frame).get("self") for each in holders]
+        owners = [Scope(each.gi_frame).variables().get("self") for each in holders]
         if not _set_order(loader, owners, note._replace(indices=0) if is_others else note, epochs, counts):
             mover.differences.append("the data order differs: a data loader gives other samples at the same place")
         if note.length not in (0, length):

@@ -92,9 +92,9 @@ def write(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passing: se
                 return owner
             views.set_items(owner, None, [*owner, *[None] * count][:count])
             lost.discard(f"{path}.len")
-        for part in node:
+        for part, below in node.items():
             if part != ".len" or not isinstance(owner, (*_LISTS, set, frozenset)):
-                new = put(old := _get(owner, part), node[part], path + part)
+                new = put(old := _get(owner, part), below, path + part)
                 if new is not old and not _set(owner, part, new):
                     lost.update(each for each in setters if each.startswith(path + part))
         return owner

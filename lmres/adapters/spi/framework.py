@@ -188,7 +188,7 @@ class Framework:
         return None
 
     def move_to(self, step: int, running: Running) -> Counters:
-        """Set the framework's counters as if it had made ``step`` steps, for a state of formats 1 to 4, which lacks them.
+        """Set the framework's counters as if it had made ``step`` steps: a state of formats 1 to 4 lacks them.
         Called at the first training forward."""
         return Counters()
 
