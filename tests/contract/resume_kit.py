@@ -428,7 +428,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         _watch(note("watch"))
 
     if os.environ.pop("KIT_SESSION", ""):
-        worker.current = lambda: SimpleNamespace(attachment=attachment)
+        worker.current = lambda: SimpleNamespace(attachment=attachment, mark_progress=lambda: None)
     return attachment
 
 
