@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, ClassVar
 
+from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework, Running
@@ -31,11 +32,12 @@ class Accelerate(Framework):
     def after_move(self, running: Running) -> None:
         """The last batch of an epoch ends an accumulation."""
         held = (value for _, variables in running for value in variables.values())
-        for each in (each for value in held for each in (value, *getattr(value, "__dict__", {}).values())):
+        found = [each for value in held for each in (value, *getattr(value, "__dict__", {}).values())]
+        for each in found:
             is_accumulating = type(each).__name__ == "Accelerator" and each.step and not each.sync_gradients
             if is_accumulating and each.gradient_state.sync_with_dataloader and each.gradient_state.end_of_dataloader:
                 each._do_sync()
-                for model in each._models:
+                for model in filter(Ddp().manages, found):
                     model.require_backward_grad_sync = True
 
     def install(self, engine: Engine, forwards: Forwards) -> None:

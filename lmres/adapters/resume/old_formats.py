@@ -16,7 +16,7 @@ import gc
 import itertools
 import json
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -81,14 +81,18 @@ class OldWriter(ProgramWriter):
         changes: Changes,
         verdict: Verdict,
         resharding: Resharding | None,
+        *,
+        is_shared: bool,
     ) -> None:
+        """``is_shared``: the state is that of another rank, which continues from it too."""
+        self._is_shared, self._is_others = is_shared, is_shared or resharding is not None
         old_loops.stop_tracing()
         self.written: dict[str, Any] = {}
         self._shards: dict[str, torch.Tensor] = {}
         self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
         self._notes, self._differences = captured.notes, verdict.differences
         self._scopes = old_paths.old_scopes(frame)
-        self._mover = Mover(contents.passes, [], is_others=resharding is not None)
+        self._mover = Mover(contents.passes, [], is_others=self._is_others)
         self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._stepped: set[int] = set()
         register_optimizer_step_post_hook(functools.partial(_after_step, self._lent, self._stepped))
@@ -133,7 +137,7 @@ class OldWriter(ProgramWriter):
         self.written = {LEFT: []}
         for kind in KINDS:
             self.written |= {f"{BESIDE}{kind} {at}": thing for at, thing in self._counterparts(kind)}
-        optimizers = enumerate(self._engine.objects.optimizers)
+        optimizers = self._counterparts("optimizers")
         self._notes["stepped"] = [at for at, each in optimizers if id(each) in self._stepped]
         self._engine.evaluation_counts &= not self.early_steps
         return self.written
@@ -152,6 +156,12 @@ class OldWriter(ProgramWriter):
             ]
         return zip(sorted(sorted(range(len(used)), key=used.__getitem__)[len(used) - len(here) :]), here, strict=True)
 
+    def own_generators(self) -> list[Callable[[], object]]:
+        """Return what sets those generators of the process to their present state that are seeded by the rank."""
+        mine, donors = self._contents.set_up["generators"], self._notes["first_generators"]
+        present = generators.states({}) if self._is_shared else {}
+        return [again for name, (_, again) in present.items() if not generators.began_alike(name, mine, donors)]
+
     def has_taken(self, thing: Any) -> bool:
         return False
 
@@ -159,7 +169,8 @@ class OldWriter(ProgramWriter):
         self._shards = {}
 
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
-        self._differences += [*self._mover.differences, *map(str, self._settings if self.has_new_settings else ())]
+        is_compared = self.has_new_settings and not self._is_others  # much follows from the rank
+        self._differences += [*self._mover.differences, *map(str, self._settings if is_compared else ())]
         wrapped = (each for root in self._engine.objects.roots for each in root.modules())
         if any(isinstance(each, DistributedDataParallel) and each.process_group.size() > 2 for each in wrapped):
             self._differences.append("the state lacks the order of DDP's buckets, so the last bits may differ")
@@ -262,7 +273,7 @@ class OldWriter(ProgramWriter):
             if note is not None and not mine.is_in_thread:
                 before = counters.batches if len(here) == 1 else None
                 moved[id(iterator)] = old_loops.move_loader(
-                    self._mover, iterator, note, epochs, counts, before=before, is_others=self._resharding is not None
+                    self._mover, iterator, note, epochs, counts, before=before, is_others=self._is_others
                 )
             else:
                 self._differences.append("the data order differs: the state lacks the place of a data loader")
@@ -296,7 +307,7 @@ class OldWriter(ProgramWriter):
         for path, state in (*notes["python_generators"].items(), *of_torch):
             setters[path] = functools.partial(self._put_generator, path, state)
         for at, leaf in enumerate(pytree.tree_leaves(arguments)):
-            if setters.pop(f"{_ARGUMENT}{at}", None) and self._resharding is None:
+            if setters.pop(f"{_ARGUMENT}{at}", None) and not self._is_others:
                 self._lend(leaf, self._tensor(f"{_ARGUMENT}{at}"))
         lost = {variable(path) for path in old_paths.write(self._scopes, setters, assigned) if path[0] != LIBRARY}
         names = sorted(each.partition(":")[2] or each for each in lost - self._assigned(1))
@@ -319,14 +330,14 @@ class OldWriter(ProgramWriter):
         return json.loads(self._captured.note(upgrade.FIRST_SAMPLES))
 
     def _put_tensor(self, path: str, passing: set[int], now: Any) -> Any:
-        """What passes through the loop gets new memory, since its own may be that of a data set. On another number of
-        ranks it is this rank's data, and stays."""
+        """What passes through the loop gets new memory, since its own may be that of a data set. With another rank's
+        state it is this rank's data, and stays."""
         then, resharding, (shape, dtype) = self._tensor(path), self._resharding, self._notes["tensors"][path]
         if type(now).__name__ == "ndarray":
             if xxhash.xxh3_64_hexdigest(then.numpy().tobytes()) == self._samples.get(path):  # it is a setting
                 return now
             if now.base is not None or now.shape != then.shape or not now.flags.writeable:
-                return now if resharding is not None else then.numpy().copy()
+                return now if self._is_others else then.numpy().copy()
             now[...] = then.numpy()
             return now
         if not isinstance(now, torch.Tensor):
@@ -335,7 +346,7 @@ class OldWriter(ProgramWriter):
         is_plain = type(now) is torch.Tensor
         has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes["offsets"].get(path, 0)
         if is_plain and (id(now) in passing or has_moved or (list(now.shape), str(now.dtype)) != (shape, dtype)):
-            if resharding is None or not then.dim():
+            if not self._is_others or not then.dim():
                 now.data = then.to(now.device, copy=True)
             return now
         if resharding is not None:
@@ -354,11 +365,8 @@ class OldWriter(ProgramWriter):
     def _put_generator(self, path: str, state: Any, now: Any) -> Any:
         if not rng.is_generator(now):
             return MISSING
-        is_added, first = (
-            self._resharding is not None and self._resharding.shares_donor,
-            self._notes["first_generators"],
-        )
-        if is_added and generators.digests(generators.states({path: now}))[path] != first.get(path):
+        first = self._notes["first_generators"]
+        if self._is_shared and generators.digests(generators.states({path: now}))[path] != first.get(path):
             return now  # it is seeded by the rank
         if isinstance(now, torch.Generator):
             now.set_state(self._captured.loaded.tensors[state[1]].clone())

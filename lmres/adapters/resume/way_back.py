@@ -85,6 +85,8 @@ class WayBack:
         except (CaptureError, KeyError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
         self._resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
+        self._shares_state = restored.source == "replica" or bool(self._resharding and self._resharding.shares_donor)
+        """Another rank continues from this state too."""
         self._other = None
         if self._resharding is not None and captured.has_graph:
             self._other = resizing.OldRank(captured, contents, self._resharding, verdict)
@@ -104,7 +106,7 @@ class WayBack:
             old_formats.prepare(self._captured, self._contents, moves=not self.starts_by_itself)
         if self._resharding is None:
             self._verdict.expect(notes.get("process", 0))
-        if self._resharding is None or not self._resharding.shares_donor:  # else it would draw another rank's numbers
+        if not self._shares_state:  # else it would draw another rank's numbers
             self._contents.initial_rng = self._captured.initial_rng
             rng.set_rng(rng.unpack(self._contents.initial_rng))
 
@@ -251,7 +253,7 @@ class WayBack:
             if captured.has_graph:
                 self._writer = ProgramWriter(engine, captured, contents, fresh, changes, self._verdict, self._other)
             else:
-                self._writer = OldWriter(engine, captured, contents, frame, *rest)
+                self._writer = OldWriter(engine, captured, contents, frame, *rest, is_shared=self._shares_state)
         step = told or self._own_step(fresh.objects)
         if self._writer is not None:
             with self._fence.at_ends():
@@ -323,6 +325,7 @@ class WayBack:
         began, written = time.perf_counter(), {}
         self._stop_on_arrival()
         own_rng = self._other.own_generators() if self._other is not None else []
+        own_rng += writer.own_generators() if isinstance(writer, OldWriter) else []
         with self._part("the program's variables", is_needed=True):
             if writer is not None:
                 written = writer.write(frame, arguments, moves=not self.starts_by_itself)
