@@ -85,7 +85,8 @@ class WayBack:
         except (CaptureError, KeyError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
         self._resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
-        self._shares_state = restored.source == "replica" or bool(self._resharding and self._resharding.shares_donor)
+        is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
+        self._shares_state = is_borrowed or bool(self._resharding and self._resharding.shares_donor)
         """Another rank continues from this state too."""
         self._other = None
         if self._resharding is not None and captured.has_graph:
