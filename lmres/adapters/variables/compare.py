@@ -109,7 +109,9 @@ def differences(
     while waiting:
         path, a, b, was, began, is_own = waiting.popleft()
         node = then[a[0]] if is_node(a) else None
-        if node is not None and (a[0] in seen or node.kind is Kind.INERT or node.label == REFERENCE):
+        if node is not None and (a[0] in seen or node.kind is Kind.INERT):
+            continue
+        if node is not None and node.label == REFERENCE and is_node(b):  # its target may be gone in either process
             continue
         old = first_of(then, a, first, was) if node is not None else None
         is_settled = is_unchanged(then, a, first, was)
