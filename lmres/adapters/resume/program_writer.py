@@ -52,6 +52,8 @@ class ProgramWriter:
         changes: Changes,
         verdict: Verdict,
         other: OtherRank | None,
+        *,
+        is_last_try: bool = False,
     ) -> None:
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
@@ -77,6 +79,7 @@ class ProgramWriter:
             has_new_length=(changes.is_new_job or changes.before_load is None)
             and (other is None or other.may_end_elsewhere),
             move_pass=self._mover,
+            makes_objects=not is_last_try,
         )
         self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: verdict.differs(_CROSSED))
         self._writer = Writer(captured.graph, self._tensors, self._rules, captured.first, fresh)

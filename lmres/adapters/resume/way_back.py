@@ -252,7 +252,16 @@ class WayBack:
             if captured.has_graph and self._settings.is_new_job:
                 restore.check_model(captured, fresh.graph)
             if captured.has_graph:
-                self._writer = ProgramWriter(engine, captured, contents, fresh, changes, self._verdict, self._other)
+                self._writer = ProgramWriter(
+                    engine,
+                    captured,
+                    contents,
+                    fresh,
+                    changes,
+                    self._verdict,
+                    self._other,
+                    is_last_try=self._settings.direct,
+                )
             else:
                 self._writer = OldWriter(engine, captured, contents, frame, *rest, is_shared=self._shares_state)
         step = told or self._own_step(fresh.objects)

@@ -1,14 +1,19 @@
 """Decide whose objects are walked, and which classes and functions a stored state may name.
 
-A state may come from a file or from another host. So nothing is imported for it, no constructor runs, and the only
-functions that it can put into a variable are the program's own and those that compute with tensors.
+A state may come from a file or from another host. So nothing is imported for it, and no constructor runs. The only
+functions that it can put into a variable are the program's own, those that compute with tensors, and those of a library
+whose objects the set-up has made.
 """
 
 from __future__ import annotations
 
 import functools
 import sys
+import types
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
+
+import torch
 
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import is_own_module
@@ -28,6 +33,7 @@ LEFT_OUT = {
 """Packages whose objects are not walked. They hold connections, files and threads of one process, or only report. An
 adapter may add modules of its framework."""
 _COMPUTING = ("torch.nn.functional", "torch.utils.data._utils.collate", "math")
+_OPERATOR = "torch:_VariableFunctionsClass."
 _PLAIN_TYPES = {f"builtins:{each.__name__}": each for each in (int, float, bool, str, list, dict, set, tuple)}
 
 
@@ -56,10 +62,69 @@ def find(label: str) -> Any:
     found = sys.modules.get(module, MISSING) if is_walked(module) or module in _COMPUTING else MISSING
     for part in name.split("."):
         found = getattr(found, "__dict__", {}).get(part, MISSING)
+    found = _unbound(found)
     return found if label_of(found) == label else MISSING
 
 
-def find_callable(label: str) -> Any:
-    """Return what ``find`` does, if a state may put it where the program calls it."""
+def _unbound(member: Any) -> Any:
+    return member.__func__ if type(member) in (staticmethod, classmethod) else member
+
+
+def libraries_of(labels: Iterable[str]) -> frozenset[str]:
+    """Return the packages of these classes, without those of Python and torch."""
+    return frozenset(map(_package, set(labels))) - sys.stdlib_module_names - {"torch"}
+
+
+def _package(label: str) -> str:
+    return label.partition(":")[0].partition(".")[0]
+
+
+def _may_be_called(label: str, libraries: Collection[str]) -> bool:
     module = label.partition(":")[0]
-    return find(label) if is_own_module(module) or module in _COMPUTING else _PLAIN_TYPES.get(label, MISSING)
+    return is_own_module(module) or module in _COMPUTING or (_package(label) in libraries and is_walked(module))
+
+
+def find_callable(label: str, libraries: Collection[str] = ()) -> Any:
+    """Return what ``find`` does, if a state may put it where the program calls it."""
+    if label.startswith(_OPERATOR) and not label.endswith("from_file"):
+        found = vars(torch).get(label.removeprefix(_OPERATOR))
+        return found if label_of(found) == label else MISSING
+    return find(label) if _may_be_called(label, libraries) else _PLAIN_TYPES.get(label, MISSING)
+
+
+def label_of_code(function: types.FunctionType) -> str:
+    """Return the name of an inner function's code, which ``functools.wraps`` does not change."""
+    code = function.__code__
+    return f"{function.__globals__.get('__name__')}:{code.co_name}({','.join(code.co_freevars)})"
+
+
+def new_closure(label: str, code_label: str, libraries: Collection[str]) -> Any:
+    """Return an inner function with empty cells, if its module has just one such."""
+    module = sys.modules.get(code_label.partition(":")[0])
+    if module is None or not _may_be_called(code_label, libraries):
+        return MISSING
+    made = (
+        types.FunctionType(code, vars(module), closure=tuple(types.CellType() for _ in code.co_freevars))
+        for code in {code for each in _functions(vars(module), module.__name__) for code in _inner(each.__code__)}
+    )
+    found = [each for each in made if label_of_code(each) == code_label]
+    if len(found) != 1:
+        return MISSING
+    found[0].__module__, _, found[0].__qualname__ = label.partition(":")
+    return found[0]
+
+
+def _functions(held: Any, module: str, depth: int = 2) -> Iterator[types.FunctionType]:
+    for each in list(held.values()):
+        inner = _unbound(each)
+        if type(inner) is types.FunctionType and inner.__globals__.get("__name__") == module:
+            yield inner
+        elif depth and issubclass(type(each), type) and vars(each).get("__module__") == module:
+            yield from _functions(vars(each), module, depth - 1)
+
+
+def _inner(code: types.CodeType) -> Iterator[types.CodeType]:
+    for each in code.co_consts:
+        if type(each) is types.CodeType:
+            yield each
+            yield from _inner(each)

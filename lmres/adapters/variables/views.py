@@ -27,7 +27,7 @@ from lmres.adapters.variables import frames, names, values
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import is_walked, label_of
-from lmres.adapters.variables.nodes import ATOMS, Kind, Node
+from lmres.adapters.variables.nodes import ATOMS, BESIDE, Kind, Node
 from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, module_of
 
 Viewer = Callable[[Any], Node]
@@ -35,7 +35,9 @@ ENDED = -1
 """Instead of the number of a ``yield``."""
 REFERENCE = "weak reference"
 NAMED = "named"
-"""The data of a function or a class, which is found by its name and cannot be made."""
+"""The data of a function or a class, which is found by its name."""
+CODE = f"{BESIDE}code>"
+"""The attribute by which an inner function is made anew."""
 CONTAINERS = (OrderedDict, dict, list, deque, set)
 MEMBERS = {".": "_parameters", ":": "_buffers", "/": "_modules"}
 """The members of a module are shown as attributes whose names begin with these signs."""
@@ -281,6 +283,8 @@ def _function(value: types.FunctionType) -> Node:
     if value.__closure__ and (is_own or (is_walked(module) and not module.startswith("torch"))):
         cells = zip(value.__code__.co_freevars, map(frames.contents, value.__closure__), strict=True)
         found = {name: each for name, each in cells if each is not MISSING and name != "__class__"}
+        if not (value.__defaults__ or value.__kwdefaults__ or "__class__" in value.__code__.co_freevars):
+            found[CODE] = names.label_of_code(value)
     if is_own:
         found |= vars(value)
         found |= {

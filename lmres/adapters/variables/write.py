@@ -29,7 +29,7 @@ from lmres.adapters.variables import compare, frames, names, values, views
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, same
-from lmres.adapters.variables.scopes import Scope
+from lmres.adapters.variables.scopes import Scope, is_own_module
 from lmres.adapters.variables.tensors import Described, Holds
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write_tensors import TensorWriter, file_at
@@ -56,6 +56,7 @@ class Rules:
     functions keep too. ``overrules``: whether an unchanged value is written all the same, given its name, then and now.
     ``own``: nodes in whose place this process keeps what it has. ``has_new_length``: the outermost loop ends where
     this process would end it. ``is_at_forward``: the program has already passed tensors to a forward.
+    ``makes_objects``: objects of libraries are made also where none like them stands, although they may lack parts.
     ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
     """
 
@@ -65,6 +66,7 @@ class Rules:
     own: Collection[int] = ()
     has_new_length: bool = False
     is_at_forward: bool = False
+    makes_objects: bool = True
     move_pass: Callable[[Node, Any, Place], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
 
@@ -92,6 +94,7 @@ class Writer:
         self._objects = fresh.objects if fresh is not None else []
         self._reserved = {id(self._objects[self._pairs[n.first]]) for n in graph if n.first in self._pairs}
         self._of_set_up = set(map(id, self._objects))
+        self._libraries = names.libraries_of(node.label for node in self._fresh if node.data != views.NAMED)
         self._built: dict[int, Any] = {}
         self._of_models: dict[int, Any] = {}
         self._placed: dict[int, Any] = {}
@@ -185,6 +188,8 @@ class Writer:
             return self._of_model(index, node, live, first, is_member=is_member)
         if index not in self._placed:
             twin = self._pairs.get(node.first) if first is not None and node.first is not None else None
+            if twin is not None and was.first == [node.first] and self._is_made_by_head(live, node):
+                twin = None
             target = live if twin is None else self._objects[twin]
             is_free = twin is not None or not (id(live) in self._taken or id(live) in self._reserved)
             nodes = _Was(first, self._fresh[twin]) if twin is not None else _Was()
@@ -194,6 +199,10 @@ class Writer:
             self._placed[index] = made
             self._taken.add(id(made))
         return self._placed[index]
+
+    def _is_made_by_head(self, live: Any, node: Node) -> bool:
+        """The earlier baseline is from the first forward, so it has what the heads of the loops make before that."""
+        return id(live) not in self._of_set_up and _view(live, node, looks=False) is not None
 
     def _renamed(self, text: str) -> str:
         for old, new in self._rules.renames.items():
@@ -261,8 +270,8 @@ class Writer:
         if live is not MISSING:
             like = live
         elif node.data == views.NAMED:
-            live = like = like if _view(like, node) is not None else names.find_callable(node.label)
-        else:
+            live = like = like if _view(like, node) is not None else self._function(node)
+        elif self._rules.makes_objects or _view(like, node) is not None or not self._is_of_library(node):
             live = self._built[index] = views.empty(node, like)
             if not self._builds and isinstance(live, _BUILT_BY_PROGRAM):
                 return MISSING
@@ -273,6 +282,14 @@ class Writer:
         if live is not MISSING and (self._is_final or not is_data):
             self._waiting.append(lambda: self._fill(node, live, like, was))
         return live
+
+    def _is_of_library(self, node: Node) -> bool:
+        return not is_own_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
+
+    def _function(self, node: Node) -> Any:
+        found, code = names.find_callable(node.label, self._libraries), node.parts().get(views.CODE)
+        is_found = code is None or (type(found) is types.FunctionType and names.label_of_code(found) == code)
+        return found if is_found else names.new_closure(node.label, code, self._libraries)
 
     def _fill(self, node: Node, target: Any, like: Any, was: _Was) -> None:
         view = _view(like, node)
