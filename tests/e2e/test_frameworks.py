@@ -8,7 +8,6 @@ import contextlib
 import csv
 import os
 import random
-import re
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -19,15 +18,12 @@ import pytest
 
 from tests.contract.resume_kit import Life, Nursery, Trial
 from tests.e2e.running import Run, running
-from tests.messages import mentions
 
 pytestmark = [pytest.mark.e2e, pytest.mark.frameworks]
 
 PYTHON = Path(sys.prefix, "frameworks", "bin", "python")
 COLD = "workers: {warm: false}\n"
 """These runs end before a fork server could import the framework."""
-JUMPED = "the loop jumped from step"
-CHANGED = "could not jump: values of the program change"
 IMPORTED = {
     "with_lightning.py": ("lightning.pytorch",),
     "with_fabric.py": ("lightning.pytorch",),
@@ -106,18 +102,8 @@ def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str, is_for
 )
 def test_comes_back_after_a_worker_and_a_node(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
     chance = random.Random(str(program))
-    jumps = program[0] == "with_lightning.py"  # after the second failure; the first one is too early for it
-    holds = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "12" if jumps else "11"}
-    with with_agents(nursery, tmp_path, program, env=holds) as run:
-        run.lose_both_before_the_holds(chance, early=0 if jumps else 2)
-        assert any(JUMPED in node.log for node in run.cluster.nodes.values()) == jumps
-
-
-def test_lightning_repeats_all_steps_in_doubt(nursery: Nursery, tmp_path: Path) -> None:
-    holds, program = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "13"}, ("with_lightning.py", "FOLDER", "--hidden")
-    with with_agents(nursery, tmp_path, program, is_forked=True, env=holds) as run:
-        run.lose_both_before_the_holds(random.Random(1))
-        assert not any(JUMPED in node.log for node in run.cluster.nodes.values())
+    with with_agents(nursery, tmp_path, program, env={"HOLD_AT": "6", "HOLD_AGAIN_AT": "12"}) as run:
+        run.lose_both_before_the_holds(chance)
 
 
 def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
@@ -134,28 +120,17 @@ def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
         ]
 
 
-def test_the_trainer_begins_at_its_own_checkpoint(nursery: Nursery, tmp_path: Path) -> None:
-    policy = "workers: {resume: framework}\ncheckpoint: {interval_steps: 1}\n"
-    program = ("with_transformers.py", "FOLDER", "--count")  # so it cannot jump
-    with with_agents(nursery, tmp_path, program, is_forked=True, policy=policy, env={"HOLD_AT": "9"}) as run:
-        run.cluster.form("a", "b")
-        run.wait_held()  # it saves after steps 6 and 12, and loses 2 steps at most
-        run.kill_worker(random.Random(1))
-        run.assert_bitwise()
-        run.assert_lost_at_most(2)
-        assert mentions(run.logs(), "repeats", "steps from 6")
-
-
-def test_the_trainer_jumps_by_default(nursery: Nursery, tmp_path: Path) -> None:
-    """After step 8, to which it jumps, it repeats an evaluation and a checkpoint."""
-    program = ("with_transformers.py", "FOLDER", "--stock")
-    with with_agents(nursery, tmp_path, program, policy=COLD, env={"HOLD_AT": "14"}) as run:
+@pytest.mark.parametrize("resume", ["auto", "framework"])
+def test_the_trainer_continues_after_its_evaluation_and_its_checkpoint(
+    nursery: Nursery, tmp_path: Path, resume: str
+) -> None:
+    program, policy = ("with_transformers.py", "FOLDER", "--stock"), f"workers: {{warm: false, resume: {resume}}}\n"
+    with with_agents(nursery, tmp_path, program, policy=policy, env={"HOLD_AT": "14"}) as run:
         run.cluster.form("a", "b")
         run.wait_held()
         run.kill_worker(random.Random(1))
         run.assert_bitwise()
         run.assert_lost_at_most(2)
-        assert all(JUMPED in node.log for node in run.cluster.nodes.values())
         assert run.cluster.all_events("resume_degraded") == []
 
 
@@ -214,77 +189,14 @@ def test_torchtitans_data_loader_resumes_twice(nursery: Nursery, tmp_path: Path)
     assert Trial(nursery, tmp_path, "stateful_loader.py").recorded().last_words == [f"FINAL {numbers} {numbers}"]
 
 
-def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> None:
-    trial = Trial(nursery, tmp_path, "with_torchtitan.py", "--steps=21", ranks=2, env=TORCHRUN)
-    clean = trial.clean()
-    assert trial.recorded(16, 19, resume="framework").last_words == clean.last_words
-    for step in (16, 19):
-        resumed = trial.resumed(step, resume="framework")
-        assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
-        assert resumed.last_words == clean.last_words
-    assert mentions(resumed.err[0], "repeats", "steps from 16")
-
-
-@pytest.mark.parametrize(
-    ("program", "resume", "says"),
-    [
-        ("with_transformers.py . --stock", "auto", JUMPED),  # into an epoch
-        ("with_transformers.py . --bare --no-workers", "framework", JUMPED),  # to the beginning of an epoch
-        ("with_transformers.py . --bf16 --no-workers --subclass", "auto", JUMPED),
-        ("with_transformers.py . --bare --no-workers --count", "auto", CHANGED),
-        ("with_lightning.py . --long --metric", "auto", JUMPED),
-        ("with_lightning.py . --no-validation", "framework", JUMPED),
-        ("with_lightning.py . --no-validation --drop", "auto", CHANGED),
-        ("with_lightning.py . --no-validation --hidden", "auto", "rates is an iterator"),
-    ],
-)
-def test_jumps_where_that_is_exact(nursery: Nursery, tmp_path: Path, program: str, resume: str, says: str) -> None:
-    trial = Trial(nursery, tmp_path, *program.split(), ranks=2, env=TORCHRUN)
-    clean, recorded = trial.clean(), trial.recorded(9, 12, resume=resume)
-    resumed = trial.resumed(9, files=12, resume=resume)
-    assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
-    assert len(resumed.noted("restored")) == 2
-    assert says in resumed.err[1]
-    assert (JUMPED in resumed.err[0]) == (says == JUMPED)
-    assert recorded.last_words == clean.last_words
-    assert resumed.last_words == clean.last_words
-    assert resumed.level == ("exact", "")
-
-
-def test_jumps_from_the_step_after_a_change(nursery: Nursery, tmp_path: Path) -> None:
-    """Only rank 1 changes its dropout, after step 4."""
-    trial = Trial(nursery, tmp_path, "with_lightning.py", ".", "--no-validation", "--drop", ranks=2, env=TORCHRUN)
-    recorded, resumed = trial.recorded(18), trial.resumed(18)
-    assert all(f"{JUMPED} 8 to step 16\n" in text for text in resumed.err), resumed.err
-    assert (resumed.level, resumed.last_words) == (("exact", ""), recorded.last_words)
-
-
-@pytest.mark.parametrize(
-    ("options", "says"),
-    [
-        ("--data=whole --workers=1", f"{JUMPED} 2 to step 8\n"),
-        ("--data=forgetful", "could not jump: the state_dict of the data loader is incomplete"),  # only on rank 1
-        ("--count", CHANGED),
-    ],
-)
-def test_torchtitan_jumps_by_default_with_proof(nursery: Nursery, tmp_path: Path, options: str, says: str) -> None:
-    trial = Trial(nursery, tmp_path, "with_torchtitan.py", "--steps=11", *options.split(), ranks=2, env=TORCHRUN)
-    recorded, resumed = trial.recorded(9), trial.resumed(9)
-    assert says in resumed.err[1], (resumed.noted("failure"), resumed.err)
-    assert (JUMPED in resumed.err[0]) == (JUMPED in says)
-    assert (resumed.level, resumed.last_words) == (("exact", ""), recorded.last_words)
-
-
 @pytest.mark.parametrize("program", ["with_transformers.py . --wide --no-workers", "with_lightning.py . --wide"])
-def test_jumps_within_the_first_epoch_and_then_again(nursery: Nursery, tmp_path: Path, program: str) -> None:
-    """The second position was noted by a process that had jumped. An evaluation and a checkpoint follow the first."""
+def test_a_restored_process_is_restored_again(nursery: Nursery, tmp_path: Path, program: str) -> None:
     trial = Trial(nursery, tmp_path, *program.split(), ranks=2, env=TORCHRUN)
     recorded = trial.recorded(13)
-    for step, position, keep in ((13, 8, [18]), (18, 16, [])):
+    for step, keep in ((13, [18]), (18, [])):
         resumed = trial.resumed(step, keep=keep)
         assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
-        assert all(re.search(rf"{JUMPED} \d to step {position}\n", text) for text in resumed.err), resumed.err
-        assert resumed.last_words == recorded.last_words
+        assert (resumed.level, resumed.last_words) == (("exact", ""), recorded.last_words)
 
 
 def test_tensorboard_is_purged_only_where_no_other_event_is_hidden(nursery: Nursery, tmp_path: Path) -> None:

@@ -12,15 +12,15 @@ from tests.e2e.running import Run, running
 pytestmark = pytest.mark.e2e
 
 POLICY = "checkpoint: {interval_steps: 1}\n"
-BROKEN = ["capture:hangs", "vault:raises", "replay:hangs"]
+BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs"]
 BROKEN_WAYS_BACK = [
-    "patches:raises",
-    "patches:nonsense",
-    "log:raises",
+    "head:raises",
     "tensors:raises",
     "variables:raises",
-    "variables:hangs",
-    "settings:nonsense",
+    "variables:nonsense",
+    "comparison:raises",
+    "comparison:hangs:2",
+    "settings:raises",
     "verdict:raises",
     "restore:hangs:2",  # no level works without this part, so it fails only once
 ]

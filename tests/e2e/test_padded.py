@@ -1,4 +1,4 @@
-"""Frameworks train on padded batches, so their ranks meet new shapes at other steps of fast-forward."""
+"""Frameworks train on padded batches, so their ranks meet new shapes at other steps."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def nursery() -> Iterator[Nursery]:
 def test_a_small_llama(nursery: Nursery, tmp_path: Path, option: str) -> None:
     trial = Trial(nursery, tmp_path, "padded_trainer.py", option, ranks=2, env=TORCHRUN)
     clean = trial.clean()
-    trial.recorded(17, resume="fast_forward")
-    resumed = trial.resumed(17, resume="fast_forward")
+    trial.recorded(17)
+    resumed = trial.resumed(17)
     assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
     assert len(resumed.noted("restored")) == 2
     assert resumed.last_words == clean.last_words

@@ -134,11 +134,11 @@ def test_a_direct_restore_is_resharded_too(job: Job) -> None:
     job.resized(three, 2, "fsdp2", "--steps", "4", step=3, settings={"direct": True})
 
 
-def test_a_program_with_hops_comes_back_twice(job: Job) -> None:
+def test_a_program_comes_back_twice(job: Job) -> None:
     arguments = ("ddp", "--steps", "40")
-    two = job.trained(2, *arguments, keep=35, resume="hop")
-    one = job.resized(two, 1, *arguments, step=35, keep=38, resume="hop")
-    assert job.trained(1, *arguments, step=38, resume="hop").last_words == one.last_words
+    two = job.trained(2, *arguments, keep=35)
+    one = job.resized(two, 1, *arguments, step=35, keep=38)
+    assert job.trained(1, *arguments, step=38).last_words == one.last_words
 
 
 # -- with agents -------------------------------------------------------------------------------------------------------
@@ -226,12 +226,12 @@ def test_the_files_of_each_release_are_continued_on_three_ranks(tmp_path: Path, 
 def test_a_trainer_continues_on_fewer_ranks(
     tmp_path: Path, program: tuple[str, ...], modules: tuple[str, ...], steps: int
 ) -> None:
-    """The two ranks have noted a position for a jump, in their second epoch. One rank is in its first one then."""
+    """The two ranks are in their second epoch. One rank is in its first one then."""
     with nursery_with(modules) as nursery:
         job, arguments = Job(nursery, tmp_path, COMMON / program[0], **TORCHRUN), (str(tmp_path / "out"), *program[1:])
         job.trained(2, *arguments, keep=18)
         one = job.trained(1, *arguments, step=18, keep=25)
-        assert one.level[0] == "state" and ";" not in one.level[1] and "jumped" not in one.err[0]
+        assert one.level[0] == "state" and ";" not in one.level[1]
         again = job.trained(1, *arguments, step=25)
         assert again.level == ("exact", "")
         assert again.last_words[0].split()[:5] == one.last_words[0].split()[:5]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import select
 import stat
-from os import open as _open  # bound now: during fast-forward, files are not really opened
+from os import open as _open  # bound now: a program may replace it
 
 _SLOW_READER_MS = 50
 

@@ -4,8 +4,8 @@ The defaults describe plain PyTorch, so a framework's file contains only what di
 
 1. *Detection*: which modules the framework manages.
 2. *Steps*: where a step begins and ends.
-3. *State*: where the parameters are, and what only the framework's own interface gives. Names of tensors, optimizers and so
-   on come from torch's own objects.
+3. *State*: where the parameters are, and what only the framework's own interface gives. Names of tensors, optimizers
+   and so on come from torch's own objects.
 4. *Replay*: how a part of the model can be computed a second time to compare replicas.
 
 The methods are called in the training process between two steps. They must not draw random numbers, and must not start

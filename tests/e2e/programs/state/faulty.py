@@ -16,15 +16,16 @@ from common import CLASSES, FEATURES, finish, net, pace
 from torch.nn.parallel import DistributedDataParallel
 
 PARTS = {
-    "patches": ("lmres.adapters.resume.patches.compute", "FakeOutputs.of"),
+    "loops": ("lmres.adapters.resume.route", "LoopWatch.at_step"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
-    "restore": ("lmres.adapters.resume.restore", "Restorer.put"),
-    "log": ("lmres.adapters.resume.journal", "JournalReader.pass_mark"),
-    "tensors": ("lmres.adapters.resume.restore", "Restorer._places"),
-    "variables": ("lmres.adapters.resume.comparison", "Comparison.write_back"),
-    "settings": ("lmres.adapters.resume.restore", "Restorer._weigh"),
-    "verdict": ("lmres.adapters.resume.verdict", "Verdict.compare"),
+    "restore": ("lmres.adapters.resume.way_back", "WayBack._put"),
+    "head": ("lmres.adapters.resume.program_writer", "ProgramWriter.take_items"),
+    "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.kept"),
+    "variables": ("lmres.adapters.resume.program_writer", "ProgramWriter.write"),
+    "comparison": ("lmres.adapters.resume.program_writer", "ProgramWriter.check"),
+    "settings": ("lmres.adapters.resume.way_back", "WayBack._tune"),
+    "verdict": ("lmres.adapters.resume.verdict", "Verdict.note_step"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
 }
 

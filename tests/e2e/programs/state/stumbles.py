@@ -1,6 +1,6 @@
 """Trains with DDP, and fails where ``STUMBLE=KIND:GENERATIONS`` says. With ``--width`` the model is another one.
 
-``raises``, ``memory``, ``hangs``: rank 1 does so in its third iteration, which is on the way back. ``end``: it fails
+``raises``, ``memory``, ``hangs``: rank 1 does so at the head of the outer loop, on the way back. ``end``: it fails
 at its end if it was restored. ``sample``: it fails in step 15. ``set-up``: it fails before its loop.
 """
 
@@ -18,12 +18,12 @@ def stumble(place):
     kind, _, generations = os.environ.get("STUMBLE", "").partition(":")
     if dist.get_rank() != 1 or (generations and os.environ["LMRES_GENERATION"] not in generations.split(",")):
         return
-    if (kind, place) in (("raises", 2), ("sample", 14), ("set-up", "set-up")):
+    if (kind, place) in (("raises", "head"), ("sample", 14), ("set-up", "set-up")):
         raise ValueError("planted")
-    if (kind, place) == ("memory", 2):
+    if (kind, place) == ("memory", "head"):
         raise torch.OutOfMemoryError("CUDA out of memory (planted)")
-    if (kind, place) == ("hangs", 2):
-        threading.Event().wait(3600)  # the way back skips a sleep
+    if (kind, place) == ("hangs", "head"):
+        threading.Event().wait(3600)
     if kind == place == "end" and os.environ["LMRES_RESUME_STEP"] != "0":
         raise FileNotFoundError("best.pt")
 
@@ -38,14 +38,16 @@ def main():
     model = DistributedDataParallel(net(options.width, dropout=0.0))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     stumble("set-up")
-    for step in range(options.steps):
-        stumble(step)
-        drawn = torch.Generator().manual_seed(1000 * step + dist.get_rank())
-        x, y = torch.randn(16, FEATURES, generator=drawn), torch.randint(CLASSES, (16,), generator=drawn)
-        torch.nn.functional.cross_entropy(model(x), y).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        pace(step + 1)
+    for first in range(0, options.steps, 10):
+        stumble("head")
+        for step in range(first, min(first + 10, options.steps)):
+            stumble(step)
+            drawn = torch.Generator().manual_seed(1000 * step + dist.get_rank())
+            x, y = torch.randn(16, FEATURES, generator=drawn), torch.randint(CLASSES, (16,), generator=drawn)
+            torch.nn.functional.cross_entropy(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            pace(step + 1)
     stumble("end")
     finish(model, optimizer)
     dist.destroy_process_group()

@@ -24,7 +24,6 @@ SLOW_S = float(os.environ.get("SLOW_S", "0"))
 
 
 def wait(seconds=3600.0, *, during=None):
-    """Unlike ``time.sleep``, this also waits during fast-forward."""
     end = time.monotonic() + seconds
     while time.monotonic() < end and (during is None or (FOLDER / during).exists()):
         threading.Event().wait(0.02)
