@@ -273,6 +273,8 @@ class Writer:
             live = like = like if _view(like, node) is not None else self._function(node)
         elif self._rules.makes_objects or _view(like, node) is not None or not self._is_of_library(node):
             live = self._built[index] = views.empty(node, like)
+            if names.libraries_of([node.label]) & self._libraries:  # it holds functions of its base classes too
+                self._libraries |= names.libraries_of(map(names.label_of, type(live).__mro__))
             if not self._builds and isinstance(live, _BUILT_BY_PROGRAM):
                 return MISSING
         kind = type(live)
