@@ -66,6 +66,26 @@ def find(label: str) -> Any:
     return found if label_of(found) == label else MISSING
 
 
+def find_class(label: str) -> Any:
+    """Return what ``find`` does, or else the only class of this name: a function may have made it."""
+    found = find(label)
+    return _search(label) if found is MISSING and is_walked(label.partition(":")[0]) else found
+
+
+@functools.cache
+def _search(label: str) -> Any:
+    seen, waiting, name = {id(object): object}, [object], label.partition(":")[2]
+    while waiting:
+        new = {id(each): each for each in type.__subclasses__(waiting.pop()) if id(each) not in seen}
+        seen |= new
+        waiting += new.values()
+    found = [each for each in seen.values() if each.__qualname__ == name and label_of(each) == label]
+    return found[0] if len(found) == 1 else MISSING
+
+
+forget_classes = _search.cache_clear
+
+
 def _unbound(member: Any) -> Any:
     return member.__func__ if type(member) in (staticmethod, classmethod) else member
 

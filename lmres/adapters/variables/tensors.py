@@ -123,7 +123,8 @@ class Tensors:
             value = (value if is_usable else value.copy()).reshape(-1).view("u1")
         elif len(value) < BUNDLED_BYTES or isinstance(value, array.array):  # a view would keep it from growing
             value = bytearray(value)
-        self._stored.append((node, torch.frombuffer(value, dtype=torch.uint8) if value else torch.empty(0)))
+        is_empty = len(value) == 0
+        self._stored.append((node, torch.empty(0) if is_empty else torch.frombuffer(value, dtype=torch.uint8)))
 
     def stored(self) -> tuple[dict[str, Any], dict[str, list[Any]]]:
         """Name the tensors to store. Return them, and the rows of the bundles that a device has yet to fill.

@@ -69,7 +69,7 @@ def make_value(node: Node) -> Any:
         return _MAKERS[node.label](node.data)
     if node.label.startswith(_NUMPY):
         return sys.modules["numpy"].frombuffer(node.data, dtype=node.label.removeprefix(_NUMPY))[0]
-    kind = names.find(node.label)
+    kind = names.find_class(node.label)
     return kind.__members__.get(node.data, MISSING) if isinstance(kind, enum.EnumMeta) else MISSING
 
 

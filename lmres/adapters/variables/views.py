@@ -246,7 +246,7 @@ def set_items(owner: Any, keys: Sequence[Any] | None, items: Sequence[Any]) -> N
 
 def empty(node: Node, like: Any) -> Any:
     """Return a new object without parts. ``like``: the object in its place, whose class may have no name."""
-    kind = type(like) if label_of(type(like)) == node.label else names.find(node.label)
+    kind = type(like) if label_of(type(like)) == node.label else names.find_class(node.label)
     if not isinstance(kind, type) or not is_walked(kind.__module__) or hasattr(kind, "__del__"):
         return MISSING
     is_plain, base, _ = _layout(kind)
@@ -268,7 +268,7 @@ def joined(node: Node, items: Sequence[Any], like: Any) -> Any:
         return _JOINERS[node.label](*items)
     if node.label == _BOUND:  # only the method that the program has chosen
         return getattr(items[0], items[1]) if getattr(like, "__name__", "") == items[1] else MISSING
-    kind = type(like) if label_of(type(like)) == node.label else names.find(node.label)
+    kind = type(like) if label_of(type(like)) == node.label else names.find_class(node.label)
     is_plain = isinstance(kind, type) and issubclass(kind, (tuple, frozenset)) and is_walked(kind.__module__)
     return _base_of(kind).__new__(kind, items) if is_plain else MISSING
 

@@ -11,6 +11,7 @@ import torch
 
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import views
 from lmres.adapters.variables.baseline import Baseline, digest_of_long, leaves, sample_of
 from lmres.adapters.variables.names import label_of
@@ -80,10 +81,8 @@ def walk(
                 node = Node(Kind.INERT, label_of(type(value)))
             elif len(graph) > MAX_NODES:
                 node = Node(Kind.HIDDEN, label_of(type(value)))
-            elif issubclass(type(value), _SIZED) and _length(value) > LONG_FROM:
-                node = _long(value, baseline, first, guesses) or views.look(value)
             else:
-                node = views.look(value)
+                node = _node(value, baseline, first, guesses)
             if node.kind not in IMMUTABLE:
                 node.first = first
                 if is_first:
@@ -107,6 +106,16 @@ def walk(
     if is_first:
         baseline.graph = graph
     return Walk(graph=graph, objects=objects, tensors=stored, parts=rows)
+
+
+def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> Node:
+    """An object that cannot be read costs the level ``exact`` and is named, but the rest is captured."""
+    try:
+        is_long = issubclass(type(value), _SIZED) and _length(value) > LONG_FROM
+        return (_long(value, baseline, first, guesses) if is_long else None) or views.look(value)
+    except Exception as error:  # its class decides what is raised
+        pass_on(error)
+        return Node(Kind.HIDDEN, label_of(type(value)))
 
 
 def _length(value: Any) -> int:

@@ -129,6 +129,7 @@ class Writer:
 
     def _write(self, roots: Mapping[str, Any]) -> dict[str, Any]:
         self._placed, self._taken, self._has_moved, self.problems = {}, set(), False, []
+        names.forget_classes()
         first, fresh = (graph[0].parts() if graph else {} for graph in (self._first, self._fresh))
         found, self._is_outermost = {}, self._rules.has_new_length
         for is_beside in (False, True):
