@@ -1,8 +1,9 @@
 """Complete the output of a program that writes to another place after a restart.
 
 Many programs name their folder by the time or by the next free number, and a new job may get another ``--out``. The new
-places show in the texts that the two set-ups have made, and in the files that they have left open. What the loop has
-written to the old place is copied to the new one before the loop goes on, and logs get their earlier lines.
+places show in the texts that the two set-ups have made, in the files that they have left open, and in the environment
+variables that the program names. What the loop has written to the old place is copied to the new one before the loop
+goes on, and logs get their earlier lines.
 
 1. Only what a loop has written is copied. So inputs are not.
 2. A file of a lost step is left out if its name has a number. Others, such as ``best.pt``, were overwritten in that
@@ -16,10 +17,12 @@ import contextlib
 import difflib
 import fcntl
 import itertools
+import linecache
 import math
 import os
 import re
 import stat
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,10 +30,12 @@ from typing import Any
 from lmres.adapters.resume.outputs import copying, tensorboard
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.spi.engine import Memory
+from lmres.adapters.variables.scopes import is_program, stack
 from lmres.system.file_times import dividing_time
 
 LOOP_BEGAN = "time at which the loop first began"
 SET_UPS = "times of the later set-ups"
+ENVIRONMENT = "paths in the environment"
 """Keys of ``learned``."""
 MAX_SET_UPS = 16
 MAX_FILES = 32
@@ -42,8 +47,22 @@ def note_loop(engine: Memory) -> None:
     """Note that the program's loop begins, or goes on."""
     now = dividing_time()
     engine.learned.setdefault(LOOP_BEGAN, now)
+    engine.learned[ENVIRONMENT] = _paths_in_environment()
     if engine.lost_times:
         engine.learned[SET_UPS] = [*engine.learned.get(SET_UPS, ()), (engine.lost_times[-1][1], now)][-MAX_SET_UPS:]
+
+
+def _paths_in_environment() -> dict[str, str]:
+    """Return the paths in those environment variables that the running files of the program name. Other variables are
+    none of its outputs, and other values may be secrets."""
+    files = {each.f_code.co_filename for each in stack(sys._getframe())}
+    source = "".join(line for file in filter(is_program, files) for line in linecache.getlines(file))
+    named = set(re.findall(r"""["'](?!LMRES_|TORCHELASTIC_)(\w+)["']""", source))
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name in named and os.path.lexists(os.path.dirname(value.rstrip("/")).rstrip("/") or value)  # noqa: PTH120
+    }
 
 
 def is_of_loop(engine: Memory, path: Any) -> bool:
@@ -70,6 +89,8 @@ def written_files() -> list[str]:
 
 def renames(engine: Memory, names: Mapping[str, str]) -> dict[str, str]:
     """Return those pairs of an old and a new text that name a new place, the longest first."""
+    paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT, {}).items()}
+    names = {**{old: new for old, new in paths.items() if old != new}, **names}
     found = [(old, new) for old, new in names.items() if len(old) >= MIN_NAME and new and not _was_used(engine, new)]
     return dict(sorted(found, key=lambda pair: -len(pair[0])))
 
