@@ -60,6 +60,12 @@ class Life:
         assert last[0] and all(each == last[0] for each in last), (last, self.noted("failure"), self.err)
         return last[0][0][1], last[0][0][3]
 
+    @property
+    def verified(self) -> str:
+        """What was found equal when the first step was made again."""
+        (found,) = {note[4] for note in self.noted("returned")}
+        return found
+
     def noted(self, kind: str) -> list[list[Any]]:
         return [note for rank in self.notes for note in rank if note[0] == kind]
 
@@ -91,7 +97,8 @@ class Nursery:
         later: int = 0,
     ) -> Life:
         """Run a program in ``folder``. ``keep``: the steps to save in ``images``; ``step``: the step to resume.
-        ``settings``: fields of ``ResumeSettings``. ``later``: a saved step up to which the vault still has the hashes of steps."""
+        ``settings``: fields of ``ResumeSettings``. ``later``: a saved step up to which the vault still has the
+        hashes of steps."""
         for rank in range(ranks):
             (folder / f"r{rank}").mkdir(parents=True, exist_ok=True)
         job = {
@@ -277,10 +284,9 @@ def _import_all() -> None:
     import torch.optim.swa_utils
     import torch.utils.data  # noqa: F401
 
-    for name in sys.argv[1:]:
+    for name in (*sys.argv[1:], "lmres.adapters.bootstrap.assemble"):  # as for a warm worker; it patches nothing yet
         importlib.import_module(name)
-    if sys.argv[1:]:
-        gc.freeze()  # else each fork would search and copy all objects of the frameworks
+    gc.freeze()  # else each fork would search and copy all these objects
 
 
 def _run(job: dict[str, Any]) -> list[int]:

@@ -11,7 +11,7 @@ from tests.contract.resume_kit import Life, Nursery, Start, Trial
 STEPS = 150
 SETTINGS = {"interval_steps": 10, "replay_every": 0}
 NEAR = 90
-"""The batches of two bookmarks, of the first steps, and those that workers fetch ahead."""
+"""The batches that workers fetch ahead, and those since their last notes."""
 
 
 def fetched(life: Life) -> int:
@@ -27,7 +27,7 @@ def comes_back(trial: Trial, step: int = 140) -> Life:
 
 
 def fails_twice(trial: Trial, first: int, second: int) -> None:
-    """Check that the bookmarks which a restored process hands on, or takes itself, are right."""
+    """Check that a restored process captures the place of its loader rightly."""
     recorded = trial.recorded(first, settings=SETTINGS)
     for step, keep in ((first, [second]), (second, [])):
         life = trial.resumed(step, keep=keep, settings=SETTINGS)
@@ -46,7 +46,7 @@ def fails_twice(trial: Trial, first: int, second: int) -> None:
     ],
 )
 def test_only_the_last_batches_are_fetched(program: Start, words: str) -> None:
-    assert fetched(comes_back(program("streams.py", *words.split()))) <= NEAR + 10
+    assert fetched(comes_back(program("streams.py", *words.split()))) <= (10 if " 0 " in words else NEAR + 10)
 
 
 @pytest.mark.parametrize(("words", "second"), [("stream 0 60", 110), ("map 2 30 persistent", 140)])
@@ -59,12 +59,12 @@ def test_many_batches_are_passed_over_at_once(program: Start, kind: str) -> None
     assert fetched(comes_back(program("streams.py", kind, "0", "500", "strides"), 120)) <= NEAR + 8 * 30
 
 
-def test_taking_bookmarks_changes_nothing(program: Start) -> None:
+def test_capturing_the_place_changes_nothing(program: Start) -> None:
     trial = program("streams.py", "stream", "0", "60")
     assert trial.clean().last_words == trial.recorded(settings=SETTINGS).last_words
 
 
-def test_stand_ins_have_the_shapes_and_numbers_of_the_real_batches(program: Start) -> None:
+def test_a_loop_that_leaves_out_some_batches(program: Start) -> None:
     assert fetched(comes_back(program("streams.py", "padded", "1", "999"))) <= NEAR + 20
 
 
@@ -72,53 +72,18 @@ def test_later_passes_do_not_begin_at_the_loaded_place(program: Start) -> None:
     assert fetched(comes_back(program("streams.py", "sticky", "0", "130"), 120)) <= NEAR + 30
 
 
-@pytest.mark.parametrize("words", ["buffered 0 999", "aging 1 999"])
-def test_a_state_that_lacks_something_is_noticed_and_all_is_fetched(program: Start, words: str) -> None:
-    life = comes_back(program("streams.py", *words.split()))
-    assert fetched(life) >= STEPS
-    assert life.err[0].count("fetches all batches") == 1
+@pytest.mark.parametrize("words", ["buffered 0 999", "buffered 0 50", "aging 1 999", "stateless 0 100"])
+def test_what_the_state_of_a_data_set_lacks_comes_back_too(program: Start, words: str) -> None:
+    assert fetched(comes_back(program("streams.py", *words.split()))) <= NEAR + 10
 
 
-def test_a_doubt_after_skipped_passes_ends_the_attempt_and_the_next_one_fetches(program: Start, tmp_path: Path) -> None:
-    trial = program("streams.py", "buffered", "0", "50")
-    recorded = trial.recorded(140, settings=SETTINGS)
-    first = trial.resumed(140, settings=SETTINGS)
-    assert first.codes == [1]
-    assert [note[2] for note in first.noted("failure")] == ["ResumeError"]
-    assert not first.noted("restored")
-    second = trial.live("resume", "again", step=140, images=tmp_path / "images", settings={**SETTINGS, "failures": 1})
-    assert second.level == ("exact", "")
-    assert second.last_words == recorded.last_words
+def test_batches_with_texts_and_large_numbers(program: Start) -> None:
+    comes_back(program("streams.py", "stream", "0", "999", "named"))
 
 
-def test_a_run_that_must_be_exact_does_not_end_for_the_texts_of_stand_ins(program: Start, tmp_path: Path) -> None:
-    """Its batches also have numbers that are too large for the log."""
-    trial, settings = program("streams.py", "stream", "0", "999", "named"), {**SETTINGS, "exact_only": True}
-    recorded = trial.recorded(140, settings=settings)
-    assert [note[2] for note in trial.resumed(140, settings=settings).noted("failure")] == ["ResumeError"]
-    second = trial.live("resume", "again", step=140, images=tmp_path / "images", settings={**settings, "failures": 1})
-    assert second.level == ("exact", "")
-    assert second.last_words == recorded.last_words
+def test_a_shuffle_buffer_that_shares_its_generator_with_dropout(program: Start) -> None:
+    comes_back(program("drawing_stream.py", "20", "0.1"), 40)
 
 
-def test_a_stream_without_a_state_is_fetched_and_the_user_is_told_once(nursery: Nursery, tmp_path: Path) -> None:
-    life = comes_back(Trial(nursery, tmp_path, "streams.py", "stateless", "0", "100", env={"STEPS": "310"}), 300)
-    assert fetched(life) >= 310
-    assert life.err[0].count("state_dict() has") == 1
-
-
-def test_a_shuffle_buffer_that_shares_its_generator_with_dropout_is_not_called_exact(program: Start) -> None:
-    program("drawing_stream.py", "20", "0.1").is_state(40, "Shuffled gives other samples", "one of its own")
-
-
-@pytest.mark.parametrize(("buffer", "dropout"), [("0", "0.1"), ("20", "0")])
-def test_a_stream_that_draws_is_exact_without_a_buffer_or_without_dropout(
-    program: Start, buffer: str, dropout: str
-) -> None:
-    comes_back(program("drawing_stream.py", buffer, dropout), 40)
-
-
-def test_a_skipped_epoch_leaves_the_datasets_generator_as_it_is_for_later_workers(
-    nursery: Nursery, tmp_path: Path
-) -> None:
-    comes_back(Trial(nursery, tmp_path, "hops/workers.py", env={"STEPS": "620"}), 610)
+def test_workers_of_a_later_epoch_get_the_generator_of_the_data_set(nursery: Nursery, tmp_path: Path) -> None:
+    comes_back(Trial(nursery, tmp_path, "hops/workers.py", env={"STEPS": "320"}), 310)

@@ -29,6 +29,7 @@ def test_an_edit_that_does_not_change_the_training_is_exact(program: Start, tmp_
     script = Path(shutil.copy(PROGRAMS / "changes.py", tmp_path))
     trial = program(str(script))
     recorded = trial.recorded(9)
+    assert script.read_text().count(EDITS[edit][0]) == 1
     script.write_text(script.read_text().replace(*EDITS[edit]))
     resumed = trial.resumed(9)
     assert resumed.level == ("exact", "")
@@ -38,9 +39,9 @@ def test_an_edit_that_does_not_change_the_training_is_exact(program: Start, tmp_
 def test_an_edit_of_the_loss_is_noticed(program: Start, tmp_path: Path) -> None:
     script = Path(shutil.copy(PROGRAMS / "changes.py", tmp_path))
     trial = program(str(script))
-    trial.recorded(9)
+    trial.recorded(9, 10)
     script.write_text(script.read_text().replace("model(x), y)", "model(x), y, label_smoothing=0.5)"))
-    assert trial.resumed(9).level[0] == "state"
+    assert trial.resumed(9, later=10).level == ("state", "step 10 gave other parameters than before the restart")
 
 
 def test_a_new_job_with_another_output_folder_is_exact(program: Start) -> None:
@@ -74,8 +75,8 @@ def test_pretrained_weights_and_a_first_step_without_effect(program: Start) -> N
     program("pretrained.py").is_exact(4)
 
 
-def test_another_batch_size_names_the_data_order(program: Start) -> None:
-    resumed = program("changes.py").is_state(9, "data order", arguments=["--batch", "4"], settings=NEW_JOB)
+def test_another_batch_size_is_named(program: Start) -> None:
+    resumed = program("changes.py").is_state(9, "args.batch", arguments=["--batch", "4"], settings=NEW_JOB)
     assert sorted(rates(resumed)) == list(range(10, 37))
 
 
@@ -115,32 +116,41 @@ def test_a_setting_that_changes_the_loss_is_named(program: Start) -> None:
     program("other_way.py").is_state(9, "weight was 0.5, is 1.0")
 
 
-DIFFERENT = [
-    ("optimizer", "SGD"),
-    ("counter", "restarts was 0, is 1"),
-    ("entropy", "values[0]"),
-    ("draws", "values["),
-    ("text", "numbers['name']"),
-    ("tensor", "numbers['tensor']"),
-    ("batch", "longer[0]"),
-    ("loss_scale", "longer.len"),
-    ("memory", "memory was [4, "),
-    ("later", "step was 9, is 11"),
-]
-
-
-@pytest.mark.parametrize(("kind", "says"), DIFFERENT)
+@pytest.mark.parametrize(("kind", "says"), [("optimizer", "SGD"), ("counter", "restarts was 0, is 1")])
 def test_what_differs_is_named(program: Start, kind: str, says: str) -> None:
     program("stops.py", kind).is_state(8, says)
 
 
-@pytest.mark.parametrize("kind", ["counter", "text", "batch", "loss_scale"])
-def test_a_repeated_step_with_the_same_result_removes_doubts(program: Start, kind: str) -> None:
-    trial = program("stops.py", kind)
+@pytest.mark.parametrize("kind", ["text", "tensor", "loss_scale", "memory", "later"])
+def test_what_earlier_steps_would_do_differently_now_does_not_matter(program: Start, kind: str) -> None:
+    program("stops.py", kind).is_exact(8)
+
+
+def test_a_repeated_step_with_the_same_result_removes_doubts(program: Start) -> None:
+    trial = program("stops.py", "counter")
     recorded = trial.recorded(8, 9)
     resumed = trial.resumed(8, later=9)
     assert resumed.level == ("exact", "")
     assert resumed.last_words == recorded.last_words
+
+
+@pytest.mark.parametrize(
+    ("kind", "later", "level", "verified"),
+    [
+        ("plain", 9, "exact", "weights"),
+        ("plain", 0, "exact", "none"),
+        ("frozen", 9, "exact", "batches"),
+        ("hidden_now", 9, "state", "batches"),
+        ("hidden_batch", 9, "state", "none"),
+    ],
+)
+def test_verified_says_what_was_equal(program: Start, kind: str, later: int, level: str, verified: str) -> None:
+    """Weights that the step has not changed prove nothing."""
+    trial = program("stops.py", kind)
+    trial.recorded(8, 9)
+    resumed = trial.resumed(8, later=later)
+    assert (resumed.level[0], resumed.verified) == (level, verified)
+    assert ("another batch" in resumed.level[1]) == (kind == "hidden_batch")
 
 
 @pytest.mark.parametrize(("kind", "levels"), [("hidden_now", ["state"]), ("hidden_later", ["exact", "state"])])
@@ -163,12 +173,7 @@ def test_steps_that_were_computed_wrongly_are_no_evidence(program: Start) -> Non
     assert trial.resumed(8, later=11, settings={"distrusts_log": True}).level == ("exact", "")
 
 
-@pytest.mark.parametrize("kind", ["one_read_more", "one_read_less"])
-def test_other_reads_do_not_matter(program: Start, kind: str) -> None:
-    program("stops.py", kind).is_exact(8)
-
-
-@pytest.mark.parametrize(("kind", "says"), [("counter", "restarts"), ("later", "step was 9")])
+@pytest.mark.parametrize(("kind", "says"), [("counter", "restarts"), ("optimizer", "SGD")])
 def test_a_run_that_must_be_exact_ends_instead(program: Start, kind: str, says: str) -> None:
     resumed = program("stops.py", kind).is_stopped(8, says, settings={"exact_only": True})
     assert resumed.noted("failure")[0][2] == "NotExact"
@@ -179,54 +184,47 @@ def test_a_state_of_another_model_is_refused_with_both_shapes(program: Start, is
     trial = program("stops.py", "shape")
     resumed = trial.is_stopped(8, "'0.weight'", "[32, ", "[24, ", settings={"is_new_job": is_new_job})
     assert resumed.noted("failure")[0][2] == "StateMismatch"
-    assert ("returning" in resumed.err[0]) != is_new_job, "a new job is refused before it copies outputs"
+
+
+def test_a_new_job_with_another_model_is_refused_before_it_copies_outputs(program: Start) -> None:
+    trial = program("new_names.py")
+    trial.recorded(9, env={"STAMP": "120000"})
+    resumed = trial.resumed(9, env={"STAMP": "120500", "WIDTH": "6"}, settings=NEW_JOB)
+    assert [note[2] for note in resumed.noted("failure")] == ["StateMismatch"]
+    assert list(resumed.files[0]) == ["best-120000.pt", "log-120000.txt"]
+    assert resumed.files[0]["log-120000.txt"].split() == [b"%d" % step for step in range(1, 10)]
 
 
 def test_a_new_job_with_fewer_steps_than_the_state_is_refused(program: Start) -> None:
-    resumed = program("changes.py").is_stopped(9, "step 6", arguments=["--epochs", "1"], settings=NEW_JOB)
+    resumed = program("changes.py").is_stopped(9, "step 9", "loop ends", arguments=["--epochs", "1"], settings=NEW_JOB)
     assert resumed.noted("failure")[0][2] == "StateMismatch"
 
 
-def test_a_captured_batch_with_nan_does_not_replace_a_good_one(program: Start) -> None:
-    resumed = program("stops.py", "bad_batch").is_state(8, "NaN")
+def test_a_batch_with_nan_after_the_capture_does_not_come_back(program: Start) -> None:
+    trial = program("stops.py", "bad_batch")
+    assert trial.recorded(8).noted("nonfinite")
+    resumed = trial.resumed(8)
     assert resumed.noted("nonfinite") == []
+    assert resumed.last_words == trial.live("clean", "clean", arguments=["plain"]).last_words
 
 
 def test_a_loop_that_ends_too_early_fails(program: Start) -> None:
-    assert program("stops.py", "shorter").is_stopped(8, "step 5").noted("failure")[0][2] == "ResumeError"
+    assert program("stops.py", "shorter").is_stopped(8, "step 8", "loop ends").noted("failure")[0][2] == "ResumeError"
 
 
 def test_without_the_loop_the_state_is_restored_at_the_first_forward(program: Start) -> None:
-    """A schedule that ends with an error stays with the loop, which begins again."""
+    """The loops are moved from there. This schedule would end with an error after one step too many."""
     trial = program("changes.py", "--schedule", "onecycle")
     resumed = trial.is_state(9, "loop", settings={"direct": True})
-    assert len(rates(resumed)) == 18
+    assert sorted(rates(resumed)) == list(range(10, 19))
     assert resumed.noted("captured")[0][1] == 10
 
 
-@pytest.mark.parametrize("part", ["log", "own"])
-def test_damaged_notes_cost_only_exactness(program: Start, tmp_path: Path, part: str) -> None:
+def test_damaged_notes_cost_only_exactness(program: Start, tmp_path: Path) -> None:
     trial = program("zero_grad.py", "before")
     recorded = trial.recorded(5)
-    file = tmp_path / "images" / f"5-{part}0"
-    data = file.read_bytes()
-    file.write_bytes(b"?" + data[1:] if part == "log" else data.replace(b"gone", b"lost"))
+    file = tmp_path / "images" / "5-own0"
+    file.write_bytes(file.read_bytes().replace(b"lost_times", b"lost_names"))
     resumed = trial.resumed(5)
     assert resumed.level[0] == "state"
     assert resumed.last_words == recorded.last_words
-
-
-def test_past_the_bound_of_the_log_a_late_start_is_exact(program: Start, tmp_path: Path) -> None:
-    trial = program("long_log.py", "--saves")
-    recorded = trial.recorded(20, 30)
-    assert len({(tmp_path / "images" / f"{step}-log0").read_bytes() for step in (20, 30)}) == 1
-    assert recorded.err[0].count("keeps only its newest entries") == 1
-    resumed = trial.resumed(30)
-    assert resumed.level == ("exact", "")
-    assert resumed.last_words == recorded.last_words
-
-
-def test_values_that_the_log_has_dropped_cost_only_exactness(program: Start) -> None:
-    trial = program("long_log.py")
-    resumed = trial.is_state(30, "dropped", "total")
-    assert resumed.last_words == trial.clean().last_words

@@ -147,12 +147,11 @@ def test_a_state_is_restored_without_the_adapter_and_then_protection_ends(progra
     assert ["nowhere" in why for _, why in resumed.noted("off")] == [True]
 
 
-def test_an_adapter_that_fails_during_fast_forward_ends_the_worker(program: Start) -> None:
-    """The next plans try again, and then restore the state without fast-forward."""
+def test_an_adapter_that_fails_in_the_restore_costs_only_exactness(program: Start) -> None:
     trial = program("zero_grad.py", "before")
-    trial.recorded(5)
-    resumed = trial.resumed(5, adapter="own_adapters:FailsLater")
-    assert resumed.codes == [3] and "ValueError: no such layer" in resumed.err[0], resumed.err
+    trial.recorded(5, adapter="own_adapters:FailsLater")
+    level, reason = trial.resumed(5, adapter="own_adapters:FailsLater").level
+    assert level == "state" and "no such layer" in reason
 
 
 def test_a_communication_hook_with_a_state_is_reported_as_unprotected(program: Start) -> None:
@@ -289,7 +288,7 @@ def test_without_seeds_it_continues_as_before_the_restart(program: Start) -> Non
     assert trial.resumed(7).last_words == recorded.last_words
 
 
-def test_a_skipped_step_only_copies_its_output_its_loss_and_its_norm(nursery: Nursery, tmp_path: Path) -> None:
+def test_nothing_is_computed_for_earlier_steps(nursery: Nursery, tmp_path: Path) -> None:
     ledger = tmp_path / "operators"
     Trial(nursery, tmp_path, "counts_work.py", env={"LEDGER": str(ledger)}).is_exact(40)
-    assert set(ledger.read_text().split()) == {"aten.clone.default"}  # they are made many at a time
+    assert ledger.read_text() == ""

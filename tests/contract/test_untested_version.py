@@ -25,6 +25,6 @@ def test_the_version_number_does_not_end_a_run_that_must_be_exact(program: Start
     assert trial.resumed(5, settings={"exact_only": True}).last_words == recorded.last_words
 
 
-def test_a_loop_that_could_damage_files_is_not_repeated(program: Start) -> None:
-    resumed = program("zero_grad.py", "before").is_state(5, "begins again", adapter="own_adapters:CannotHoldBackSaves")
-    assert "steps skipped" not in resumed.err[0] and not resumed.noted("off")
+def test_an_adapter_that_does_not_fit_costs_only_exactness(program: Start) -> None:
+    resumed = program("zero_grad.py", "before").is_state(5, "does not fit", "save", adapter="own_adapters:DoesNotFit")
+    assert not resumed.noted("off")

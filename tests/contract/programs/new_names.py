@@ -6,7 +6,7 @@ import torch
 
 stamp = os.environ["STAMP"]
 torch.manual_seed(0)
-model = torch.nn.Linear(4, 4)
+model = torch.nn.Linear(4, int(os.environ.get("WIDTH", "4")))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 for step in range(1, 13):
     optimizer.zero_grad()

@@ -21,13 +21,13 @@ class FailsLater(Framework):
     def manages(self, module):
         return type(module).__name__ == "Dropout"
 
-    def forward_skipped(self, module, *, with_gradients):
+    def restore_internals(self, module, state):
         raise ValueError("no such layer")
 
 
-class CannotHoldBackSaves(Framework):
+class DoesNotFit(Framework):
     def is_used(self, roots):
         return True
 
     def install(self, engine, forwards):
-        self.after_import(engine, "sys", lambda module: module.save, cost="position")
+        self.after_import(engine, "sys", lambda module: module.save, cost="exactness")

@@ -1,7 +1,7 @@
-"""Batches are padded to their longest sample, so the ranks meet new shapes at other steps.
+"""Batches are padded to their longest sample, so their shapes differ between steps and between ranks.
 
 The first argument selects the wrapper. ``--evaluate``: rank 0 evaluates alone. ``--fails``: a forward without gradients
-fails. Each real forward adds a byte to the file ``FORWARDS``, without the functions that fast-forward replaces.
+fails. Each forward adds a byte to the file ``FORWARDS``, in C, where lmres cannot leave it out.
 """
 
 import ctypes

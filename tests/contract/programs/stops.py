@@ -16,6 +16,8 @@ if kind == "rank":
 torch.manual_seed(1)
 data, model = Rows(), net(width=32 if kind != "shape" or life == 1 else 24)
 optimizer = (torch.optim.SGD if kind == "optimizer" and life == 2 else torch.optim.Adam)(model.parameters(), lr=1e-2)
+if kind == "frozen":
+    optimizer.param_groups[0]["lr"] = 0.0
 restarts = 0
 if life == 2 and (kind == "counter" or (kind == "rank" and os.environ["RANK"] == "1")):
     restarts = 1
@@ -24,6 +26,8 @@ values, numbers, longer, memory = [], {}, [], bytearray(4)
 for step in range(3 if kind == "later" and life == 2 else 1, 13 if kind != "shorter" or life == 1 else 6):
     rows = [(step * 5 + i) % len(data) for i in range(8)]
     x = data.x[rows] * (math.nan if (kind, life, step) == ("bad_batch", 1, 9) else 1)
+    if (kind, life, step) == ("hidden_batch", 2, 9):
+        x = x * 2
     loss = F.cross_entropy(model(x), data.y[rows])
     if life == 2 and step == {"hidden_now": 9, "hidden_later": 10}.get(kind):
         loss = loss * 2
@@ -52,4 +56,4 @@ for step in range(3 if kind == "later" and life == 2 else 1, 13 if kind != "shor
     pace(step)
 if kind == "rank":
     torch.distributed.barrier()
-finish(model, optimizer, step)
+finish(model, optimizer, step, numbers, len(longer), memory.hex())

@@ -17,12 +17,12 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 kind, workers, length, options = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4:]
 STEPS, BATCH = int(os.environ.get("STEPS", "150")), 4
-fetches = multiprocessing.Value("q", 0)
+sys.fetches = multiprocessing.Value("q", 0)  # a variable of the program would get its captured value back
 
 
 def collate(rows):
-    with fetches.get_lock():
-        fetches.value += 1
+    with sys.fetches.get_lock():
+        sys.fetches.value += 1
     x, y = torch.stack([row[0] for row in rows]), torch.tensor([int(row[1]) for row in rows])
     extra = int(y.sum()) % 3 if kind == "padded" else 0
     both = torch.cat([x, y[:, None], torch.ones(len(x), extra)], dim=1)  # a worker needs a millisecond for each tensor
@@ -172,4 +172,4 @@ while step < STEPS:
         if step == STEPS:
             break
 finish(model, optimizer, step, tokens)
-print(f"fetched {fetches.value}", file=sys.stderr)
+print(f"fetched {sys.fetches.value}", file=sys.stderr)

@@ -1,8 +1,7 @@
-"""Communicates in every step, in many ways. ``--large``: once, rank 0 gets more than its log has room for.
+"""Communicates in every step, in many ways. ``--large``: once, rank 0 gets a large object.
 ``--pipeline``: rank 1 receives before its forward.
 
-It prints how many operations gloo has started between steps 5 and 10, by the counter of gloo itself. In a resumed run
-rank 1 leaves out its sends in these steps, so a real receive would never end.
+In a resumed run rank 1 leaves out its sends between steps 5 and 10, so a repeated step would never end.
 """
 
 import os

@@ -42,7 +42,7 @@ class End:
 
     def __call__(self, *_):
         self.step += 1
-        sys.steps_run = getattr(sys, "steps_run", 0) + 1  # where no hop reaches
+        sys.steps_run = getattr(sys, "steps_run", 0) + 1  # where no restore reaches
         hold = os.environ.get({"1": "HOLD_AT", "2": "HOLD_AGAIN_AT"}.get(os.environ["LMRES_GENERATION"], ""))
         if str(self.step) == hold:
             os.write(1, f"\nrank {os.environ['RANK']} step {self.step}\n".encode())
