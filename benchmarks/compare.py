@@ -1,7 +1,7 @@
 """Compare ``lmres`` with other products: seconds from a fault until the run is past the step where it was.
 
     python -m benchmarks.compare [--runs 5] [--rival NAME=PYTHON ...] [--only NAME ...] [--faults ...] [--costs ...]
-                                 [--sizes small large] [--ages 750 5250] [--bound 60] [--json FILE]
+                                 [--sizes small large] [--seed N] [--bound 60] [--json FILE]
 
 Everything runs on one host with at least two cores, with gloo and one worker per agent. ``--rival`` gives the Python
 interpreter that has a product installed: ``ft_launcher`` (nvidia-resiliency-ext), ``lm-resiliency`` or ``torchft``.
@@ -13,8 +13,9 @@ The faults happen during training (``benchmarks/products.py`` says how each prod
 - ``hang``: SIGSTOP to a worker
 - ``node``: SIGKILL to an agent and its workers
 
-A crash is measured at each size and age, and the other faults at the first of both. A product that continues from a
-checkpoint or from a living replica gets only the first age, since its recovery does not depend on the steps before.
+A crash is measured at each size, and the other faults at the first one. Each run has its fault at another random step
+between the first two checkpoints, the same for all products. If a product is ready only later, the fault comes at the
+same place between two later checkpoints.
 
 Runs are interleaved: every product once, then all again. The columns, with times in seconds after the fault:
 
@@ -35,16 +36,18 @@ from __future__ import annotations
 
 import argparse
 import json
+import random
 import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
 from benchmarks import costs
-from benchmarks.measure import AGES, SIZES, Case, Run, cell, one, show, summary
+from benchmarks.measure import SIZES, Case, Run, cell, one, random_steps, show, summary
 from benchmarks.products import FAULTS, HANG_S, Product, products
 from lmres.errors import LmresError
 
+BASES = ("c10d", "torchft")
 MAX_FAILED_RUNS = 2
 """After this many runs in a row without a next step, a product is not tried again."""
 
@@ -52,19 +55,19 @@ MAX_FAILED_RUNS = 2
 def measure(
     chosen: list[Product],
     cases: list[Case],
-    runs: int,
+    steps: list[int],
     bound_s: float,
     top: Path,
 ) -> dict[str, dict[str, list[Run]]]:
     """Measure all products and cases, interleaved. Returns the runs by case and product."""
     found: dict[str, dict[str, list[Run]]] = {str(case): {} for case in cases}
-    for number in range(runs):
+    for number, step in enumerate(steps):
         for case in cases:
-            for product in (p for p in chosen if p.ages or case.age == cases[0].age):
+            for product in chosen:
                 before = found[str(case)].setdefault(product.name, [])
                 if len(before) >= MAX_FAILED_RUNS and all(r.get("step_s") is None for r in before[-MAX_FAILED_RUNS:]):
                     continue
-                run = one(product, case, top / f"{case}-{product.name}-{number}", bound_s)
+                run = one(product, case, top / f"{case}-{product.name}-{number}", bound_s, step=step)
                 before.append(run)
                 shown = run.get("past_s")
                 words = f"{shown:.2f} s" if shown is not None else run.get("failed", "no step")[:200]
@@ -74,10 +77,10 @@ def measure(
 
 def rows_of(found: dict[str, dict[str, list[Run]]], chosen: list[Product], bound_s: float) -> list[list[str]]:
     spans = ("step_s", "life_s", "group_s")
-    head = ["past s", "min to max", "again", "step s", "life s", "group s", "at step", "a step ms", "runs", "to c10d"]
-    rows = [["case", "product", *head, "note"]]
+    head = ["past s", "min to max", "again", "step s", "life s", "group s", "at step", "a step ms", "runs"]
+    rows = [["case", "product", *head, *(f"to {name}" for name in BASES), "note"]]
     for case, by_name in found.items():
-        base = summary(by_name.get("c10d", []), "past_s")["median"]
+        bases = [summary(by_name.get(name, []), "past_s")["median"] for name in BASES]
         for product in (p for p in chosen if p.name in by_name):
             runs = by_name[product.name]
             steps = summary(runs, "past_s")
@@ -101,7 +104,7 @@ def rows_of(found: dict[str, dict[str, list[Run]]], chosen: list[Product], bound
                     *map(cell, times),
                     *map(_count, (age, step_ms)),
                     f"{steps['recovered']}/{len(runs)}",
-                    f"{median / base:.2f}" if median is not None and base else "-",
+                    *(f"{median / base:.2f}" if median is not None and base else "-" for base in bases),
                     "; ".join(notes),
                 ]
             )
@@ -125,9 +128,8 @@ def _count(value: float | None) -> str:
     return "-" if value is None else f"{value:.0f}"
 
 
-def cases_of(faults: list[str], sizes: list[str], ages: list[int]) -> list[Case]:
-    every = [Case(fault, size, age) for fault in faults for size in sizes for age in ages]
-    return [case for case in every if case.fault == "crash" or (case.size, case.age) == (sizes[0], ages[0])]
+def cases_of(faults: list[str], sizes: list[str]) -> list[Case]:
+    return [Case(fault, size) for fault in faults for size in sizes if fault == "crash" or size == sizes[0]]
 
 
 def _last(text: str) -> str:
@@ -142,7 +144,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", metavar="NAME", help="measure only these products")
     parser.add_argument("--faults", nargs="*", default=list(FAULTS), choices=FAULTS)
     parser.add_argument("--sizes", nargs="+", default=list(SIZES), choices=SIZES)
-    parser.add_argument("--ages", nargs="+", type=int, default=list(AGES), help="steps before the fault")
+    parser.add_argument("--seed", type=int, help="for the steps of the faults")
     parser.add_argument("--costs", nargs="+", default=list(costs.PARTS), choices=[*costs.PARTS, "none"])
     parser.add_argument("--bound", type=float, default=60.0, help="seconds to wait for the next step")
     parser.add_argument("--folder", type=Path, help="keep the logs here (default: a folder that is removed)")
@@ -165,11 +167,12 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="lmres-compare-") as temporary:
         top = options.folder or Path(temporary)
         if options.faults:
-            cases = cases_of(options.faults, options.sizes, options.ages)
-            found = measure(chosen, cases, options.runs, options.bound, top)
+            cases = cases_of(options.faults, options.sizes)
+            steps = random_steps(options.runs, random.Random(options.seed))
+            found = measure(chosen, cases, steps, options.bound, top)
             results["faults"] = found
             rows = rows_of(found, chosen, options.bound)
-            rows += [["all", name, *["-"] * 10, f"not run: {reason}"] for name, reason in missing.items()]
+            rows += [["all", name, *["-"] * 11, f"not run: {reason}"] for name, reason in missing.items()]
             show(rows)
             if any(run.get("phases") for runs in found.values() for run in runs.get("lmres", [])):
                 print()

@@ -38,9 +38,9 @@ def one_kill(folder: Path, rank: int) -> tuple[float, float, float, float]:
     pid, killed = wait_until("steps of all", lambda: notes(folder, rank)[enough - 1 :])[-1]
     os.kill(pid, signal.SIGKILL)
     seen = len(notes(folder, rank))
-    back = wait_until("the new worker", lambda: notes(folder, rank)[seen + 1 :] and notes(folder, rank)[seen][1])
+    back = wait_until("the new worker", lambda: notes(folder, rank)[seen:-1])[0][1]
     times = [moment for _, moment in notes(folder, 0)]
-    before, entry = (min(range(len(times)), key=lambda i, at=at: abs(times[i] - at)) for at in (killed, back))
+    before, entry = (min((abs(each - at), i) for i, each in enumerate(times))[1] for at in (killed, back))
     step = statistics.median(lengths(times[before - WHOLE_STEPS : before + 1]))
     healing = statistics.median(lengths(times[entry - 1 - HEALING_STEPS : entry]))
     return step, healing / step, times[entry] - times[entry - 1] - step, back - killed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import statistics
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
@@ -17,25 +18,30 @@ from lmres.errors import LmresError
 Run = dict[str, Any]
 SIZES = {"small": (128, 1024), "large": (1024, 16)}
 """Width and batch of the perceptron. Its weights and moments have 0.8 MB and 50 MB."""
-AGES = (SAVE_EVERY * 3 // 2, SAVE_EVERY * 21 // 2)
-"""Each lies in the middle between two checkpoints, as a fault does on average."""
+MIDDLE = SAVE_EVERY * 3 // 2
+"""This step lies in the middle between two checkpoints, as a fault does on average."""
 MAX_STEP_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A fault after ``age`` steps."""
-
     fault: str
     size: str = "small"
-    age: int = AGES[0]
 
     def __str__(self) -> str:
-        return f"{self.fault}-{self.size}-{self.age}"
+        return f"{self.fault}-{self.size}"
 
 
-def one(product: Product, case: Case, folder: Path, bound_s: float, env: Mapping[str, str] | None = None) -> Run:
-    """Run the product once with one fault. Returns times in seconds, or the reason why there are none."""
+def random_steps(count: int, chance: random.Random) -> list[int]:
+    """Return steps between the first two checkpoints, one from each equal part. So a few runs cover the interval."""
+    steps = [SAVE_EVERY + int(SAVE_EVERY * (part + chance.random()) / count) for part in range(count)]
+    return chance.sample(steps, count)
+
+
+def one(
+    product: Product, case: Case, folder: Path, bound_s: float, env: Mapping[str, str] | None = None, step: int = MIDDLE
+) -> Run:
+    """Run the product once with a fault at ``step``. Returns times in seconds, or the reason why there are none."""
     width, batch = SIZES[case.size]
     env = {"TRIAL_WIDTH": str(width), "TRIAL_BATCH": str(batch), **(env or {})}
     if product.saves:
@@ -43,7 +49,9 @@ def one(product: Product, case: Case, folder: Path, bound_s: float, env: Mapping
     try:
         with Trial(folder, python=product.python, env=env, program=[str(HERE / "perceptron_ddp.py")]) as trial:
             product.start(trial, case.fault)
-            trial.wait_step(case.age, case.age * MAX_STEP_S)
+            while step <= trial.lines("step")[-1].number:  # it has trained on while its standby started
+                step += SAVE_EVERY
+            trial.wait_step(step, step * MAX_STEP_S)
             last = trial.lines("step", trial.agents[0])[-100:]
             recovery = resumed(product, trial, hurt(trial, case.fault), bound_s)
             if recovery is None:

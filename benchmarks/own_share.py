@@ -33,7 +33,7 @@ MOST = 6
 SAMPLER = str(HERE / "own_share.py")
 TESTED = HERE.parents[1] / "tests" / "e2e" / "programs" / "state"
 LONG = f"--steps={1 << 30}"
-PROGRAMS = {
+PROGRAMS: dict[str, list[Path | str]] = {
     "pytorch": [HERE / "gpt.py"],
     **{name: [HERE / "frameworks.py", name] for name in ("deepspeed", "lightning", "transformers", "accelerate")},
     "megatron": [TESTED / "with_megatron.py", "--width=512", LONG],
@@ -44,7 +44,7 @@ PROGRAMS = {
 def shares(name: str, captures: int, folder: Path) -> list[str]:
     """Train for so many captures. Return a row of the table."""
     program = [SAMPLER, *map(str, PROGRAMS[name])]
-    sizes = zip(("GPT_WIDTH", "GPT_LAYERS", "GPT_BATCH"), map(str, SIZES[100]), strict=True)
+    sizes = zip(("GPT_WIDTH", "GPT_LAYERS", "GPT_BATCH"), map(str, SIZES[150]), strict=True)
     with Trial(folder, nnodes="2:2", program=program, policy=POLICY, env=dict(sizes)) as trial:
         trial.form("a", "b")
         agent = trial.agents[0]
@@ -52,7 +52,8 @@ def shares(name: str, captures: int, folder: Path) -> list[str]:
         def at(step: int) -> ProgramLine:
             """Wait for this step, and return the last line before it."""
             wait_until(f"step {step}", lambda: any(f"step {step}" in s for s in agent.log_lines()), START_S + 5 * step)
-            return trial.lines("share", agent)[-1]
+            last: ProgramLine = trial.lines("share", agent)[-1]
+            return last
 
         steps = captures * INTERVAL
         first, last = at(BEGIN), at(BEGIN + steps)

@@ -36,7 +36,7 @@ class Product:
     """A compared product. ``start`` launches its agents and waits until all train; the second agent is the victim.
 
     ``module`` must be importable. ``survives``: the other processes continue without a restart. ``saves``: the program
-    writes checkpoints. ``ages``: a recovery may depend on the age of the run.
+    writes checkpoints.
     """
 
     name: str
@@ -46,7 +46,6 @@ class Product:
     note: str = ""
     survives: bool = False
     saves: bool = False
-    ages: bool = False
 
     def missing(self) -> str:
         """Return why the product can not run here, or an empty text."""
@@ -107,17 +106,20 @@ def _listens(agent: Node, port: int) -> bool:
 # -- the products -----------------------------------------------------------------------------------------------------
 
 
-def _start_lmres(trial: Trial, fault: str, policy: str = "") -> None:
+def _start_lmres(trial: Trial, fault: str) -> None:
     hang = f"detection: {{hang_timeout_s: {HANG_S}.0}}\n" if fault == "hang" else ""
-    trial.set_policy(f"schema_version: 1\nobserve: {{log_level: debug}}\n{hang}{policy}")
+    trial.set_policy(f"schema_version: 1\nobserve: {{log_level: debug}}\n{hang}")
     trial.form("a", "b", "c")
     trial.wait_warm(START_S)
 
 
 def _start_c10d(trial: Trial, fault: str) -> None:
-    """Start ``c10d``. It has no spares. After a lost node it can only continue with fewer, so that is allowed."""
+    """Start ``c10d``. It has no spares. After a lost node it can only continue with fewer, so that is allowed.
+
+    It recovers only if its workers do not share the store of the rendezvous.
+    """
     trial.nnodes = "1:2" if fault == "node" else "2:2"
-    _in_turn(trial, "ab", partial(trial.start, args=C10D))
+    _in_turn(trial, "ab", partial(trial.start, args=C10D, env={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}))
 
 
 def _start_ft_launcher(trial: Trial, fault: str) -> None:
@@ -176,15 +178,7 @@ def products(pythons: Mapping[str, str]) -> list[Product]:
         return pythons.get(name, sys.executable)
 
     return [
-        Product(name="lmres", python=python("lmres"), module="lmres", start=_start_lmres, note="a standby", ages=True),
-        Product(
-            name="lmres-hop",
-            python=python("lmres"),
-            module="lmres",
-            start=partial(_start_lmres, policy="workers: {resume: hop}\n"),
-            note="a standby; workers.resume: hop",
-            ages=True,
-        ),
+        Product(name="lmres", python=python("lmres"), module="lmres", start=_start_lmres, note="a standby"),
         Product(name="c10d", python=python("c10d"), module="torch.distributed.run", start=_start_c10d, saves=True),
         Product(
             name="ft_launcher",

@@ -169,7 +169,7 @@ def kills(library: str, width: int, count: int, folder: Path) -> dict[str, float
                 found = [[at for _, at, size in run.notes(slot) if at > killed_s and size == 2] for slot in others]
                 return [times[0] for times in found if times]
 
-            wait_until("a step of the others", lambda after=after: len(after()) == len(others), START_S)
+            wait_until("a step of the others", lambda: len(after()) == len(others), START_S)
             waits.append(max(after()) - killed_s)
             run.processes[2] = run.start(2)
             run.run(FOR_EVER, 2)

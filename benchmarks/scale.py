@@ -71,7 +71,8 @@ class Real:
                 answer = run.engine.apply(txn)
                 read = [entry for entries in answer.reads for entry in entries]
                 run.largest_reply = max(run.largest_reply, sum(len(e.key) + len(e.value) for e in read))
-                for item in (*read, *(op for op in txn.success if isinstance(op, Put))):
+                items: list[Any] = [*read, *(op for op in txn.success if isinstance(op, Put))]
+                for item in items:
                     area, name = item.key.removeprefix(run.keys.base).split("/")[:2]
                     kind = area if area == "lease" else name
                     self.moved[kind] = self.moved.get(kind, 0) + len(item.key) + len(item.value)

@@ -1,12 +1,14 @@
 """Measure what protection costs a program that computes all the time: its step time relative to plain ``c10d``.
 
-    python -m benchmarks.step_cost [--step-ms 5 25 100] [--parts] [--starts 4] [--blocks 6]
+    python -m benchmarks.step_cost [--step-ms 10 40 150] [--parts] [--starts 5] [--blocks 6]
 
 Two agents with one worker each train a small GPT (gloo, one thread each), so that two cores are busy. A run with
 ``lmres`` and one with ``c10d`` take turns in short blocks. The processes of the other run are stopped meanwhile, so
-each block has the machine for itself, and both are measured under the same conditions.
+each block has the machine for itself, and both are measured under the same conditions. ``lmres`` sees the stops as
+slow steps, so it may capture more often than in a run by itself.
 
 - ``step``: mean time of a step in ms; ``ratio``: relative to ``c10d``
+- ``median``: median of the ratios of the starts. Each has all captures of its blocks.
 - ``middle``: median of the ratios of neighbouring blocks. It hides rare delays, but also other load on the machine.
 - ``cpu``: processor time of all processes per step, relative to ``c10d``
 - the last columns: processor time per step in ms by kind of process, for ``c10d`` and ``lmres``
@@ -42,7 +44,7 @@ BLOCK_S = 2.0
 FIRST_S = 0.2
 """The beginning of a block, which is not counted."""
 SETTLE_S = 8.0
-SIZES = {5: (64, 1, 2), 25: (128, 2, 6), 100: (256, 3, 6)}
+SIZES = {10: (64, 1, 2), 40: (128, 2, 6), 150: (256, 3, 6)}
 """Step time in ms (roughly) to width, layers and batch of the model."""
 PARTS = {
     "default": "",
@@ -64,7 +66,11 @@ class Blocks:
 
     @property
     def step_ms(self) -> float:
-        return 1000 * sum(s for _, s in self.steps) / sum(n for n, _ in self.steps)
+        return self.step_ms_since(0)
+
+    def step_ms_since(self, first: int) -> float:
+        """Return the mean time of a step in the blocks from this one on."""
+        return 1000 * sum(s for _, s in self.steps[first:]) / sum(n for n, _ in self.steps[first:])
 
     def cpu_ms(self, kind: str) -> float:
         return 1000 * self.cpu_s.get(kind, 0.0) / self.made
@@ -126,6 +132,7 @@ def measure(step_ms: int, part: str, *, starts: int, blocks: int, top: Path) -> 
     more = PARTS[part]
     policy = None if more is None else f"schema_version: 1\nobserve: {{log_level: debug}}\n{more}"
     found = {"c10d": Blocks(), part: Blocks()}
+    ratios = []
     for start in range(starts):
         folder = top / f"{part.replace(' ', '-')}-{start}"
         with (
@@ -142,11 +149,13 @@ def measure(step_ms: int, part: str, *, starts: int, blocks: int, top: Path) -> 
             trial.wait_training(2, START_S)
             time.sleep(SETTLE_S)
             signal_all(trial.processes(), signal.SIGSTOP)
+            firsts = {name: len(each.steps) for name, each in found.items()}
             compare({"c10d": plain, part: trial}, blocks, found)
-    return row(step_ms, part, found["c10d"], found[part])
+            ratios.append(found[part].step_ms_since(firsts[part]) / found["c10d"].step_ms_since(firsts["c10d"]))
+    return row(step_ms, part, found["c10d"], found[part], ratios)
 
 
-def row(step_ms: int, part: str, plain: Blocks, ours: Blocks) -> dict[str, Any]:
+def row(step_ms: int, part: str, plain: Blocks, ours: Blocks, ratios: list[float]) -> dict[str, Any]:
     pairs = [(s / n) / (ps / pn) for (n, s), (pn, ps) in zip(ours.steps, plain.steps, strict=False)]
     return {
         "steps of": step_ms,
@@ -154,6 +163,8 @@ def row(step_ms: int, part: str, plain: Blocks, ours: Blocks) -> dict[str, Any]:
         "c10d ms": round(plain.step_ms, 2),
         "step ms": round(ours.step_ms, 2),
         "ratio": round(ours.step_ms / plain.step_ms, 3),
+        "median": round(statistics.median(ratios), 3),
+        "min to max": f"{min(ratios):.3f} to {max(ratios):.3f}",
         "middle": round(statistics.median(pairs), 3),
         "cpu": round(sum(map(ours.cpu_ms, KINDS)) / sum(map(plain.cpu_ms, KINDS)), 3),
         **{kind: f"{plain.cpu_ms(kind):.2f} {ours.cpu_ms(kind):.2f}" for kind in KINDS},
@@ -164,7 +175,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--step-ms", type=int, nargs="+", default=list(SIZES), choices=list(SIZES))
     parser.add_argument("--parts", nargs="*", choices=list(PARTS), help="measure these policies (all if none is named)")
-    parser.add_argument("--starts", type=int, default=4, help="how often both runs are started")
+    parser.add_argument("--starts", type=int, default=5, help="how often both runs are started")
     parser.add_argument("--blocks", type=int, default=6, help="measured after each start")
     parser.add_argument("--folder", type=Path, help="keep the logs here (default: a folder that is removed)")
     parser.add_argument("--json", type=Path)

@@ -1,6 +1,6 @@
 """Compare this version of ``lmres`` with another one: the time of a step, and the time of a recovery.
 
-    python -m benchmarks.upgrade PYTHON [--step-ms 25] [--starts 3] [--blocks 6] [--kills 2]
+    python -m benchmarks.upgrade PYTHON [--step-ms 40] [--starts 3] [--blocks 6] [--kills 2]
 
 ``PYTHON`` is an interpreter that has the other version installed. Both versions train the GPT of ``step_cost`` with the
 default policy, and take turns as they do there. Then each has a worker killed, in turn, while the other one is stopped.
@@ -42,7 +42,7 @@ def recovery_s(trial: Trial) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("python", type=os.path.abspath)
-    parser.add_argument("--step-ms", type=int, default=25, choices=list(SIZES))
+    parser.add_argument("--step-ms", type=int, default=40, choices=list(SIZES))
     parser.add_argument("--starts", type=int, default=3, help="how often both runs are started")
     parser.add_argument("--blocks", type=int, default=6, help="measured after each start")
     parser.add_argument("--kills", type=int, default=2, help="of each run, after each start")

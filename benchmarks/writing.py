@@ -100,8 +100,8 @@ class LmresSaver:
 
         def finish() -> None:
             pending.finish()
-            lengths = {"shared_length": sizes.shared_bytes, "own_length": sizes.own_bytes, "log_length": 0}
-            self._worker.seal(grant, step=self._step, topology=TOPOLOGY, **lengths)
+            lengths: dict[str, Any] = {"shared_length": sizes.shared_bytes, "own_length": sizes.own_bytes}
+            self._worker.seal(grant, step=self._step, topology=TOPOLOGY, log_length=0, **lengths)
 
         return finish, self._ended
 

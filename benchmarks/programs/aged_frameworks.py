@@ -1,36 +1,50 @@
-"""A tiny model in one shuffled epoch of ``--steps`` steps, with ``transformers`` or ``lightning``. Both log every 10
-steps, and keep that history in memory."""
+"""A tiny model in a training framework, for ``benchmarks.age``.
 
-import argparse
+    aged_frameworks.py transformers|lightning|megatron STEPS
+
+The first two train one shuffled epoch, log every 10 steps, and keep that history. Megatron runs the tests' program.
+"""
+
+import importlib
+import os
+import sys
+from pathlib import Path
+from typing import Any
 
 import torch
-from torch import nn
+from aging import import_apart, stepped
+from torch import Tensor, nn
 
 BATCH = 2
 
 
-class Rows(torch.utils.data.Dataset):
-    def __init__(self, steps):
+class Rows(torch.utils.data.Dataset[Any]):
+    def __init__(self, steps: int) -> None:
         self.x = torch.randn(steps * BATCH, 4)
 
-    def __len__(self):
+    def __len__(self) -> int:
         return len(self.x)
 
-    def __getitem__(self, index):
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
         return {"x": self.x[index]}
 
 
 class Net(nn.Module):
-    def __init__(self):
+    def __init__(self) -> None:
         super().__init__()
         self.dropout, self.linear = nn.Dropout(0.1), nn.Linear(4, 4)
 
-    def forward(self, x):
+    def forward(self, x: Tensor) -> dict[str, Tensor]:
         return {"loss": nn.functional.mse_loss(self.linear(self.dropout(x)), x)}
 
 
-def with_transformers(rows):
-    from transformers import Trainer, TrainingArguments
+def with_transformers(steps: int) -> None:
+    import_apart("transformers.trainer")
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Steps(TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            stepped(state.global_step)
 
     arguments = TrainingArguments(
         "outputs",
@@ -43,23 +57,27 @@ def with_transformers(rows):
         report_to=[],
         disable_tqdm=True,
     )
-    Trainer(Net(), arguments, train_dataset=rows).train()
+    Trainer(Net(), arguments, train_dataset=Rows(steps), callbacks=[Steps()]).train()
 
 
-def with_lightning(rows):
+def with_lightning(steps: int) -> None:
+    import_apart("lightning")
     import lightning
 
     class Model(lightning.LightningModule):
-        def __init__(self):
+        def __init__(self) -> None:
             super().__init__()
             self.net = Net()
 
-        def training_step(self, batch):
+        def training_step(self, batch: dict[str, Tensor]) -> Any:
             loss = self.net(**batch)["loss"]
             self.log("loss", loss)
             return loss
 
-        def configure_optimizers(self):
+        def on_train_batch_end(self, *args: Any) -> None:
+            stepped(self.global_step)
+
+        def configure_optimizers(self) -> Any:
             optimizer = torch.optim.SGD(self.parameters(), 1e-2, momentum=0.9)
             schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99999)
             return [optimizer], [{"scheduler": schedule, "interval": "step"}]
@@ -72,16 +90,23 @@ def with_lightning(rows):
         callbacks=[lightning.pytorch.callbacks.LearningRateMonitor()],
         enable_progress_bar=False,
     )
-    trainer.fit(Model(), torch.utils.data.DataLoader(rows, BATCH, shuffle=True))
+    trainer.fit(Model(), torch.utils.data.DataLoader(Rows(steps), BATCH, shuffle=True))
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("framework", choices=["transformers", "lightning"])
-    parser.add_argument("--steps", type=int, required=True)
-    options = parser.parse_args()
+def with_megatron(steps: int) -> None:
+    sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "e2e" / "programs" / "state"))
+    sys.argv[1:] = [f"--steps={steps}"]
+    import_apart("with_megatron")
+    program: Any = importlib.import_module("with_megatron")
+    program.pace = stepped
+    program.main()
+
+
+def main() -> None:
+    train = {"transformers": with_transformers, "lightning": with_lightning, "megatron": with_megatron}[sys.argv[1]]
+    os.chdir(os.environ["AGE_FOLDER"])
     torch.manual_seed(1)
-    (with_lightning if options.framework == "lightning" else with_transformers)(Rows(options.steps))
+    train(int(sys.argv[2]))
 
 
 if __name__ == "__main__":
