@@ -269,7 +269,7 @@ class Cluster:
         self.endpoint = self.endpoint or f"127.0.0.1:{free_port()}"
         self.mark = uuid.uuid4().hex
         if not self.program:
-            # A recovery repeats the user's own loop, but not its pauses. Files of this package are not the user's.
+            # Only the user's own variables are captured, and files of this package are not the user's.
             self.program = (str(shutil.copy(PROGRAM, self.folder)),)
         if isinstance(self.policy, str):
             path = self.folder / "policy.yaml"

@@ -58,20 +58,20 @@ def test_the_state_is_equal_to_the_bit_at_each_change(job: Job, chain: list[tupl
 
 @pytest.mark.parametrize("workers", ["0", "1"])
 def test_epochs_get_the_length_of_the_new_ranks(job: Job, workers: str) -> None:
+    """Step 28 is the fourth of 8 in the last epoch, which now has 12."""
     arguments = ("ddp", "--epochs", "4", "--workers", workers)
-    clean = job.trained(2, *arguments)
+    clean = [line.split()[1] for line in lines(job.trained(2, *arguments), "BATCH").values()]
     three = job.trained(3, *arguments, keep=27)
     two = job.resized(three, 2, *arguments, step=27, keep=31)
-    batches = [{n: line.split()[1] for n, line in lines(life, "BATCH").items() if n >= 27} for life in (two, clean)]
-    assert batches[0] == batches[1] and max(batches[0]) == 47
-    assert float(lines(two, "RATE")[27]) == pytest.approx(0.005 * (1 + math.cos(math.pi * 27 / 48)))
+    assert [line.split()[1] for line in lines(two, "BATCH").values()] == clean[40:]
+    assert float(lines(two, "RATE")[27]) == pytest.approx(0.005 * (1 + math.cos(math.pi * 40 / 48)))
     again = job.trained(2, *arguments, step=31)
     assert again.level == ("exact", "") and again.last_words == two.last_words
 
 
-def test_a_loop_that_has_fewer_steps_than_are_done_is_refused(job: Job) -> None:
+def test_a_loop_ends_with_its_epochs_also_if_these_have_fewer_steps_than_are_done(job: Job) -> None:
     job.trained(2, "ddp", "--epochs", "1", keep=10)
-    assert mentions(job.refused(3, "ddp", "--epochs", "1", step=10)[0], "8", "10", "epochs")
+    assert list(lines(job.trained(3, "ddp", "--epochs", "1", step=10), "BATCH")) == [10, 11]
 
 
 def test_a_program_that_ends_early_on_fewer_ranks_is_not_taken_for_a_refusal(job: Job) -> None:

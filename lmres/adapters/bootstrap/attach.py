@@ -172,7 +172,7 @@ def _install(
     elif state is not None:
         protect.attach(state, session, counter)
     if watch is not None:
-        _watch(session)  # last, so that it records the program's calls and not the skipped steps
+        _watch(session)  # last, so that it records the program's calls and not ours
 
 
 def _keep_last_words(session: WorkerSession) -> None:

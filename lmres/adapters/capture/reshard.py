@@ -76,8 +76,7 @@ class Resharding:
         return (
             f"{self.change} after step {self._source.key.step}. Model and optimizer are as they were. The global batch"
             f" is {self.count}/{self.old_count} of what it was, unless the program derives its batch from the world"
-            " size. Samples of this epoch may be repeated or left out, and if epochs have another length now, this step"
-            " may lie in another one."
+            " size. Samples of this epoch may be repeated or left out."
             f" {rate or 'The learning rate is not scaled, and follows its schedule'}"
         )
 

@@ -205,20 +205,21 @@ class WayBack:
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
         is_in_set_up = not is_in_loop and self._captured.notes.get("is_in_loop", False)
+        if is_in_set_up and not self._captured.has_graph:
+            is_in_set_up = not old_formats.repeats_without_loop(self._engine, frame)
         if self._seeker is None and not is_in_set_up:
             with self._failing():
-                if not self._early_steps:
+                if not isinstance(self._writer, OldWriter):
                     self._end_set_up(frame)
-                if self._engine.way_back is not None and self._engine.attempts >= self._early_steps:
+                old = self._writer if isinstance(self._writer, OldWriter) else None
+                is_due = old is None or old.is_due(frame, self._fence, moves=not self.starts_by_itself)
+                if self._engine.way_back is not None and is_due:
                     self._arrive(frame, arguments)
 
     def stepped_in_loop(self) -> None:
-        if self._engine.attempts > self._early_steps:
-            self._fail(self._not_arrived("has made a step"))
-
-    @property
-    def _early_steps(self) -> int:
-        return self._writer.early_steps if isinstance(self._writer, OldWriter) else 0
+        with self._failing():
+            if not (isinstance(self._writer, OldWriter) and self._writer.may_step()):
+                raise self._not_arrived("has made a step")
 
     def ended(self) -> None:
         if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
@@ -344,6 +345,8 @@ class WayBack:
         with rng.kept_rng():
             with self._part("the state of a framework"):
                 restore.put_internals(captured, found)
+                for hook in engine.hooks.restored:
+                    hook()
             with self._part("the program's variables"):
                 if writer is not None:
                     writer.check(frame, arguments, moves=not self.starts_by_itself)

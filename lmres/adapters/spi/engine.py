@@ -5,8 +5,10 @@ The engine has these members as plain attributes, so reading one costs no call. 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from types import SimpleNamespace
 from typing import Any, Literal, Protocol
 
 Phase = Literal["setup", "seek", "live"]
@@ -122,6 +124,11 @@ class Released:
     skipping = is_far = logging = may_jump = begins_late = has_failed = False
     phase: Phase
     objects: Any
+
+    @functools.cached_property
+    def hooks(self) -> SimpleNamespace:
+        """Lists of functions. Only those of ``restored`` are called, when the state is in place."""
+        return SimpleNamespace(began=[], skipping=[], skipped=[], ended=[], restored=[], outdated=[])
 
     @property
     def is_returning(self) -> bool:

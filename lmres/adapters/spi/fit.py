@@ -22,7 +22,7 @@ COSTS: dict[Cost, str] = {
     "position": "a restore reaches only the level state",
     "protection": "the state is not captured",
 }
-"""What is lost without a part of an adapter."""
+"""What is lost without a part of an adapter. Only adapters of users name ``jump`` and ``position``."""
 
 MISFITS = (AttributeError, ImportError, LookupError, TypeError)
 """The errors that come of a name that is gone, or of other arguments."""

@@ -17,6 +17,7 @@ from lmres.adapters.variables.baseline import Baseline, digest_of_long, leaves, 
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, Kind, Node
 from lmres.adapters.variables.tensors import Tensors
+from lmres.errors import LmresError
 
 LONG_FROM = 64
 """A longer container of the set-up is not walked until it changes."""
@@ -113,6 +114,8 @@ def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess
     try:
         is_long = issubclass(type(value), _SIZED) and _length(value) > LONG_FROM
         return (_long(value, baseline, first, guesses) if is_long else None) or views.look(value)
+    except LmresError:
+        raise
     except Exception as error:  # its class decides what is raised
         pass_on(error)
         return Node(Kind.HIDDEN, label_of(type(value)))

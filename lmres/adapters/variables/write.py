@@ -431,7 +431,7 @@ class Writer:
         if self._is_outermost and view is not None and type(arguments[0]) is type(view.items[0]) is range:
             rest, stop = arguments[0], view.items[0].stop
             if not range(rest.start - rest.step, stop, rest.step):
-                raise TooShort(f"its loop ends before {stop}, but was at {rest.start - rest.step}")
+                raise TooShort(f"its loop was at {rest.start - rest.step}, but its range now stops at {stop}")
             arguments[0] = range(rest.start, stop, rest.step)
         if len(arguments) != len(node.items) or state is MISSING:
             return MISSING

@@ -1,9 +1,7 @@
 """The log of one rank: a sparse segment that only grows, with the digests of its prefixes.
 
-Each snapshot covers a prefix of the log. Hashing continues from the last prefix, so only new lines are hashed.
-
-When a vault dies, its successor needs the log, because each new snapshot covers it from its start. The worker maps
-the same memory and brings the log to the new vault.
+A snapshot of formats 1 to 4 covers a prefix of the log, and a newer one covers none of it. The end of the segment has
+the hashes of the worker's last steps. The worker maps the same memory, and brings it to a new vault after a failure.
 """
 
 from __future__ import annotations
