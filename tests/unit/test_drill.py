@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.adapters.resume.variables.frames import is_program
+from lmres.adapters.variables.scopes import is_program
 from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, free_port, wait_until
 
 
@@ -66,6 +66,6 @@ def test_the_command_has_no_policy_unless_one_is_given(tmp_path: Path) -> None:
 
 
 def test_the_default_program_counts_as_the_users_own(tmp_path: Path) -> None:
-    """Otherwise a recovery would repeat its pauses, and take longer the more steps were made."""
+    """Otherwise its variables would count as those of a library, and its calls would not be fenced."""
     (program,) = Cluster(tmp_path).program
     assert Path(program).is_file() and is_program(program)

@@ -1,151 +1,116 @@
-"""A jump is allowed only if the program holds the same as before. Each way of keeping a state must show."""
+"""Tell a new setting from the other values that a set-up makes differently after a restart."""
 
 from __future__ import annotations
 
-import argparse
-import array
-import collections
-import ctypes
-import datetime
-import functools
-import io
-import itertools
-import logging
-import random
-import re
-import sqlite3
-import string
-import threading
-from collections.abc import Callable
-from pathlib import Path
+import math
 from typing import Any
 
-import numpy
 import pytest
-import torch
 
-from lmres.adapters.resume.variables.changes import ObjectNumbers, Survey
+from lmres.adapters.resume import process
+from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume.contents import command_numbers
+from lmres.adapters.resume.own_checkpoint import step_of_counters
+from lmres.adapters.variables.compare import Description, Difference
+from lmres.adapters.variables.frames import MISSING
 
-CALLS: list[int] = []
-
-
-class Slotted:
-    __slots__ = ("count",)
-
-
-class Shared:
-    count = 0
+THEN = {"MASTER_PORT": "4001", "host": "node-a", "LMRES_GENERATION": "0", "LMRES_RESUME_STEP": "0"}
+NOW = {"MASTER_PORT": "4002", "host": "node-b", "LMRES_GENERATION": "1", "LMRES_RESUME_STEP": "40"}
 
 
-def with_default(seen: list[int] = []) -> None:  # noqa: B006
-    seen.append(1)
-
-
-def with_global() -> None:
-    CALLS.append(1)
-
-
-def with_closure() -> Callable[[], None]:
-    count = 0
-
-    def step() -> None:
-        nonlocal count
-        count += 1
-
-    return step
-
-
-def switch() -> dict[str, Any]:
-    first, second = [1], [1]
-    return {"first": first, "second": second, "used": first}
-
-
-def private_tensor() -> torch.nn.Module:
-    module = torch.nn.Identity()
-    module._sum = torch.zeros(2)
-    return module
-
-
-CHANGES: dict[str, tuple[Callable[[], Any], Callable[[Any], object]]] = {
-    "a slot": (Slotted, lambda held: setattr(held, "count", 1)),
-    "the class": (Shared, lambda _: setattr(Shared, "count", Shared.count + 1)),
-    "a default": (lambda: with_default, lambda held: held()),
-    "a global": (lambda: with_global, lambda held: held()),
-    "a closure": (with_closure, lambda held: held()),
-    "a bound method": (lambda: [].append, lambda held: held(1)),
-    "a partial": (lambda: functools.partial(list.append, []), lambda held: held(1)),
-    "which of two": (switch, lambda held: held.update(used=held["second"])),
-    "an object of a package": (lambda: string.Template("a"), lambda held: setattr(held, "template", "b")),
-    "an event": (threading.Event, lambda held: held.set()),
-    "one of many": (lambda: list(range(50_000)), lambda held: held.__setitem__(12_345, 0)),
-    "a counter": (lambda: collections.Counter(range(99)), lambda held: held.update([7])),
-    "a set of objects": (lambda: {Slotted()}, lambda held: setattr(next(iter(held)), "count", 1)),
-    "an array": (lambda: numpy.zeros(9), lambda held: held.fill(1)),
-    "a buffer": (lambda: array.array("i", [0]), lambda held: held.__setitem__(0, 1)),
-    "a number in C": (ctypes.c_int, lambda held: setattr(held, "value", 1)),
-    "a text in memory": (io.StringIO, lambda held: held.write("a")),
-    "a generator": (random.Random, lambda held: held.random()),
-    "a generator of NumPy": (numpy.random.default_rng, lambda held: held.random()),
-    "a private tensor": (private_tensor, lambda held: held._sum.data.add_(1)),
-    "a hook": (torch.nn.Identity, lambda held: held.register_forward_hook(print)),
-    "a hook of a parameter": (lambda: torch.nn.Linear(1, 1), lambda held: held.bias.register_hook(print)),
-    "a frozen layer": (lambda: torch.nn.Linear(1, 1), lambda held: held.requires_grad_(False)),
-    "a subset": (lambda: torch.utils.data.Subset([1, 2], [0, 1]), lambda held: held.indices.reverse()),
-}
-
-
-def surveys(held: Any) -> Callable[[], Survey]:
-    numbers = ObjectNumbers()
-    return lambda: Survey(is_deep=True, framework=["_pytest", "pytest"], numbers=numbers).of({"held": held})
-
-
-@pytest.mark.parametrize("name", CHANGES)
-def test_a_change_shows(name: str) -> None:
-    make, change = CHANGES[name]
-    survey = surveys(held := make())
-    before = survey()
-    assert (survey().values, before.unseen) == (before.values, "")
-    change(held)
-    assert survey().values != before.values
+def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_new_job: bool = True) -> Changes:
+    return Changes(
+        then={"life": THEN, "numbers": {"--number": typed[0]}},
+        now={"life": NOW, "numbers": {"--number": typed[1]}},
+        before_load=before_load,
+        is_new_job=is_new_job,
+        exists="logs".__eq__,
+    )
 
 
 @pytest.mark.parametrize(
-    "make",
+    ("path", "then", "now", "sort"),
     [
-        itertools.count,
-        lambda: iter([1]),
-        lambda: (each for each in "a"),
-        lambda: itertools.count().__next__,
-        lambda: iter(torch.utils.data.DataLoader([1])),
-        lambda: sqlite3.connect(":memory:"),
+        ("rate", 0.1, 0.2, "setting"),
+        ("schedule", "cosine", "step", "setting"),
+        ("clips", False, True, "setting"),
+        ("limit", None, 3, "setting"),
+        ("layers", 0, 1, "setting"),  # like the generation, but only by chance
+        ("seed", 1_700_000_000, 1_700_000_060, "setting"),
+        ("data", Description("a tensor [3]"), Description("a tensor [4]"), "setting"),
+        ("data", Description("a tensor [3]"), MISSING, "setting"),
+        ("port", 4001, 4002, "process"),
+        ("port", 4001, 4003, "setting"),
+        ("restarts", 0, 1, "process"),
+        ("title", "on node-a", "on node-b", "process"),
+        ("title", "on node-a", "at node-b", "setting"),
+        ("created", 1.7e9, 1.7e9 + 60, "process"),
+        ("t0", 12.5, 80.25, "process"),
+        ("handle", 0x7F00_0000_0000, 0x7F00_0000_1000, "process"),
+        ("hook", Description("a hook"), MISSING, "process"),
+        ("out", "out/a", "out/b", "name"),
+        ("out", "logs", "other", "name"),
+        ("run", "run-12:30", "run-12:45", "name"),
     ],
 )
-def test_what_may_hide_a_state_is_named(make: Callable[[], Any]) -> None:
-    held = make()
-    assert "held['kept']" in surveys({"kept": held})().unseen
-    assert not Survey(is_deep=False).of({"held": held}).unseen
-    getattr(held, "close", tuple)()
+def test_each_difference_has_its_sort(path: str, then: Any, now: Any, sort: str) -> None:
+    assert changes().sort(Difference(path, then, now)) == sort
 
 
-def test_usual_things_raise_no_doubt(tmp_path: Path) -> None:
-    with (tmp_path / "log").open("a") as log:
-        pass
-    held = [
-        *(log, tmp_path, logging.getLogger("a"), re.compile("a"), threading.Lock(), datetime.date(2000, 1, 1)),
-        *(argparse.ArgumentParser(), functools.cache(len), range(3), float("nan"), torch.float32, torch.relu),
-        *(random.random, numpy.random.rand, numpy.float32(1), object(), torch.utils.data.DataLoader([1]), list[int]),
-    ]
-    survey = surveys(held)
-    before = survey()
-    random.random(), numpy.random.rand(), torch.rand(1)
-    assert (survey().values, before.unseen) == (before.values, "")
+def test_a_value_of_a_library_is_a_setting_only_if_it_was_typed() -> None:
+    found = Difference("trainer.steps", 10, 20, is_own=False)
+    assert (changes().sort(found), changes(typed=(10, 20)).sort(found)) == ("process", "setting")
 
 
-def test_a_switch_of_torch_shows(monkeypatch: pytest.MonkeyPatch) -> None:
-    def switches() -> dict[str, Any]:
-        values = Survey(is_deep=True, framework=[__name__.partition(".")[0]]).of_program().values
-        return {path: value for path, value in values.items() if path.startswith("torch[")}
+def test_after_an_own_checkpoint_only_typed_numbers_are_settings() -> None:
+    loaded = changes(typed=(10, 20), before_load=())
+    assert [loaded.sort(Difference("x", 0, now)) for now in (7, 20)] == ["loaded", "setting"]
 
-    before = switches()
-    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
-    assert switches() != before
+
+def test_the_state_replaces_what_the_programs_checkpoint_has_given() -> None:
+    assert not changes().overrules("start", 0, 30), "it has loaded none"
+    same_job = changes(typed=(10, 20), before_load={("rate", 0.2)}, is_new_job=False)
+    assert same_job.overrules("start", 0, 30) and same_job.overrules("start", 10, 30)
+    for setting in [("rate", 0.1, 0.2), ("epochs", 10, 20), ("name", "a", "b"), ("rank", 0, 1)]:
+        assert not same_job.overrules(*setting)
+    new_job = changes(before_load=())
+    assert new_job.overrules("best", math.inf, 0.5) and not new_job.overrules("decay", 0.9, 0.5)
+
+
+@pytest.mark.parametrize(("then", "now", "has_read"), [(0, 40, True), (1, 41, True), (0, 30, False)])
+def test_a_program_that_holds_the_step_to_resume_at(then: int, now: int, has_read: bool) -> None:
+    assert changes().has_read_step([Difference("start", then, now)]) is has_read
+
+
+def test_only_the_numbers_of_the_command_line_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", "train.py --lr 1e-3 --epochs=5 model.width=8 --token secret --clip inf".split())  # noqa: SIM905
+    assert command_numbers() == {"--lr": 0.001, "--epochs": 5, "model.width": 8}
+
+
+def test_what_the_loop_has_set_in_its_process_is_carried_without_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.environ", {"WARM_UP": "1"})
+    monkeypatch.setattr("torch.backends.cudnn.benchmark", False)
+    first = process.settings()
+    monkeypatch.setattr("os.environ", {"PHASE": "2", "HF_TOKEN": "secret", "LD_PRELOAD": "a.so"})
+    monkeypatch.setattr("torch.backends.cudnn.benchmark", True)
+    changed = process.changed_since(first)
+    assert changed == {"$PHASE": "2", "$WARM_UP": None, "cudnn.benchmark": True}
+    monkeypatch.setattr("os.environ", environment := {"WARM_UP": "1"})
+    process.put(changed | {"$LD_PRELOAD": "a.so", "$PYTHONPATH": "."})
+    assert environment == {"PHASE": "2"}
+
+
+@pytest.mark.parametrize(
+    ("counters", "step"),
+    [
+        ([], None),
+        ([(0, 10, 0)], None),  # the load has not changed it
+        ([(0, 10, 6)], 0),
+        ([(0, 10, 20)], 20),
+        ([(0, 2, 5)], 11),  # epochs tell only that it is later
+        ([(0, 2, 5), (0, 10, 6)], 0),
+    ],
+)
+def test_the_programs_counters_tell_whether_its_checkpoint_is_newer(counters: list[Any], step: int | None) -> None:
+    found = [Difference("x", then, now, first, is_settled=False) for first, then, now in counters]
+    assert step_of_counters(found, 10) == step

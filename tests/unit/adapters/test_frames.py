@@ -1,334 +1,230 @@
-# ruff: noqa: F841 (variables are there to be found)
-"""Find the values in a program's variables, with the right paths."""
+"""Read and write the variables and iterators of a running function. This needs no torch, so any Python can run it:
+``python -m pytest --noconftest tests/unit/adapters/test_frames.py tests/unit/adapters/test_bytecode.py``."""
 
 from __future__ import annotations
 
-import functools
-import random
-from collections import deque
-from collections.abc import Iterator
-from dataclasses import dataclass
-from types import SimpleNamespace
+import contextlib
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import FrameType
 from typing import Any
 
-import numpy as np
 import pytest
-import torch
-from torch import nn
 
-from lmres.adapters.resume.variables import frames, package_tensors
-
-NOTHING: set[int] = set()
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import flow_of
 
 
-def held(known: set[int] = NOTHING) -> frames.FrameContents:
-    return frames.walk(known, restores=True)
+class Thing:
+    pass
 
 
-def mine(found: dict[str, Any], function: str) -> dict[str, Any]:
-    """Return the values below one function's variables, with paths that start after its name."""
-    marked = f":{function}."
-    return {p.split(marked, 1)[1]: v for p, v in found.items() if marked in p}
+def iterators(frame: FrameType) -> list[Any]:
+    return [frames.on_stack(frame, slot) for slot in flow_of(frame.f_code).iterators(frame.f_lasti)]
 
 
-def test_plain_values_by_path() -> None:
-    def program() -> frames.FrameContents:
-        step, mean, name, nothing, flag = 3, 0.5, "x", None, True
-        numbers = {"a": 1, 2: [1.5, "b"], (1, "c"): 2}
-        return held()
-
-    values = mine(program().values, "program")
-    assert values["step"] == 3
-    assert values["mean"] == 0.5
-    assert values["name"] == "x"
-    assert values["nothing"] is None
-    assert values["flag"] is True
-    assert values["numbers['a']"] == 1
-    assert values["numbers[2][0]"] == 1.5
-    assert values["numbers[2].len"] == 2
-    assert values["numbers[(1, 'c')]"] == 2
+def replace(frame: FrameType, number: int, iterator: Iterator[Any]) -> None:
+    frames.put_on_stack(frame, flow_of(frame.f_code).iterators(frame.f_lasti)[number], iterator)
 
 
-def test_dictionary_subclasses_are_read_as_plain_dictionaries() -> None:
-    """Some import a library's model for each item that is read."""
+@contextlib.contextmanager
+def traced(function: Callable[..., Any], on_event: Callable[[FrameType, str], None]) -> Iterator[None]:
+    def trace(frame: FrameType, event: str, _: Any) -> Any:
+        if frame.f_code is not function.__code__:
+            return None
+        frame.f_trace = trace
+        frame.f_trace_opcodes = True
+        on_event(frame, event)
+        return trace
 
-    class Lazy(dict[str, int]):
-        def __len__(self) -> int:
-            raise ImportError("there is no such model")
-
-        items = __len__  # type: ignore[assignment]
-
-    def program() -> frames.FrameContents:
-        models = Lazy(a=1)
-        return held()
-
-    assert mine(program().values, "program")["models['a']"] == 1
-
-
-def test_frames_are_numbered_from_the_innermost() -> None:
-    def inner() -> frames.FrameContents:
-        here = 1
-        return held()
-
-    def outer() -> frames.FrameContents:
-        here = 2
-        return inner()
-
-    values = outer().values
-    depth = {p.split(":")[1]: int(p.split(":")[0]) for p in values if p.endswith(".here")}
-    assert depth["inner.here"] < depth["outer.here"]
+    before, sys._getframe().f_trace_opcodes = sys.gettrace(), True
+    sys.settrace(trace)
+    try:
+        yield
+    finally:
+        sys.settrace(before)
 
 
-@dataclass
-class Settings:
-    lr: float
-    tags: frozenset[str] = frozenset({"a"})
+def test_the_layout_of_this_python_is_known() -> None:
+    assert frames.has_known_layout()
 
 
-class Slotted:
-    __slots__ = ("count", "unset")
+def test_all_kinds_of_variables_are_read() -> None:
+    free = "free"
 
-    def __init__(self) -> None:
-        self.count = 4
+    def function(argument: int, shared: int, *rest: int, named: int = 4) -> dict[str, Any]:
+        local, cell, deleted = None, [free], 0  # noqa: F841
+        inner = lambda: (cell, shared, late)  # noqa: E731
+        del deleted, inner
+        found = frames.variables(sys._getframe())
+        late = 1
+        return found
+
+    expected = {"argument": 1, "shared": 2, "rest": (3,), "named": 4, "local": None, "cell": ["free"], "free": "free"}
+    assert function(1, 2, 3) == expected
+    assert frames.variables(sys._getframe(), {"free", "other"}) == {"free": "free"}
 
 
-class Held:
-    shared = 7
+def test_reading_keeps_no_value_alive() -> None:
+    thing = Thing()
+    reference = weakref.ref(thing)
+    frames.variables(sys._getframe())
+    del thing
+    assert reference() is None
 
-    def __init__(self) -> None:
-        self.value = torch.zeros(2)
-        self.self = self
 
-    def method(self) -> None:
+@pytest.mark.parametrize("value", [None, True, 7, 1 << 70, [1]])
+@pytest.mark.parametrize("is_traced", [False, True], ids=["by a call", "by a trace function"])
+def test_all_kinds_of_variables_are_written(value: Any, is_traced: bool) -> None:
+    free = 0
+
+    def write(frame: FrameType, event: str = "line") -> None:
+        for name in ("argument", "shared", "local", "cell", "free", "unknown") if event == "line" else ():
+            frames.assign(frame, name, value)
+
+    def function(argument: Any, shared: Any) -> list[Any]:
+        local = cell = 0
+        _ = is_traced or write(sys._getframe())
+        return [argument, local, *(lambda: (shared, cell, free))()]  # noqa: PLC3002
+
+    with traced(function, write) if is_traced else contextlib.nullcontext():
+        found = function(0, 0)
+    assert found == [value] * 5
+    assert free is value
+
+
+def test_a_variable_that_was_never_assigned_is_written() -> None:
+    def function(count: int) -> Any:
+        for _ in range(count):
+            last = 0
+        frames.assign(sys._getframe(), "last", 5)
+        return last
+
+    assert function(0) == 5
+
+
+def test_a_write_frees_the_old_value_and_holds_the_new_one() -> None:
+    old, new = Thing(), Thing()
+
+    def function(held: Thing) -> Thing:
+        for _ in iter([held]):
+            frames.assign(sys._getframe(), "held", new)
+            replace(sys._getframe(), 0, iter([new][:0]))
+        return held
+
+    counts = sys.getrefcount(old), sys.getrefcount(new)
+    for _ in range(100):  # Python specializes the code on the way
+        is_new = function(old) is new
+    assert is_new
+    assert counts == (sys.getrefcount(old), sys.getrefcount(new))
+
+
+def test_running_loops_get_other_iterators() -> None:
+    seen = []
+    for outer in "ab":
+        for inner in range(1000):
+            seen.append((outer, inner))
+            if inner == 1:
+                replace(sys._getframe(), 1, iter([7] if outer == "a" else []))
+                replace(sys._getframe(), 0, iter("z" if outer == "a" else ""))
+    assert seen == [("a", 0), ("a", 1), ("a", 7), ("z", 0), ("z", 1)]
+
+
+def test_a_loop_that_python_has_specialized_takes_an_iterator_of_another_kind() -> None:
+    seen = []
+    for step in range(10_000):
+        seen.append(step)
+        if step == 999:
+            replace(sys._getframe(), 0, (each for each in "ab"))
+    assert seen[998:] == [998, 999, "a", "b"]
+
+
+def test_iterators_are_found_between_other_values_on_the_stack() -> None:
+    outer, inner, last = iter("a"), iter("b"), iter("c")
+    for _ in "ended":
+        pass
+    with contextlib.nullcontext():
+        for _ in outer:
+            try:
+                with contextlib.nullcontext(), contextlib.nullcontext():
+                    for _ in inner:
+                        in_block = [1, 2, iterators(sys._getframe())][2]
+                        raise KeyError
+            except KeyError:
+                for _ in last:
+                    in_handler = iterators(sys._getframe())
+    assert (in_block, in_handler) == ([outer, inner], [outer, last])
+    assert iterators(sys._getframe()) == []
+
+
+def test_a_generator_is_moved_while_it_yields_from_another() -> None:
+    def endless(count: int) -> Iterator[Any]:
+        while True:
+            yield from range(count)
+
+    generator: Any = endless(5)
+    assert iterators(generator.gi_frame) == []
+    next(generator)
+    frames.assign(generator.gi_frame, "count", 2)
+    replace(generator.gi_frame, 0, iter("x"))
+    assert [next(generator) for _ in range(4)] == ["x", 0, 1, 0]
+
+
+def test_the_value_on_top_is_replaced_before_an_instruction() -> None:
+    def function() -> list[int]:
+        found = []
+        for each in range(3):
+            found.append(each)
+        return found
+
+    def skip(frame: FrameType, event: str) -> None:
+        flow = flow_of(frame.f_code)
+        if event == "opcode" and flow.instructions[flow.index(frame.f_lasti)].opname == "FOR_ITER":
+            frames.put_on_top(frame, iter(()))
+
+    with traced(function, skip):
+        found = function()
+    assert found == []
+
+
+def test_the_slot_of_a_call_has_what_is_called() -> None:
+    def called(*args: Any, **kwargs: Any) -> None:
         pass
 
-
-def test_objects_of_the_program() -> None:
-    def program() -> frames.FrameContents:
-        settings, slotted, space, recent = (
-            Settings(0.1, frozenset({"b"})),
-            Slotted(),
-            SimpleNamespace(a=1),
-            deque([1, 2], maxlen=3),
-        )
-        thing = Held()
-        call, later = thing.method, functools.partial(max, [5])
-        return held()
-
-    found = program()
-    values = mine(found.values, "program")
-    assert values["settings.lr"] == 0.1
-    assert values["settings.tags.len"] == 1
-    assert values["slotted.count"] == 4
-    assert values["space.a"] == 1
-    assert values["recent[1]"] == 2
-    assert values["later.args[0][0]"] == 5
-    assert "thing.value" in mine(found.tensors, "program")
-    assert __file__ in found.files
-
-
-def test_class_attributes_are_found() -> None:
-    values = held().values
-    assert next(v for p, v in values.items() if p.endswith("test_frames.Held.shared")) == 7
-
-
-def test_closures() -> None:
-    def make() -> Any:
-        count, weights = 5, {"w": torch.ones(1)}
-
-        def update() -> tuple[int, Any]:
-            return count, weights
-
-        return update
-
-    def program() -> frames.FrameContents:
-        update = functools.wraps(make)(make())
-        return held()
-
-    found = program()
-    assert mine(found.values, "program")["update<make>.count"] == 5
-    assert "update<make>.weights['w']" in mine(found.tensors, "program")
-
-
-def test_variables_of_running_generators_are_found() -> None:
-    def batches() -> Iterator[int]:
-        position = 11
-        yield position
-
-    def program() -> frames.FrameContents:
-        running = batches()
-        next(running)
-        return held()
-
-    assert mine(program().values, "program")["running<batches>.position"] == 11
-
-
-def test_random_generators_except_the_systems() -> None:
-    def program() -> frames.FrameContents:
-        ours, made, numpy, system = random.Random(1), torch.Generator(), np.random.default_rng(1), random.SystemRandom()
-        return held()
-
-    assert set(mine(program().generators, "program")) == {"ours", "made", "numpy"}
-
-
-def test_memory_by_its_length_and_a_hash() -> None:
-    def program(last: bytes) -> frames.FrameContents:
-        memory, big = bytearray(b"a" + last), bytearray(frames.MAX_HASHED_BYTES * 2)
-        return held()
-
-    one, other = (mine(program(last).values, "program") for last in (b"1", b"2"))
-    assert one["big"] == other["big"] and one["big"][0] == frames.MAX_HASHED_BYTES * 2
-    assert one["memory"][0] == 2 and one["memory"] != other["memory"]
-
-
-def test_a_tensor_is_found_once_and_known_tensors_never() -> None:
-    def program() -> frames.FrameContents:
-        one, known = torch.zeros(1), torch.zeros(1)
-        same = [one, known]
-        return held({id(known)})
-
-    assert list(mine(program().tensors, "program")) == ["one"]
-
-
-def test_arrays_and_their_scalars() -> None:
-    def program() -> frames.FrameContents:
-        table, number, big = np.zeros(3), np.float32(1.5), np.zeros((frames.MAX_ARRAY_BYTES >> 3) + 1)
-        objects = np.array([object()])
-        return held()
-
-    found = program()
-    assert set(mine(found.arrays, "program")) == {"table"}
-    assert mine(found.values, "program")["number"] == 1.5
-
-
-class Model(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.layer = nn.Linear(2, 2)
-        self.calls = 3
-        self.plain = torch.zeros(1)
-        self._private = 1
-
-
-def test_modules_by_their_parameters_and_own_attributes() -> None:
-    def program() -> frames.FrameContents:
-        model = Model()
-        return held()
-
-    found = program()
-    assert {"model.layer.weight", "model.layer.bias", "model.plain"} == set(mine(found.tensors, "program"))
-    assert mine(found.values, "program")["model.calls"] == 3
-    path = next(p for p in found.owners if p.endswith("program.model.calls"))
-    assert found.owners[path][1] == "calls"
-
-
-def test_captured_modules_are_not_walked_again() -> None:
-    def program() -> frames.FrameContents:
-        model = Model()
-        return frames.walk(NOTHING, set(map(id, model.modules())))
-
-    assert set(mine(program().tensors, "program")) == {"model.plain"}
-
-
-class Foreign:
-    def __init__(self) -> None:
-        self.total, self.count, self.parts = torch.zeros(1), 3, [torch.zeros(1)]
-
-
-def test_only_tensors_are_taken_from_objects_of_packages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(frames._user_types, Foreign, False)
-
-    def program() -> frames.FrameContents:
-        meter = Foreign()
-        return held()
-
-    found = program()
-    assert set(mine(found.tensors, "program")) == {"meter.total", "meter.parts[0]"}
-    assert not mine(found.values, "program")
-
-
-def test_buffers_that_belong_to_no_state_are_left_out() -> None:
-    framework: dict[str, Any] = {"__name__": "framework"}
-    exec(compile("def run(held, walk): return walk()", "/site-packages/framework/loop.py", "exec"), framework)
-    buffer = torch.zeros(4)
-    found = framework["run"]([buffer[:2], torch.zeros(2)], lambda: dict(package_tensors.tensors(set(), [buffer])))
-    assert list(found) == ["~0:run.held.1"]
-
-
-def test_a_long_list_does_not_cost_more() -> None:
-    def program(count: int) -> frames.FrameContents:
-        history = [0.5] * count
-        return held()
-
-    counts = {n: len(mine(program(n).values, "program")) for n in (300, 10_000)}
-    assert counts[300] == counts[10_000] == frames.LAST_ITEMS + 2
-    values = mine(program(10_000).values, "program")
-    assert values["history.len"] == 10_000
-    assert values["history[9999]"] == 0.5
-
-
-def test_limits() -> None:
-    def program() -> frames.FrameContents:
-        wide = {i: i for i in range(frames.MAX_ITEMS + 1)}
-        deep: Any = 1
-        for _ in range(frames.MAX_DEPTH + 1):
-            deep = [deep]
-        text, names = "x" * (frames.MAX_TEXT + 1), {"b", "a"}
-        return held()
-
-    values = mine(program().values, "program")
-    assert not any(p.startswith("wide[") for p in values)
-    assert values["text"] == (frames.MAX_TEXT + 1, frames.hash_text("x" * (frames.MAX_TEXT + 1)))
-    assert "deep" + "[0]" * frames.MAX_DEPTH not in values
-    assert values["names.len"] == 2
-    assert values["names.set"] == frames.hash_text(repr(sorted(["'a'", "'b'"])))
-
-
-def test_the_interpreter_and_packages_are_not_the_program() -> None:
-    assert frames.is_program("/home/me/train.py")
-    assert frames.is_program("/tmp/made.py")
-    for other in (random.__file__, torch.__file__, np.__file__, frames.__file__, "<frozen importlib>", "<string>"):
-        assert not frames.is_program(str(other))
-
-
-def test_an_object_that_cannot_be_inspected_is_skipped() -> None:
-    class Strange:
-        def __getattr__(self, name: str) -> Any:
-            raise AttributeError(name)
-
-    def program() -> frames.FrameContents:
-        strange, number = Strange(), 1
-        return held()
-
-    assert mine(program().values, "program")["number"] == 1
-
-
-def test_a_framework_beside_the_program_is_not_part_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(package_tensors, "PACKAGES", [*package_tensors.PACKAGES])
-    frames.leave_out(SimpleNamespace(__path__=["/home/me/clone/framework"]))
-    assert not frames.is_program("/home/me/clone/framework/layers/attention.py")
-    assert frames.is_program("/home/me/clone/framework_user.py")
-
-
-def test_a_configuration_that_raises_for_unknown_names_is_walked() -> None:
-    class Settings:
-        def __init__(self, **given: Any) -> None:
-            self.given = given
-
-        def __getattr__(self, name: str) -> Any:
-            return self.given[name]
-
-    class Slotted:
-        __slots__ = ("rate", "unset")
-
-        def __init__(self) -> None:
-            self.rate = 0.5
-
-        def __getattr__(self, name: str) -> Any:
-            raise KeyError(name)
-
-    def program() -> frames.FrameContents:
-        settings, slotted = Settings(rate=0.1), Slotted()
-        return held()
-
-    assert mine(program().values, "program") == {"settings.given['rate']": 0.1, "slotted.rate": 0.5}
+    def function() -> None:
+        called()
+        for _ in "a":
+            called(1, 2, named=3)
+            [0, called(*[1], **{"named": 2})]
+
+    found = []
+
+    def look(frame: FrameType, event: str) -> None:
+        if event == "opcode" and (slot := flow_of(frame.f_code).callee(frame.f_lasti)) is not None:
+            found.append(frames.on_stack(frame, slot + (frames.on_stack(frame, slot) is frames.MISSING)))
+
+    with traced(function, look):
+        function()
+    assert found == [called] * 3
+
+
+@pytest.mark.parametrize("line", ["plain {}\n", "größer ✓ {}\n"])
+@pytest.mark.parametrize("count", [1, 2, 1500, 2999])
+def test_the_place_of_a_file_whose_lines_are_being_read(tmp_path: Path, line: str, count: int) -> None:
+    lines = [line.format(number) for number in range(3000)]
+    (path := tmp_path / "text").write_text("".join(lines), encoding="utf-8")
+    with path.open(encoding="utf-8") as file:
+        for _ in range(count):
+            next(file)
+        assert frames.next_line_at(file) == len("".join(lines[:count]).encode())
+
+
+@pytest.mark.parametrize("ending", ["\r\n", "\r"])
+def test_a_file_with_other_line_endings_never_gets_a_wrong_place(tmp_path: Path, ending: str) -> None:
+    lines = [f"{number % 2}{ending}" for number in range(5000)]
+    (path := tmp_path / "text").write_bytes("".join(lines).encode())
+    with path.open() as file:
+        for count, _ in enumerate(file, 1):
+            assert frames.next_line_at(file) in (None, count * len(lines[0]))

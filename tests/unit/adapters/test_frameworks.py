@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from importlib import metadata
@@ -17,9 +16,9 @@ from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.variables.frames import is_program
 from lmres.adapters.spi.framework import Framework, release
 from lmres.adapters.spi.registry import remarks, used_frameworks
+from lmres.adapters.variables.scopes import is_program
 from tests.messages import mentions
 
 ROOT = Path(__file__).parents[3]
@@ -46,22 +45,6 @@ def test_the_tested_version_is_the_newest_of_the_range(framework: Framework) -> 
     assert max(map(release, pinned)) == release(framework.versions[1])
 
 
-@pytest.mark.parametrize(("version", "jumps"), [("4.57.6", False), ("5.14.1", False), ("5.27.1", True), ("6.0", True)])
-def test_older_versions_do_not_jump(monkeypatch: pytest.MonkeyPatch, version: str, jumps: bool) -> None:
-    patched: list[type] = []
-    module = ModuleType("transformers.trainer")
-    vars(module)["Trainer"] = object
-    monkeypatch.setattr(metadata, "version", lambda _: version)
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    monkeypatch.setattr(
-        "lmres.adapters.frameworks.transformers_jump.let_jump", lambda *given, **_: patched.append(given[-1])
-    )
-    engine = engine_at(0)
-    engine.begins_late, engine.may_jump = False, True
-    Transformers().install(engine, None)  # type: ignore[arg-type]
-    assert bool(patched) == jumps
-
-
 def test_a_clone_of_lightning_is_not_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the clocks of its progress bar would be variables that differ after a restart."""
     module = ModuleType("lightning.pytorch")
@@ -83,21 +66,11 @@ def test_only_a_framework_that_runs_the_forward_is_in_use(monkeypatch: pytest.Mo
     assert used_in("transformers.trainer") == [Transformers]
 
 
-def engine_at(step: int, **learned: list[str]) -> ResumeEngine:
-    engine = ResumeEngine(resume_step=step, on_step=lambda _: None, on_problem=lambda _: None)
-    engine.begins_late, engine.learned = True, dict(learned)
-    return engine
+def engine_at(step: int) -> ResumeEngine:
+    return ResumeEngine(resume_step=step, on_step=lambda _: None, on_problem=lambda _: None)
 
 
-def test_begins_at_the_newest_checkpoint_that_still_is_what_it_was(tmp_path: Path) -> None:
-    before = engine_at(0)
-    for name in ("removed", "old", "good", "replaced"):
-        (tmp_path / name).touch()
-        os.utime(tmp_path / name, (100, 100))
-        checkpoints.saved(before, tmp_path / name)
-    (tmp_path / "removed").unlink()
-    os.utime(tmp_path / "replaced", (300, 300))
-    after = engine_at(7, **before.learned)
-    after.lost_times = [(200, 400)]  # of the capture, and of the restart
-    assert checkpoints.to_begin_with(after) == str(tmp_path / "good")
-    assert checkpoints.to_begin_with(before) is None, "at the first start the program decides"
+def test_an_adapter_of_an_earlier_release_may_still_tell_its_checkpoints(tmp_path: Path) -> None:
+    engine = engine_at(7)
+    checkpoints.saved(engine, tmp_path)
+    assert checkpoints.to_begin_with(engine) is None

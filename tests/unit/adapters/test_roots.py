@@ -1,7 +1,5 @@
 """Which modules belong to the state: those that the program calls, but not parts of others."""
 
-from types import SimpleNamespace
-
 from torch import nn
 
 from lmres.adapters.resume.engine import ResumeEngine
@@ -9,10 +7,7 @@ from lmres.adapters.resume.engine import ResumeEngine
 
 def test_a_part_that_the_program_also_calls_separately_is_no_further_root() -> None:
     engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=print)
-    engine.checkpointer = SimpleNamespace(  # type: ignore[assignment]
-        begun=lambda: None, own_start=lambda: 0, forget=lambda: None
-    )
     model, other = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), nn.Linear(2, 2)
     for module in (model, model[1], other, model[1], model):
         engine.forward(module, ((), {}))
-    assert list(engine.roots) == [model, other]
+    assert list(engine.objects.roots) == [model, other]
