@@ -1,0 +1,67 @@
+"""Carry objects from one set-up to another, as a restart does: walk, store, write, walk again and compare."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from lmres.adapters.variables import compare, nodes
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.nodes import Graph
+from lmres.adapters.variables.scopes import Scope, is_own_module
+from lmres.adapters.variables.walk import walk
+from lmres.adapters.variables.write import Rules, Writer
+from lmres.adapters.variables.write_tensors import TensorWriter
+
+
+class Program:
+    """A main module whose set-up has assigned one variable, ``held``."""
+
+    def __init__(self, held: Any) -> None:
+        self.names = {"held": held}
+        self.roots = {"__main__": Scope(None, self.names)}
+        self.baseline = Baseline()
+        self.set_up = walk(self.roots, self.baseline)
+
+    @property
+    def held(self) -> Any:
+        return self.names["held"]
+
+    def capture(self) -> Capture:
+        """Return a state that shares no memory with the program."""
+        found = walk(self.roots, self.baseline)
+        graph, first = (nodes.decode(nodes.encode(each)) for each in (found.graph, self.baseline.graph))
+        return Capture(graph, first, {name: each.detach().clone() for name, each in found.tensors.items()})
+
+    def restore(self, capture: Capture, **rules: Any) -> list[compare.Difference]:
+        """Write a state. Return what is not as it was captured."""
+        graph, first, tensors = capture
+        Writer(graph, TensorWriter(tensors), Rules(**rules), first, self.set_up).write(self.roots)
+        return list(compare.differences(graph, first, walk(self.roots, self.baseline).graph, is_own_module))
+
+
+class Capture(NamedTuple):
+    graph: Graph
+    first: Graph
+    tensors: dict[str, Any]
+
+
+class Carried(NamedTuple):
+    then: Any
+    now: Any
+    differences: list[compare.Difference]
+
+
+def carry(set_up: Callable[[], Any], loop: Callable[[Any], object], new_set_up: Any = None, **rules: Any) -> Carried:
+    """Let the loop change what one set-up has made, and write the result into what a second one makes."""
+    earlier = Program(set_up())
+    loop(earlier.held)
+    capture, later = earlier.capture(), Program((new_set_up or set_up)())
+    differences = later.restore(capture, **rules)
+    return Carried(earlier.held, later.held, differences)
+
+
+def carry_new(make: Callable[[], Any]) -> Carried:
+    """Carry something that only the loop has made."""
+    then, now, differences = carry(dict, lambda held: held.update(new=make()))
+    return Carried(then["new"], now.get("new"), differences)
