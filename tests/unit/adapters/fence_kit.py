@@ -1,0 +1,34 @@
+"""Lead a script to its innermost loop behind a real fence. Its audit hook stays, so this needs a process of its own."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+from pathlib import Path
+from types import FrameType, SimpleNamespace
+from typing import Any
+
+from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.route import Route, Site
+from lmres.adapters.resume.seeker import Seeker
+from lmres.adapters.resume.source import function_of
+
+
+class Way:
+    """The route is the loops ``for epoch`` and ``for step`` of the caller. ``of_loop``: names of files."""
+
+    def __init__(self, of_loop: Collection[str] = ()) -> None:
+        texts = [loop.statement.text for loop in function_of(sys._getframe(1)).loops]
+        route = Route([Site((), text) for text in texts if text.text.startswith(("for epoch", "for step"))], ())
+        self.engine: Any = SimpleNamespace(inside=0)
+        self.fence = Fence(self.engine, lambda path: Path(path).name in of_loop)
+        self._seeker = Seeker(route, self, self.fence, is_loose=False)
+        self._seeker.start()
+
+    def at_first_loop(self, frame: FrameType) -> None:
+        self.fence.put_up()
+
+    def at_head(self, frame: FrameType, loop: Any, *, is_last: bool) -> None:
+        if is_last:
+            self._seeker.stop()
+            self.fence.take_down()

@@ -1,0 +1,155 @@
+"""The level of a restore follows from what was found, and from the hashes that the earlier process has left."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from lmres.adapters.resume import ranks
+from lmres.adapters.resume.evidence import Evidence, hash_of_batch
+from lmres.adapters.resume.settings import ResumeSettings
+from lmres.adapters.resume.verdict import MAX_SHOWN, Verdict, sentence
+from lmres.errors import NotExact
+from tests.messages import mentions
+
+STEP, RESTORED, BATCH, WEIGHTS, OTHER = 10, 100, 101, 102, 999
+
+
+def log() -> memoryview:
+    return memoryview(bytearray(1 << 17))
+
+
+def fail(error: Exception) -> None:
+    raise error
+
+
+class Restarted:
+    """A worker after its restore. ``left``: the hashes of the batch and of the weights, for each lost step."""
+
+    def __init__(self, *left: tuple[int, int], **settings: Any) -> None:
+        earlier = Evidence(memory := log())
+        for step, (batch, weights) in enumerate(left, STEP + 1):
+            earlier.add("batches", step, batch)
+            earlier.add("weights", step, weights)
+        self.reports: list[tuple[str, int, str, str]] = []
+        needed = dict.fromkeys(("vault", "run_id", "topology"), "") | {"generation": 1, "resume_step": STEP}
+        given = ResumeSettings(resume="auto", interval_steps=1, overhead_budget=0.01, **needed, **settings)
+        report: Any = SimpleNamespace(returned=lambda *told: self.reports.append(told))
+        self.verdict = Verdict(Evidence(memory), given, report, fail)
+        self.verdict.expect(earlier.process)
+
+    def run(self, *steps: tuple[int, Any], differences: Sequence[str] = (), doubts: Sequence[str] = ()) -> list[Any]:
+        """Return the level and what was verified, of each report."""
+        self.verdict.differences += differences
+        self.verdict.doubts += doubts
+        self.verdict.restored(STEP, RESTORED)
+        for step, (batch, weights) in enumerate(steps, STEP + 1):
+            self.verdict.note_batch(step, batch)
+            self.verdict.note_step(step, weights)
+            self.verdict.stepped()
+        return [(level, verified) for level, _, _, verified in self.reports]
+
+
+def on_device(number: int, *, is_there: bool = False) -> Any:
+    return SimpleNamespace(is_there=is_there, number=lambda: number)
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "plain", "with_doubt"),
+    [
+        ((BATCH, WEIGHTS), (BATCH, WEIGHTS), ("exact", "weights"), "exact"),
+        ((BATCH, WEIGHTS), (BATCH, on_device(WEIGHTS)), ("exact", "weights"), "exact"),
+        ((BATCH, WEIGHTS), (BATCH, on_device(OTHER)), ("exact", "batches"), "state"),
+        ((BATCH, RESTORED), (BATCH, RESTORED), ("exact", "batches"), "state"),
+        ((BATCH, 0), (BATCH, WEIGHTS), ("exact", "batches"), "state"),
+        ((0, 0), (BATCH, WEIGHTS), ("exact", "none"), "state"),
+        ((BATCH, WEIGHTS), (BATCH, OTHER), ("state", "batches"), "state"),
+        ((BATCH, WEIGHTS), (OTHER, on_device(OTHER)), ("state", "none"), "state"),
+    ],
+    ids=["equal", "equal later", "last bits", "frozen", "died in it", "new step", "other weights", "other batch"],
+)
+def test_the_first_step_decides(then: Any, now: Any, plain: tuple[str, str], with_doubt: str) -> None:
+    assert Restarted(then).run(now) == [plain]
+    assert Restarted(then).run(now, doubts=["a doubt"]) == [(with_doubt, plain[1])]
+
+
+def test_nothing_is_reported_before_a_step() -> None:
+    assert Restarted((BATCH, WEIGHTS)).run(differences=["best was 1, is 2"]) == []
+
+
+def test_a_difference_is_named_although_the_weights_are_equal() -> None:
+    worker = Restarted((BATCH, WEIGHTS))
+    assert worker.run((BATCH, WEIGHTS), differences=["best was 1, is 2"]) == [("state", "weights")]
+    assert worker.reports[0][1:3] == (STEP, "best was 1, is 2")
+
+
+def test_a_later_step_lowers_the_level_once() -> None:
+    worker = Restarted(*[(BATCH, WEIGHTS)] * 3)
+    assert [level for level, _ in worker.run((BATCH, WEIGHTS), (OTHER, OTHER), (OTHER, OTHER))] == ["exact", "state"]
+    assert mentions(worker.reports[1][2], f"step {STEP + 2}", "batch")
+
+
+def test_steps_that_may_have_been_computed_wrongly_prove_nothing() -> None:
+    assert Restarted((BATCH, WEIGHTS), distrusts_log=True).run((BATCH, OTHER)) == [("exact", "none")]
+
+
+def test_the_policy_exact_fails_as_early_as_it_can() -> None:
+    with pytest.raises(NotExact, match=r"best was 1.*workers\.resume"):
+        Restarted(exact_only=True).run(differences=["best was 1, is 2"])
+    with pytest.raises(NotExact, match="parameters"):
+        Restarted((BATCH, WEIGHTS), exact_only=True).run((BATCH, OTHER))
+    assert Restarted((BATCH, WEIGHTS), exact_only=True).run((BATCH, WEIGHTS), doubts=["a"]) == [("exact", "weights")]
+
+
+def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranks, "first_texts", lambda own: ["rank 1 has lost a variable", *own[1:]])
+    together, alone = Restarted(), Restarted()
+    alone.verdict.is_alone = True
+    assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == ([("state", "none")], [("exact", "none")])
+
+
+def test_a_newer_checkpoint_of_the_program_is_compared_with_nothing() -> None:
+    worker = Restarted((BATCH, WEIGHTS))
+    worker.verdict.elsewhere(20, STEP)
+    worker.verdict.note_step(21, OTHER)
+    worker.verdict.stepped()
+    assert [(level, step) for level, step, _, _ in worker.reports] == [("own_checkpoint", 20)]
+
+
+def test_a_sentence_names_each_finding_once_and_has_a_limit() -> None:
+    assert sentence(["a", "b", "a"]) == "a; b"
+    assert sentence(range(MAX_SHOWN + 2)).endswith(f"{MAX_SHOWN - 1}; and 2 more")
+
+
+def test_the_hashes_of_a_process_are_told_from_those_of_others_and_have_a_limit() -> None:
+    first = Evidence(memory := log())
+    for step in range(1, 5001):
+        first.add("weights", step, step)
+    first.add("saved", 4000, WEIGHTS)
+    second = Evidence(memory)
+    second.add("weights", 5000, OTHER)
+    left = second.of(first.process, "weights")
+    assert max(left) == 4999 and len(left) < 2000 and all(step == number for step, number in left.items())
+    assert (second.of(second.process, "weights"), second.of(first.process, "batches")) == ({5000: OTHER}, {})
+    assert (second.step_saved_with(WEIGHTS), second.step_saved_with(OTHER)) == (4000, None)
+
+
+def test_no_step_waits_for_a_device() -> None:
+    evidence = Evidence(log())
+    evidence.add("weights", 1, late := on_device(WEIGHTS))
+    assert evidence.of(evidence.process, "weights") == {}
+    late.is_there = True
+    evidence.poll()
+    assert evidence.of(evidence.process, "weights") == {1: WEIGHTS}
+
+
+def test_the_hash_of_a_batch_follows_its_values_and_shapes_wherever_they_lie() -> None:
+    x = torch.arange(6.0)
+    for wrap in (lambda x: ((x,), {}), lambda x: ((), {"x": x}), lambda x: (({"inputs": [x]},), {})):
+        assert hash_of_batch(wrap(x)) == hash_of_batch(wrap(x.clone())) != 0
+        assert len({hash_of_batch(wrap(each)) for each in (x, x + 1, x.flip(0), x.reshape(2, 3))}) == 4
+    assert hash_of_batch((("text", 1), {})) == 0
