@@ -58,7 +58,7 @@ def coming_bucket_order(ddp: Any) -> list[list[int]] | None:
         if len(rows) % 2 == 0:
             raise _Interrupt
 
-    with _answered(ddp, read):
+    with _answered(ddp, read), _OnHost():
         for _ in range(2):  # with DDP_SET_LAST_BUCKET_CAP, each call reverses what the reducer has noted
             with contextlib.suppress(_Interrupt):
                 ddp.reducer._rebuild_buckets()
@@ -229,6 +229,13 @@ class _OwnMemory(TorchDispatchMode):  # type: ignore[misc]
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return args[0] if function is torch.ops.aten.zeros_like.default else function(*args, **(kwargs or {}))
+
+
+class _OnHost(TorchDispatchMode):  # type: ignore[misc]
+    """The reducer sends its order through the device, and would wait for that. In this mode it stays on the host."""
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return function(*args, **{name: "cpu" if name == "device" else each for name, each in (kwargs or {}).items()})
 
 
 def _buckets(ddp: Any) -> list[Any]:

@@ -125,7 +125,7 @@ def differences(
         seen.add(a[0])
         module = node.label.partition(":")[0] if ":" in node.label else ""
         is_own = is_own if module in _OF_ANYONE else is_own_module(module)
-        if node.kind is Kind.HIDDEN or (node.kind is Kind.UNKNOWN and old and node.data != old.data != now[b[0]].data):
+        if _is_lost(node, old, now[b[0]]):
             yield Difference(path, _shown(then, a), MISSING, is_settled=False)
         elif node.kind in _WITH_PARTS:
             mine, theirs = _parts(then, node), _parts(now, now[b[0]])
@@ -145,6 +145,14 @@ def differences(
             if (count := len(theirs) - len(now[b[0]].names)) > len(node.items) and node.kind is not Kind.SCOPE:
                 is_settled = old is not None and len(old.items) == len(node.items)
                 yield Difference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
+
+
+def _is_lost(then: Node, first: Node | None, now: Node) -> bool:
+    """Return whether an object that was not walked had changed, so that nothing could be written into it."""
+    if then.kind is Kind.LONG:
+        return now.kind is not Kind.LONG and (first is None or then.data != first.data)
+    has_changed = first is not None and first.data != then.data != now.data
+    return then.kind is Kind.HIDDEN or (then.kind is Kind.UNKNOWN and has_changed)
 
 
 def _parts(graph: Graph, node: Node) -> dict[Any, Any]:

@@ -411,6 +411,11 @@ class Writer:
         if frame is None or not (self._is_final and with_loops and frames.has_known_layout()):
             return
         flow = flow_of(frame.f_code)
+        assigned, unread = flow.variables(frame.f_lasti)
+        for name, each in found.items():  # the first round's batch would need memory beside the captured one
+            is_stale = name in assigned and name in unread and name not in node.names
+            if is_stale and issubclass(type(each), torch.Tensor) and each.is_cuda:
+                scope.assign(name, None)
         slots = flow.iterators(frame.f_lasti)
         is_asked = node.kind is Kind.SCOPE and flow.instructions[flow.index(frame.f_lasti)].opname in (
             "FOR_ITER",
