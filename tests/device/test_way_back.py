@@ -51,5 +51,17 @@ def test_the_way_back_fits_where_the_program_fits(nursery: Nursery, tmp_path: Pa
     assert max(peak(recorded), peak(resumed)) <= MOST * peak(clean)
 
 
+@pytest.mark.parametrize(("shift", "level", "verified"), [("0", "exact", "weights"), ("1", "state", "none")])
+def test_the_first_step_is_compared(nursery: Nursery, tmp_path: Path, shift: str, level: str, verified: str) -> None:
+    """Other weights alone prove nothing on a device, so a batch must show the difference."""
+    trial = Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), "ddp")
+    trial.recorded(STEP - 2, STEP + 1)
+    resumed = trial.resumed(STEP - 2, later=STEP + 1, env={"SHIFT": shift})
+    assert (resumed.level[0], resumed.verified) == (level, verified)
+    assert ("another batch" in resumed.level[1]) == (level == "state")
+
+
 def test_a_container_that_is_too_large_to_be_captured_is_compared(nursery: Nursery, tmp_path: Path) -> None:
-    Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), "ddp", "hoards").is_state(STEP, "hoard is too large")
+    Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), "ddp", "hoards").is_state(
+        STEP, "hoard (a list) could not"
+    )

@@ -15,8 +15,10 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.restore import apply, read
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, bits, is_finite
-from lmres.adapters.resume.variables.bundles import bundle, unbundle
-from lmres.adapters.resume.variables.constants import Constants
+from lmres.adapters.resume.evidence import hash_of_batch
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.walk import walk
+from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.errors import CaptureError
 
 CASES = {}
@@ -101,12 +103,16 @@ def no_large_temporary():
 
 @case
 def a_bundle_needs_no_memory_on_the_device():
-    for count, size in ((300, 512), (3, 1 << 16)):
-        values, found = torch.randn(count, size), []
+    for count, size in ((300, 512), (64, 1 << 14)):
+        values, baseline, walks = torch.randn(count, size), Baseline(), []
+        walk({}, baseline)
         tensors = [row.cuda() for row in values]
-        assert added_peak(lambda: found.append(bundle(tensors))) < 0.02  # noqa: B023
-        assert torch.equal(found[0], values)
-        unbundle(-values, tensors)
+        assert added_peak(lambda: walks.append(walk({"tensors": tensors}, baseline))) < 0.02  # noqa: B023
+        ((name, bundle),) = walks[0].tensors.items()
+        assert torch.equal(bundle, values)
+        writer = TensorWriter({name: -values})
+        for index, (node, tensor) in enumerate(zip(walks[0].graph[2:], tensors, strict=True)):
+            writer.stored(index, node, tensor, in_place=True, keeps_shape=False, rebinds=False)
         assert torch.equal(torch.stack(tensors).cpu(), -values)
 
 
@@ -217,12 +223,12 @@ def a_wrong_guess_is_found_and_not_repeated():
     slot.start().finish()
     assert slot.guesses == [] and torch.equal(bits(slot.image().tensors["grad.r0.p.bias"]), host(model.bias.grad))
 
-    constants, table, guesses = Constants(), torch.ones(8).cuda(), []
-    constants.begin({"table": table})
-    assert constants.has(table, guesses) and guesses.pop().settle()
+    baseline, table, guesses = Baseline(), torch.ones(8).cuda(), []
+    baseline.add_tensor(table)
+    assert baseline.is_constant(table, guesses) and guesses.pop().settle()
     table.data += 1
-    assert constants.has(table, guesses) and not guesses.pop().settle()
-    assert not constants.has(table, guesses) and not guesses
+    assert baseline.is_constant(table, guesses) and not guesses.pop().settle()
+    assert not baseline.is_constant(table, guesses) and not guesses
 
 
 @case
@@ -304,6 +310,21 @@ def a_fingerprint_is_that_of_the_host_and_does_not_wait():
         assert not late.is_there
         gate.set()
         assert sample.number() != expected == late.number()
+
+
+@case
+def the_hash_of_a_batch_is_that_of_the_host_and_does_not_wait():
+    x, y = torch.randn(9, 50).t(), torch.arange(7)
+    expected = hash_of_batch(((x,), {"labels": y}))
+    for place in ("cuda", "cpu"):
+        batch, labels = x.cuda(), y.clone().to(place)
+        gate, syncs = fakecuda.hang(), fakecuda.host_syncs()
+        late = hash_of_batch(((batch,), {"labels": labels}))
+        labels += 1
+        other = hash_of_batch(((batch,), {"labels": labels}))
+        assert not late.is_there and fakecuda.host_syncs() == syncs
+        gate.set()
+        assert other.number() != expected == late.number()
 
 
 @case

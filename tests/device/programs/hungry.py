@@ -5,7 +5,8 @@ length. ``accumulates``: two batches a step, with autocast and a gradient scaler
 the logits. ``reads``: the program computes with its gradients. ``views``: these lie in DDP's buckets. ``late``:
 ``zero_grad`` follows the forward. ``permuted``: the logits are not contiguous. ``shuffles``: the device draws the order
 of the batches. ``loader``: a data loader gives large batches that are on the device. ``hoards``: a long list has
-more of the losses than can be captured. ``LIMIT`` is the size of the device's memory.
+more of the losses than can be captured. ``LIMIT`` is the size of the device's memory. ``SHIFT`` changes the
+tokens, and no variable shows it.
 """
 
 import os
@@ -53,7 +54,7 @@ def batches(rank):
 
 
 def tokens_of(number):
-    return torch.arange(TOKENS, device="cuda") + 7 * number
+    return torch.arange(TOKENS, device="cuda") + 7 * number + int(os.environ.get("SHIFT", "0"))
 
 
 def main():

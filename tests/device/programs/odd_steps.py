@@ -12,27 +12,33 @@ from lmres.adapters.resume import checkpointer
 
 
 def train(attachment, sizes):
-    """Make a step with a batch of each size. Return the model and a batch."""
+    """Make a step with a batch of each size. The size 0 ends the loop at its head. Return the model."""
     model = nn.Linear(WIDTH, WIDTH).cuda()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    for size in sizes:
-        batch = torch.ones(size, WIDTH, device="cuda")
+    for batch in (torch.ones(size, WIDTH, device="cuda") for size in sizes):
+        if not len(batch):
+            break
         model(batch).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
         torch.cuda.synchronize()
         attachment.checkpointer._copier._wait_for_threads()
-    return model, batch
+    return model
 
 
 def fail_during_a_capture(attachment):
     """Begin a capture whose stream waits for the gate that is returned."""
-    model, batch = train(attachment, [4] * 6)
-    with torch.cuda.stream(attachment.checkpointer._copier._stream(batch.device)):
-        gate = fakecuda.hang()
-    model(batch)
+    gates = []
+
+    def sizes():
+        yield from [4] * 6
+        with torch.cuda.stream(attachment.checkpointer._copier._stream(torch.device("cuda", 0))):
+            gates.append(fakecuda.hang())
+        yield 0
+
+    model = train(attachment, sizes())
     assert 6 not in NOTES.sealed
-    return model, gate
+    return model, gates[0]
 
 
 def a_failed_program_finishes_its_capture():

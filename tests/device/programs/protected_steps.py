@@ -2,7 +2,8 @@
 
 The batches vary in length, and the host runs several steps ahead of the device from time to time. HABIT says when the
 gradients are reset: ``none`` and ``zero`` after the step, ``late`` after the next forward. The program also holds a
-tensor that a side stream writes late, and a long list of tensors. The vault checks that it gets their values.
+tensor that a side stream writes late, and a list of tensors that becomes one bundle.
+The batches are hashed in each step. The vault checks that it gets their values.
 """
 
 import gc
@@ -20,9 +21,10 @@ from torch import nn
 from train import parallel
 
 from lmres.adapters.bootstrap.assemble import build
-from lmres.adapters.capture.image import read
+from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.variables import frames
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.tensors import BUNDLED_FROM, Described
 
 WIDTH, SLOTS, STEPS, SETTLED, BOUND_S = 192, 4, 17, 6, 30
 AHEAD = range(8, 15)
@@ -48,10 +50,12 @@ class Vault:
 
     def seal(self, grant, *, step, own_length, shared_length, **_):
         NOTES.sealed.append(step)
-        tensors = read(grant.own[:own_length], grant.shared[:shared_length]).tensors
-        NOTES.has_gradients |= any(name.startswith("grad.") for name in tensors)
+        captured = Captured(SimpleNamespace(step=step, own=grant.own[:own_length], shared=grant.shared[:shared_length]))
+        NOTES.has_gradients |= any(name.startswith("grad.") for name in captured.loaded.tensors)
+        tensors, found = captured.tensors()[0], dict(nodes.below(captured.graph, [0]))
         for variable in NOTES.variables:
-            if [tensor.eq(step).all().item() for name, tensor in tensors.items() if variable in name] != [True]:
+            ((name, _),) = [Described(*node.data).where for path, node in found.items() if path.endswith(variable)]
+            if not tensors[name].eq(step).all():
                 NOTES.problems.append(f"step {step} has other values in {variable}")
 
     def discard(self, grant):
@@ -69,7 +73,7 @@ def protect():
         pass
 
     report = SimpleNamespace(captured=ignore, armed=ignore, off=NOTES.problems.append, pause_at=lambda: 0)
-    report.forecast = ignore
+    report.unsought = NOTES.problems.append
     settings = ResumeSettings(
         vault="",
         run_id="",
@@ -90,7 +94,7 @@ def train(kind, habit, settle):
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     data = torch.randn(16, WIDTH).cuda()
     side, prefetched = torch.cuda.Stream(), torch.zeros(4, device="cuda")
-    history = [torch.zeros(1024, device="cuda") for _ in range(frames.MAX_ITEMS + 1)]
+    history = [torch.zeros(1024, device="cuda") for _ in range(2 * BUNDLED_FROM)]
     figures = {}
     torch.cuda.reset_peak_memory_stats()
     for step in range(1, STEPS + 1):
@@ -127,8 +131,7 @@ def train(kind, habit, settle):
 
 
 def main(kind, habit):
-    frames.MAX_ITEMS = frames.MAX_WALKED_ITEMS = 30  # so that a short list becomes a bundle
-    NOTES.variables = ("train.prefetched", "train.history[")  # their values must be the number of the step
+    NOTES.variables = ("prefetched", "history[0]")  # their values must be the number of the step
     dist.init_process_group("nccl")
     plain = train(kind, habit, lambda: None)
     gc.collect()
