@@ -62,9 +62,8 @@ class Life:
 
     @property
     def verified(self) -> str:
-        """What was found equal when the first step was made again."""
-        (found,) = {note[4] for note in self.noted("returned")}
-        return found
+        """What was found equal when the first step was made again, by the last report."""
+        return self.noted("returned")[-1][4]
 
     def noted(self, kind: str) -> list[list[Any]]:
         return [note for rank in self.notes for note in rank if note[0] == kind]
@@ -384,6 +383,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     from lmres.adapters.runtime import agent_link as worker
     from lmres.errors import LmresError
 
+    # Else this open file would count as a log of the program, whose whole folder is copied from the earlier run.
+    os.environ.setdefault("LMRES_STATE_DIR", f"{job['folder']}/notes")
     notes = (Path(job["folder"]) / f"notes{rank}").open("a", buffering=1)
 
     def note(kind: str) -> Callable[..., None]:
