@@ -2,25 +2,27 @@
 
 Such a state was captured at the first training forward after its step. It has the program's plain values and tensors by
 path (``old_paths``) and notes about its data loaders, but no record of its loops, and no counter of a library. So it is
-restored at the first training forward of the new process, into the loops that run there (``old_loops``). Adapters
-compute their frameworks' counters from the step.
+restored at the first training forward of its loop (``old_phases``), into the loops that run there (``old_loops``).
+Adapters compute their frameworks' counters from the step.
 
 The body of the loop has run up to that forward as for the first step, and nothing shows what it would have done
-otherwise. So the level is always ``state``, although most programs continue with the same bits.
+otherwise. So the level is always ``state``, although most programs continue with the same bits. That
+also holds under ``workers.resume: exact``, which stops only for new settings, as it did in those releases.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import itertools
 import json
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from types import FrameType
 from typing import Any
 
-import msgspec
 import torch
 import xxhash
 from torch.nn.parallel import DistributedDataParallel
@@ -30,18 +32,20 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.resume import generators, old_loops, old_paths
+from lmres.adapters.resume import generators, old_loops, old_paths, restore
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.contents import LEFT, ProgramContents
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.loaders.mover import Mover
 from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.old_loops import ForLoop, Note
 from lmres.adapters.resume.old_paths import LIBRARY, Setter, variable
+from lmres.adapters.resume.old_phases import Phases, refuse
 from lmres.adapters.resume.outputs import places
 from lmres.adapters.resume.program_writer import MAX_ITEMS_A_STEP, ProgramWriter
-from lmres.adapters.resume.registry import KINDS
+from lmres.adapters.resume.registry import KINDS, ProgramObjects
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.spi.registry import used_frameworks
@@ -57,6 +61,8 @@ HELD_BATCHES = 1024
 """The program may hold all batches of its first step when it begins the first forward."""
 _ARGUMENT = "argument "
 _PLAIN = (bool, int, float, str)
+_attempts_at: dict[int, int] = {}
+"""For each place of a forward outside of loops, the steps before the first one."""
 
 
 def prepare(captured: Captured, contents: ProgramContents, *, moves: bool) -> None:
@@ -69,8 +75,15 @@ def prepare(captured: Captured, contents: ProgramContents, *, moves: bool) -> No
         )
 
 
+def repeats_without_loop(engine: ResumeEngine, frame: FrameType) -> bool:
+    """Return whether this training forward, which is in no loop, is no part of the set-up: ``map`` or a recursion makes
+    the steps, or the program is here again after a step."""
+    place = engine.loops.place(frame)
+    return bool(place.problem) or _attempts_at.setdefault(id(place), engine.attempts) < engine.attempts
+
+
 class OldWriter(ProgramWriter):
-    """Create it at the first training forward in a loop. No loop is sought, so it writes only at the arrival."""
+    """Create it at the first training forward in a loop. It writes only at the arrival."""
 
     def __init__(
         self,
@@ -90,7 +103,7 @@ class OldWriter(ProgramWriter):
         self.written: dict[str, Any] = {}
         self._shards: dict[str, torch.Tensor] = {}
         self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
-        self._notes, self._differences = captured.notes, verdict.differences
+        self._notes, self._verdict, self._differences = captured.notes, verdict, verdict.differences
         self._scopes = old_paths.old_scopes(frame)
         self._mover = Mover(contents.passes, [], is_others=self._is_others)
         self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
@@ -98,10 +111,16 @@ class OldWriter(ProgramWriter):
         register_optimizer_step_post_hook(functools.partial(_after_step, self._lent, self._stepped))
         used = self._notes["used"]["optimizers"]
         is_mid_round = captured.step > 1 and used.count(captured.step - 1) > 1
-        self.early_steps = engine.attempts + 1 + used.count(captured.step) if is_mid_round else 0
+        self._early_steps = engine.attempts + 1 + used.count(captured.step) if is_mid_round else 0
         """With several optimizers the state may be from the middle of a round, after so many of them had stepped."""
         first, changed = json.loads(captured.note(upgrade.FIRST_VALUES)), self._notes["changed"]
         self._values = {path: first[path] for path in first.keys() - self._notes["gone"]} | changed
+        self._phases = Phases(engine, captured, first, self._values)
+        self._steady = {
+            path: then
+            for path, then in self._values.items()
+            if type(then) in _PLAIN and same(then, old_paths.read(self._scopes, path))
+        }
         self.at_set_up = [
             Difference(path.partition(":")[2] or path, then, now, first.get(path, MISSING), path not in changed)
             for path, then in self._values.items()
@@ -118,13 +137,42 @@ class OldWriter(ProgramWriter):
     def shards(self) -> dict[str, torch.Tensor]:
         return self._shards
 
+    def is_due(self, frame: FrameType, fence: Fence, *, moves: bool) -> bool:
+        """Return whether the state belongs to this training forward. If it is of a later loop, leave the running ones.
+        Raises StateMismatch."""
+        phases, engine = self._phases, self._engine
+        if phases.is_leaving:
+            return False
+        self._scopes = old_paths.old_scopes(frame)
+        is_sought = moves and not engine.loops.place(frame).problem
+        ended = is_sought and phases.ended(self._scopes, has_new_settings=self.has_new_settings or self._is_others)
+        if not ended:
+            return engine.attempts >= self._early_steps
+        if self._early_steps:
+            refuse(self._captured.step, "it is of a later loop, and from between the steps of two optimizers")
+        phases.leave(ended, self._scopes, frame, fence)
+        found = {kind: [MISSING] * len(self._notes["used"][kind]) for kind in KINDS}
+        for at, root in self._counterparts("roots"):
+            found["roots"][at] = root
+        with contextlib.suppress(StateMismatch), rng.kept_rng():  # the code between the loops needs a trained model
+            rest: Any = {"tensors": {}, "left_out": [], "resharding": self._resharding}
+            restore.put(self._captured, found, self._contents, ProgramObjects(), **rest)
+        return False
+
+    def may_step(self) -> bool:
+        """Return whether the step that a loop has just made is part of the way back. Raises StateMismatch."""
+        if self._phases.left:
+            self._phases.stepped()
+        return bool(self._phases.left) or self._engine.attempts <= self._early_steps
+
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
+        self._phases.stop()
         loops = [loop for path, scope in self._with_generators() for loop in old_loops.for_loops(path, scope)]
-        self._check_phase()
-        values = dict(self._notes["changed"])
+        values = (self._steady if self._phases.left else {}) | self._notes["changed"]
         running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._scopes.items() if scope.frame]
         frameworks = used_frameworks(self._engine.objects.roots)
-        counters = self._counters([each.move_to(self._captured.step, running) for each in frameworks])
+        counters = self._counters([each.move_to(self._captured.step, running) for each in frameworks], moves)
+        values |= {path: value for path, value in counters.variables.items() if path[0] == LIBRARY}
         for name, path in itertools.product(counters.variables, self._scopes):
             if path[0] == LIBRARY and name.startswith(f"{path.partition(':')[2]}."):
                 values[f"{path}.{name.partition('.')[2]}"] = counters.variables[name]
@@ -139,18 +187,18 @@ class OldWriter(ProgramWriter):
             self.written |= {f"{BESIDE}{kind} {at}": thing for at, thing in self._counterparts(kind)}
         optimizers = self._counterparts("optimizers")
         self._notes["stepped"] = [at for at, each in optimizers if id(each) in self._stepped]
-        self._engine.evaluation_counts &= not self.early_steps
+        self._engine.evaluation_counts &= not (self._early_steps or self._phases.left)
         return self.written
 
     def _counterparts(self, kind: str) -> Iterable[tuple[int, Any]]:
         """Pair the known objects with the captured ones that were used last: the others may have been garbage."""
         here, used = list(getattr(self._engine.objects, kind)), self._notes["used"][kind]
-        if kind == "roots":  # the others have not been called yet, and are searched for
+        if kind == "roots" and not self._phases.left:  # the others have not been called yet, and are searched for
             classes = [each["class"] for each in self._captured.loaded.meta[kind]]
             first = [at for at, step in enumerate(used) if step >= self._captured.step - 1][:1]
             return [(at, here[0]) for at in first if classes[at] == class_name(here[0]) and len(here) == 1]
         numbers = [number for number, _ in self._notes["living"][kind]]
-        if len(here) > len(used):
+        if len(here) > len(used) or kind == "roots":
             return [
                 (numbers.index(n), each) for n, _, each in getattr(self._engine.objects, kind).all() if n in numbers
             ]
@@ -176,7 +224,12 @@ class OldWriter(ProgramWriter):
             self._differences.append("the state lacks the order of DDP's buckets, so the last bits may differ")
         if self._notes.get("may_lack_tensors"):
             self._differences.append("that release left out the tensors under keys that are no texts or numbers")
+        self._differences += [f"one round of the ended loop {each} has run again" for each in self._phases.left]
+        if moves and (problem := self._engine.loops.place(frame).problem):
+            self._differences.append(f"{problem}, so the program may make more steps")
         self._differences.append(self._notes["unsought"])
+        if not is_compared and self._contents.set_up["built"] == self._notes["set_up"]["built"]:
+            self._verdict._settings = replace(self._verdict._settings, exact_only=False)
 
     # -- loops ---------------------------------------------------------------------------------------------------------
 
@@ -186,38 +239,22 @@ class OldWriter(ProgramWriter):
             if path not in self._scopes and type(scope := old_paths.read(self._scopes, path)) is Scope:
                 yield path, scope
 
-    def _check_phase(self) -> None:
-        """Raise StateMismatch if the state is of a later training, with another optimizer, than the one that runs."""
-        newest = min((number for number, _ in self._notes["living"]["optimizers"]), default=0)
-        outer = {path.partition(".")[0] for path in self._notes["changed"]} - self._scopes.keys()
-        for path, scope in self._scopes.items():
-            outer |= {
-                variable(each)
-                for each in self._notes["changed"]
-                if each == variable(each) != each.removeprefix(f"{path}.")
-            }
-            if scope.is_in_loop:
-                break
-        if newest > self._engine.objects.optimizers.count > 0 and outer - self._assigned():
-            raise StateMismatch(
-                f"step {self._captured.step} belongs to a later loop than the program's first one, and an older lmres"
-                " has written its state without a record of loops. Let that lmres finish the run, or let the program"
-                " begin with the later loop"
-            )
-
     def _assigned(self, which: int = 0) -> set[str]:
         """Return the variables that the running loops assign (0), or those whose present values are never read (1)."""
         running = ((path, scope.frame) for path, scope in self._scopes.items() if scope.frame is not None)
         return {f"{path}.{name}" for path, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[which]}
 
-    def _counters(self, found: list[Counters]) -> Counters:
+    def _counters(self, found: list[Counters], moves: bool) -> Counters:
+        in_loops = [path for path, scope in self._scopes.items() if scope.is_in_loop]
+        if moves and in_loops[:1] and in_loops[0][0] == LIBRARY and not any(each.is_of_loop for each in found):
+            lacks = f"lacks the counters of the loop in {in_loops[0].partition(':')[2]}"
+            if any(path[0] != LIBRARY for path in in_loops):  # it may only be a launcher
+                found.append(Counters(lost=f"the state {lacks}, so it may make more steps"))
+            else:
+                computed = old_loops.library_counters(self._scopes, self._captured, self._contents.passes)
+                found.append(computed or refuse(self._captured.step, f"it {lacks}, which would begin again"))
         self._differences += [each.lost for each in found if each.lost]
-        counters = next((each for each in found if each.is_of_loop), Counters())
-        outermost = next((path for path, scope in self._scopes.items() if scope.is_in_loop), "")
-        if outermost.startswith(LIBRARY) and not counters.is_of_loop:
-            name = outermost.partition(":")[2]
-            self._differences.append(f"the state lacks the counters of the loop in {name}, so it may make more steps")
-        return counters
+        return next((each for each in found if each.is_of_loop), Counters())
 
     def _move(self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters) -> dict[str, Any]:
         """Move all iterators. Return the new values of the loops' targets, by path."""
@@ -231,6 +268,8 @@ class OldWriter(ProgramWriter):
             if batches:
                 is_found = loop.count_on(goals, batches[0])
             elif goals or (loop.path[0] != LIBRARY and type(loop.parts[0]) in old_loops.SEQUENCES):
+                if goals:
+                    loop.renew(self._notes["changed"])
                 held = [loop.scope.variables().get(name) for name in loop.names]
                 is_there = (
                     functools.partial(old_loops.has_values, goals)
@@ -250,8 +289,7 @@ class OldWriter(ProgramWriter):
 
     def _move_loaders(self, values: Mapping[str, Any], counters: Counters) -> dict[int, int]:
         """Return by how many batches each iterator has moved, by its id."""
-        stored = msgspec.msgpack.decode(self._captured.note(upgrade.GENERATORS))[1]
-        notes = [Note(*stored[number][:6]) for number in sorted(stored) if number]  # 0 has the notes of bookmarks
+        notes = old_loops.notes_of(self._captured)
         named = [then for path, then in values.items() if path.lower().endswith("epoch") and type(then) is int]
         sets_epoch = any("set_epoch" in s.frame.f_code.co_names for _, s in self._with_generators() if s.frame)
         epochs = [counters.epoch] if counters.epoch is not None else named if sets_epoch else []

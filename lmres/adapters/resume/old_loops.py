@@ -13,26 +13,32 @@ import ctypes
 import functools
 import gc
 import itertools
+import math
+import re
 import sys
 import traceback
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from types import FrameType, GeneratorType
+from types import FrameType, GeneratorType, ModuleType
 from typing import Any, NamedTuple
 
+import msgspec
 import torch
 
-from lmres.adapters.capture import rng
+from lmres.adapters.capture import rng, upgrade
+from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.loaders.mover import Mover, _overwrite
 from lmres.adapters.resume.loaders.passes import Place, is_stateful, is_stream, pass_of
-from lmres.adapters.resume.old_paths import variable
-from lmres.adapters.resume.source import function_of
+from lmres.adapters.resume.old_paths import LIBRARY, read, variable
+from lmres.adapters.resume.source import Loop, function_of
 from lmres.adapters.runtime.untraced import untraced
+from lmres.adapters.spi.framework import Counters
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.scopes import Scope, is_program, module_of, scope_of
+from lmres.adapters.variables.nodes import same
+from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, module_of, scope_of
 
 MAX_EPOCHS = 256
 """So many epochs are tried for a sampler, after the program's counters."""
@@ -56,12 +62,27 @@ class Note(NamedTuple):
     generators: Sequence[bytes] = ()
 
 
+def notes_of(captured: Captured) -> list[Note]:
+    stored = msgspec.msgpack.decode(captured.note(upgrade.GENERATORS))[1]
+    return [Note(*stored[number][:6]) for number in sorted(stored) if number]  # 0 has the notes of bookmarks
+
+
+def _place(captured: Captured, iterators: Iterable[Any]) -> tuple[float, float]:
+    """Return how many batches of a loader's pass come before the step, and how many it has. NaN: it is not known."""
+    for mine in filter(None, map(pass_of, iterators)):
+        alike = [each for each in notes_of(captured) if each.length == mine.length]
+        before = min(alike, key=lambda each: each.loader).delivered - mine.delivered if alike else math.nan
+        is_one_pass = mine.length and mine.loader().persistent_workers
+        return before % (mine.length + 1) if is_one_pass else before, mine.length or math.nan
+    return math.nan, math.nan
+
+
 class ForLoop:
     """A ``for`` loop that runs. ``path``: of its scope. ``parts``: its iterator and those inside of that."""
 
     def __init__(self, path: str, scope: Scope, node: ast.For, slot: int) -> None:
         assert scope.frame is not None
-        self.path, self.scope, self._frame, self._slot = path, scope, scope.frame, slot
+        self.path, self.scope, self.node, self._frame, self._slot = path, scope, node, scope.frame, slot
         self.text = f"for {ast.unparse(node.target)} in {ast.unparse(node.iter):.80}"
         self.names = [each.id for each in ast.walk(node.target) if isinstance(each, ast.Name)]
         self.parts = list(inside(frames.on_stack(self._frame, slot)))
@@ -78,6 +99,21 @@ class ForLoop:
             exec(self._unpack, found)
         frames.put_on_stack(self._frame, self._slot, items)
         return {name: found[name] for name in self.names if name in found}
+
+    def end(self) -> None:
+        """Make the present round the last one."""
+        if (items := evaluated(ast.unparse(self.node.iter), self.scope, {})) and isinstance(self.node.target, ast.Name):
+            self.scope.assign(self.node.target.id, items[-1])
+        frames.put_on_stack(self._frame, self._slot, iter(()))
+
+    def renew(self, changed: Mapping[str, Any]) -> None:
+        """Make the range again if it depends on variables that had changed, as the epochs on the stage."""
+        mine = {each.id for each in ast.walk(self.node) if isinstance(each, ast.Name) and type(each.ctx) is ast.Store}
+        used = {each.id for each in ast.walk(self.node.iter) if isinstance(each, ast.Name)} - mine
+        given = {name: changed[path] for name in used if (path := f"{self.path}.{name}") in changed}
+        now, then = (evaluated(ast.unparse(self.node.iter), self.scope, each) for each in ({}, given))
+        if type(now) is type(then) is range and now and now.stop != then.stop:
+            self.parts = [iter(range(now.start, then.stop, then.step)[1:])]
 
     def count_on(self, goals: Mapping[str, Any], batches: int) -> bool:
         """Move the iterators beside a data loader that has moved by so many batches. Return whether all only count."""
@@ -107,6 +143,102 @@ def for_loops(path: str, scope: Scope) -> list[ForLoop]:
     nodes = [loop.statement.node for loop in function_of(frame).running(frame) if loop.target is not None]
     slots = flow_of(frame.f_code).iterators(frame.f_lasti)
     return [ForLoop(path, scope, node, slot) for node, slot in zip(nodes, slots, strict=False)]
+
+
+def evaluated(text: str, scope: Scope, given: Mapping[str, Any]) -> Any:
+    """Return the value of a range, of a literal list, or of a bound. None: it is something else, or makes calls."""
+    assert scope.frame is not None
+    with contextlib.suppress(Exception):
+        node = ast.parse(text, mode="eval").body
+        if {ast.unparse(each.func) for each in ast.walk(node) if isinstance(each, ast.Call)} <= {"range", "len"}:
+            found = eval(text, {**scope.frame.f_globals, **scope.variables(), **given})
+            return found if type(found) in (int, range) or isinstance(node, (ast.List, ast.Tuple)) else None
+    return None
+
+
+def _counted(node: Any, scope: Scope) -> tuple[str, Any]:
+    """Return the counter of a loop and its values in all rounds, None if they are not known."""
+    assert scope.frame is not None
+    match node:
+        case ast.For(target=ast.Name(id=name)):
+            return name, evaluated(ast.unparse(node.iter), scope, {})
+        case ast.While(test=ast.Compare(left=ast.Name(id=name), ops=[ast.Lt() | ast.LtE() as op], comparators=[end])):
+            now, bound = scope.variables().get(name), evaluated(ast.unparse(end), scope, {})
+            counts = [each for each in node.body if ast.unparse(each) == f"{name} += 1"]
+            if type(now) is type(bound) is int and len(counts) == 1:
+                return name, range(now, bound + isinstance(op, ast.LtE) + (counts[0].lineno < scope.frame.f_lineno))
+    return "", None
+
+
+def count_rounds(
+    scopes: Mapping[str, Scope], captured: Captured, values: Mapping[str, Any], first: Mapping[str, Any]
+) -> list[tuple[float, float]]:
+    """Return for each running loop how many rounds the state had made if it is of that loop, and how many there are.
+    NaN: it is not known. ``first``: what the counters began with, unless the program has loaded its own checkpoint."""
+    found = []
+    for path, scope in scopes.items():
+        parts = {loop.node: loop.parts for loop in for_loops(path, scope)}
+        for loop in function_of(scope.frame).running(scope.frame) if scope.frame else ():
+            name, items = _counted(loop.statement.node, scope)
+            at, count = _place(captured, parts.get(loop.statement.node, ()))
+            if items and same(first.get(key := f"{path}.{name}", items[0]), items[0]):
+                is_among = type(values.get(key)) is type(items[0]) and type(items[0]) in (int, float, str)
+                at, count = items.index(values[key]) if is_among and values[key] in items else math.nan, len(items)
+            found.append((at, count))
+    return found
+
+
+def end_while(frame: FrameType, loop: Loop) -> None:
+    """Leave a ``while`` loop at its head, from a trace function."""
+    for line in loop.exits():
+        with contextlib.suppress(ValueError):  # Python allows no jump into a block
+            frame.f_lineno = line  # type: ignore[misc]
+            return
+
+
+def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: Iterable[Any]) -> Counters | None:
+    """Compute the counters of a library that runs the loops and has no adapter. They are known by their names, and the
+    data loader's place must confirm them. None: the outermost loop would begin again."""
+    running = [(path, scope, scope.frame) for path, scope in scopes.items() if scope.frame is not None]
+    loops = [(path, loop) for path, _, frame in running for loop in function_of(frame).running(frame)]
+    numbers: dict[str, Any] = {}
+    for path, scope, _ in running:
+        holders = {f".{name}": each for name, each in scope.variables().items()}
+        holders[".self.state"] = read(scopes, f"{path}.self.state")
+        numbers |= {f"{path}{at}": each for at, each in holders.items()}
+        for at, holder in holders.items():
+            if not isinstance(holder, (type, ModuleType)) and type(own := getattr(holder, "__dict__", 0)) is dict:
+                numbers |= {f"{path}{at}.{name}": each for name, each in own.items()}
+    numbers = {path: each for path, each in numbers.items() if type(each) is int}
+
+    def named(pattern: str) -> dict[str, int]:
+        return {path: each for path, each in numbers.items() if re.fullmatch(pattern, path.rpartition(".")[2])}
+
+    batches = captured.step * max([1, *named(r"\w*accum\w*(steps|counts|factor|batches|iter)").values()])
+    before, length = _place(captured, passes)
+    if (told := max(named("epoch_length").values(), default=length)) != length and told > 0:
+        before, length = batches % told, told
+    epoch = 0 if before == batches or (len(loops) == 1 and math.isnan(before)) else (batches - before) / length
+    if not (epoch >= 0 and float(epoch).is_integer()):
+        return None
+    amounts = {"_?(iter|iteration)": batches, "(global|optimizer)_step|steps": captured.step}
+    amounts |= {"_?epoch": int(epoch), "iter_counter": int(before)} if loops[1:] else {"_?step": captured.step}
+    values = {
+        path: now + amount
+        for pattern, amount in amounts.items()
+        for path, now in named(pattern).items()
+        if now in (0, 1) and path[0] == LIBRARY and path.partition(".")[0] in dict(loops)
+        if re.fullmatch(r"[^.]*(\.self(\.state)?)?\.\w+", path)
+    }
+    (path, outermost), own = loops[0], type(read(scopes, f"{loops[0][0]}.self")).__module__
+    if outermost.target is None:
+        is_moved = any(each.startswith(f"{path}.") for each in values) or is_own_module(own)
+    else:
+        loop = for_loops(path, scopes[path])[0]
+        is_moved = any(f"{path}.{name}" in values for name in loop.names) or any(map(pass_of, loop.parts))
+    lost = f"the state lacks what {path.partition(':')[2]} has counted, so its steps and epochs were computed"
+    values = {each: value for each, value in values.items() if ".self." not in each or not is_own_module(own)}
+    return Counters(is_of_loop=True, variables=values, epoch=int(epoch), lost=lost) if is_moved else None
 
 
 def begin_at_rounds(values: Mapping[str, Any]) -> None:
@@ -156,9 +288,14 @@ def begin_at_rounds(values: Mapping[str, Any]) -> None:
 def stop_tracing() -> None:
     if _tracers:
         sys.settrace(_tracers[0])
-        for frame, _ in traceback.walk_stack(sys._getframe()):
-            frame.f_trace = None if frame.f_trace is _tracers[1] else frame.f_trace
+        untrace(_tracers[1])
         _tracers.clear()
+
+
+def untrace(tracer: Any) -> None:
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_trace == tracer:
+            frame.f_trace, frame.f_trace_opcodes = None, False
 
 
 def has_values(goals: Mapping[str, Any], found: Mapping[str, Any]) -> bool:
