@@ -62,12 +62,14 @@ class Phases:
     def ended(self, scopes: Mapping[str, Scope], *, has_new_settings: bool) -> int:
         """Return how many of the running loops had ended at the capture. Raises StateMismatch if that is not known."""
         step, optimizers = self._captured.step, self._captured.notes["living"]["optimizers"]
-        running = [(path, scope, scope.frame) for path, scope in scopes.items() if scope.frame and path[0] != LIBRARY]
-        outer = running[: next((at + 1 for at, (_, scope, _) in enumerate(running) if scope.is_in_loop), len(running))]
+        stack = [(path, scope, scope.frame) for path, scope in scopes.items() if scope.frame is not None]
+        outer = stack[: next((at + 1 for at, (_, scope, _) in enumerate(stack) if scope.is_in_loop), 0)]
+        is_own = bool(outer) and outer[-1][0][0] != LIBRARY
+        running, outer = ([each for each in part if each[0][0] != LIBRARY] for part in (stack, outer))
         used = [number for number, last in optimizers if last >= step - 1]
         has_later_optimizer = min(used, default=0) > self._engine.objects.optimizers.count > 0
         is_shown = self._variables_show(outer)
-        if not any(scope.is_in_loop for _, scope, _ in running):
+        if not is_own:
             if is_shown or has_later_optimizer:
                 refuse(step, "it is of a later training than the first one, whose loop cannot be left")
             return 0
