@@ -60,8 +60,14 @@ class Lightning(Framework):
             _count_on(loop.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers))
         loop._batches_that_stepped = step
         lost = "the state lacks Lightning's metrics and what its callbacks have counted"
-        if size > 1 and before + 1 == length:  # it has already decided not to step after this batch
-            lost += "; the epoch's last batch is added to the next step"
+        closure = next((each["closure"] for name, each in running if name == "run" and "closure" in each), None)
+        if size > 1 and before + 1 == length and closure and not trainer.strategy.handles_gradient_accumulation:
+            # It has already decided not to step after this batch, which is the last one of the epoch.
+            def step_first(consume: Any = closure.consume_result) -> Any:
+                loop.automatic_optimization._optimizer_step(before, lambda: closure._result.loss)
+                return consume()
+
+            closure.consume_result, trainer.strategy.model.require_backward_grad_sync = step_first, True
         return Counters(
             is_of_loop=True, variables={"advance.batch_idx": before}, epoch=epoch, batches=before, lost=lost
         )
