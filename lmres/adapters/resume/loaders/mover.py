@@ -111,7 +111,7 @@ class Mover:
             return
         if loader.num_workers:
             iterator._shutdown_workers()
-        if place.sampler and not self._is_others:
+        if place.sampler and not self._is_others and (loader.batch_size or 0) == place.batch_size:  # else a new setting
             thaw(place.sampler, sampled(loader))
         count = self._scaled(place, loader)
         is_same = count == place.delivered and not self._is_others

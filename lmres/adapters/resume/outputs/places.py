@@ -102,7 +102,7 @@ def _was_used(engine: Memory, path: str) -> bool:
 
 def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> None:
     """Copy the earlier outputs. ``names``: from ``renames``. ``then``, ``now``: ``written_files`` of both set-ups."""
-    pairs, copied = dict(_pairs(names, then, now)), 0
+    pairs, copied = dict(_pairs(names, then, now)) if engine.lost_times else {}, 0  # the times tell what to copy
     for old, new in sorted(pairs.items()):
         try:
             copied += _copy(engine, old, new)
