@@ -21,6 +21,7 @@ import functools
 import io
 import os
 import re
+import shutil
 import socket
 import sys
 import tempfile
@@ -99,8 +100,10 @@ class Fence:
         self._since_s = 0.0
         self._is_up = self._is_opening = False
         self._threads: set[int | None] = set()
-        self._files: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._files: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
+        """The files that the program writes, and whether it does so at their ends."""
         self._held: dict[int, tuple[str, Any]] = {}
+        self._copies: set[int] = set()
         self._saved: list[str] = []
         self._scratch: tempfile.TemporaryDirectory[str] | None = None
         self._open: Any = builtins.open
@@ -130,8 +133,9 @@ class Fence:
             return
         with self.at_ends():
             for number, (path, _) in self._open_scratch_files():
-                real = os.open(path, os.O_WRONLY | os.O_CREAT | self._flags(number), 0o666)
-                os.lseek(real, 0, os.SEEK_END)
+                real = os.open(path, os.O_CREAT | self._flags(number), 0o666)
+                is_copy = os.fstat(number).st_ino in self._copies
+                os.lseek(real, *((os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET) if is_copy else (0, os.SEEK_END)))
                 os.dup2(real, number, inheritable=os.get_inheritable(number))
                 os.close(real)
         for _, scratch in self._held.values():
@@ -151,7 +155,7 @@ class Fence:
         for file in files:
             file.flush()
         yield
-        for file in files:
+        for file in filter(self._files.get, files):
             file.seek(0, os.SEEK_END)
 
     def _open_scratch_files(self) -> Iterator[tuple[int, tuple[str, Any]]]:
@@ -167,7 +171,7 @@ class Fence:
 
     @staticmethod
     def _flags(number: int) -> int:
-        return fcntl.fcntl(number, fcntl.F_GETFL) & os.O_APPEND
+        return fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_APPEND | os.O_ACCMODE)
 
     def _is_kept(self, path: Any) -> bool:
         """Return whether this is a file or a folder from before the fence."""
@@ -183,7 +187,7 @@ class Fence:
             return False
 
     def _opened(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        writes = isinstance(mode, str) and "r" not in mode and not isinstance(file, int)
+        writes = isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._is_up)) and not isinstance(file, int)
         if not writes or self._engine.inside or len(args) > 5 or kwargs.get("opener"):
             return self._open(file, mode, *args, **kwargs)
         if self._is_kept(file) and (self._is_up or "w" in mode):
@@ -197,12 +201,17 @@ class Fence:
             opened = self._open(file, mode, *args, **kwargs)
         finally:
             self._is_opening = False
-        self._files.add(opened)
+        self._files[opened] = "r" not in mode
         return opened
 
     def _open_scratch(self, path: Any, flags: int) -> int:
         scratch = tempfile.TemporaryFile()  # noqa: SIM115
         self._held[os.fstat(scratch.fileno()).st_ino] = os.path.abspath(path), scratch  # noqa: PTH100
+        if not flags & os.O_CREAT:  # the program reads it too
+            with self._open(path, "rb") as real:
+                shutil.copyfileobj(real, scratch)
+            scratch.flush()
+            self._copies.add(os.fstat(scratch.fileno()).st_ino)
         return os.open(f"/proc/self/fd/{scratch.fileno()}", flags & ~os.O_EXCL)
 
     def at_call(self, frame: FrameType) -> None:
@@ -278,15 +287,7 @@ class Fence:
         if slot is not None:
             slot += frames.on_stack(frame, slot) is frames.MISSING
             called = frames.on_stack(frame, slot)
-            is_plain = type(called).__name__ in (
-                "function",
-                "method",
-                "method_descriptor",
-                "builtin_function_or_method",
-                "type",
-                "partial",
-            )
-            if is_plain and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
+            if callable(called) and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
                 frames.put_on_stack(frame, slot, functools.partial(self._guarded, called))
 
     def _guarded(self, called: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -209,7 +209,8 @@ class ProgramWriter:
         captured, verdict, changes = self._captured, self._verdict, self._changes
         if self._other is not None:  # much follows from the number of ranks
             return
-        now = self._contents.walk(self._roots(frame, arguments)).graph
+        with self._contents.shown():
+            now = self._contents.walk(self._roots(frame, arguments)).graph
         found = list(compare.differences(captured.graph, captured.first, now, is_own_module, left=self._rules.own))
         settings = [each for each in found if each.is_settled and changes.sort(each) == "setting"]
         kept = self._rules.replaced

@@ -222,6 +222,7 @@ class WayBack:
                 raise self._not_arrived("has made a step")
 
     def ended(self) -> None:
+        self.stop()
         if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
             self._on_failure(self._not_arrived("has ended"))
 

@@ -160,7 +160,8 @@ def _parts(graph: Graph, node: Node) -> dict[Any, Any]:
     if node.keys is not None or node.kind is not Kind.OBJECT or not node.items:
         return node.parts()
     if node.label == "builtins:set":
-        return {(each,): each for each in node.items if not is_node(each)}
+        objects = sum(is_node(each) and graph[each[0]].kind is not Kind.INERT for each in node.items)
+        return {(each,): each for each in node.items if not is_node(each)} | ({"objects": objects} if objects else {})
     items = (each for each in node.items if not is_node(each) or graph[each[0]].kind is not Kind.INERT)
     return dict(zip(node.names, node.values, strict=True)) | dict(enumerate(items))
 

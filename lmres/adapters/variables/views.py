@@ -34,6 +34,7 @@ Viewer = Callable[[Any], Node]
 ENDED = -1
 """Instead of the number of a ``yield``."""
 REFERENCE = "weak reference"
+ID = "id"
 NAMED = "named"
 """The data of a function or a class, which is found by its name."""
 CODE = f"{BESIDE}code>"
@@ -94,7 +95,7 @@ def _viewer(kind: Any) -> Viewer:
         return _iterator if module in ("builtins", "itertools", "collections", "_collections", "array") else _hidden
     if module.partition(".")[0] == "tqdm" and hasattr(kind, "update"):  # it goes on counting
         return lambda bar: _with(label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)})
-    is_unknown = module in ("_hashlib", "_blake2", "_sha3") or (is_walked(module) and module != "builtins")
+    is_unknown = module in ("_hashlib", "_blake2", "_sha3", "ctypes") or (is_walked(module) and module != "builtins")
     return _unknown if is_unknown or kind is RemovableHandle else _inert
 
 
@@ -212,6 +213,8 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
     if kind is Scope:
         return owner.assign(name, value) if value is not MISSING else None
     if issubclass(kind, type):
+        if name.startswith("__"):  # no walk shows these
+            return None
         return type.__setattr__(owner, name, value) if value is not MISSING else type.__delattr__(owner, name)
     if kind is types.FunctionType and name in owner.__code__.co_freevars:
         cell = owner.__closure__[owner.__code__.co_freevars.index(name)]
@@ -374,8 +377,11 @@ def _iterator(value: Any) -> Node:
         return _hidden(value)
     if make is iter and len(arguments) == 1 and type(arguments[0]) is range and state[:1] not in ([], [None]):
         arguments, state = (arguments[0][state[0] :],), []  # as newer versions tell it
-    if label_of(make) not in ITERATORS:
+    source = getattr(arguments[0], "__self__", None) if make is iter and len(arguments) == 2 else None
+    if label_of(make) not in ITERATORS or (source is not None and look(source).kind in (Kind.INERT, Kind.UNKNOWN)):
         return _hidden(value)
+    if make is iter and state == [0]:  # the iterator of a dictionary is made again as one of a list
+        state = []
     return Node(Kind.ITERATOR, label_of(make), ["state"], state[:1] or [None], items=list(arguments))
 
 
@@ -407,9 +413,10 @@ def _queue(value: Any) -> Node:
 _BOUND = "method in C"
 _JOINERS: dict[str, Callable[..., Any]] = {
     "method": types.MethodType,
-    "partial": lambda function, args, keywords: functools.partial(function, *args, **keywords),
+    "partial": lambda function, args, keywords: functools.partial(function, *args[:], **dict.copy(keywords)),
     REFERENCE: lambda target=None: weakref.ref(set() if target is None else target),
     "slice": slice,
+    ID: id,
 }
 _BY_TYPE: dict[type, Viewer] = {
     list: lambda value: Node(Kind.OBJECT, "builtins:list", (), (), None, value.copy()),
@@ -419,7 +426,7 @@ _BY_TYPE: dict[type, Viewer] = {
     functools.partial: lambda value: Node(Kind.TUPLE, "partial", items=[value.func, value.args, value.keywords]),
     weakref.ref: lambda value: Node(Kind.TUPLE, REFERENCE, items=[value()]),
     types.MethodType: lambda value: Node(Kind.TUPLE, "method", items=[value.__func__, value.__self__]),
-    types.BuiltinFunctionType: _builtin,
+    **dict.fromkeys((types.BuiltinFunctionType, types.MethodWrapperType), _builtin),
     types.FunctionType: _function,
     types.GeneratorType: _generator,
     **dict.fromkeys((io.TextIOWrapper, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.FileIO), _file),

@@ -28,6 +28,7 @@ ANY_SIZE_UP_TO = 4096
 """A container that has changed is walked if it has at most ``MAX_ATOMS`` numbers and texts, or ``MAX_ITEMS`` objects
 with ``MAX_BYTES`` of tensors, or so many objects of any size."""
 MAX_NODES = 1 << 19
+_LEAST_ID = 1 << 20
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
 
 
@@ -103,6 +104,7 @@ def walk(
             if node.items:
                 node.items, node.keys = parts_of(node.items), node.keys and parts_of(node.keys)
             graph.append(node)
+        _show_ids(graph, objects, parts)
         stored, rows = tensors.stored()
     if is_first:
         baseline.graph = graph
@@ -119,6 +121,23 @@ def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess
     except Exception as error:  # its class decides what is raised
         pass_on(error)
         return Node(Kind.HIDDEN, label_of(type(value)))
+
+
+def _show_ids(graph: Graph, objects: list[Any], parts: Mapping[int, list[int]]) -> None:
+    """Let the ids of walked objects in containers stand for these objects, which have other ids in the next process."""
+
+    def shown(part: Any) -> Any:
+        if type(part) is not int or part not in parts or graph[parts[part][0]].kind in IMMUTABLE:
+            return part
+        graph.append(Node(Kind.TUPLE, views.ID, items=[parts[part]]))
+        objects.append(part)
+        return [len(graph) - 1]
+
+    for node in [each for each in graph if each.items]:
+        if node.keys and type(node.keys[0]) is int and node.keys[0] > _LEAST_ID:
+            node.keys = list(map(shown, node.keys))
+        if type(node.items[0]) is int and node.items[0] > _LEAST_ID:
+            node.items = list(map(shown, node.items))
 
 
 def _length(value: Any) -> int:

@@ -41,6 +41,8 @@ MAX_YIELDS = 8
 MAX_ROUNDS = 4
 """Moving an iterator runs code that may change what was written. So all is written until nothing has to be moved."""
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
+_EAGER = (":product", ":permutations", ":combinations", "_with_replacement")
+"""These iterators read their arguments when they are made."""
 Place = Callable[[str, Any], Any]
 
 
@@ -171,7 +173,8 @@ class Writer:
         )
         if is_node(part) and is_node(was.fresh):
             is_other = then.kind is Kind.VALUE and not same(then.data, now.data)
-            return bool(is_other or then.label != now.label) and self._objects[was.fresh[0]] is live
+            is_other = is_other or (then.label != now.label and then.kind is not Kind.GENERATOR)
+            return is_other and self._objects[was.fresh[0]] is live
         is_untouched = self._objects[was.fresh[0]] is live if is_node(was.fresh) else same(now, live)
         return is_untouched and not same(part, was.fresh) and not self._rules.overrules(name, part, live)
 
@@ -299,6 +302,8 @@ class Writer:
         self._fill_attributes(node, target, view, was, is_new=target is not like)
         if isinstance(target, views.CONTAINERS):
             keys, items = self._items(node, view, was)
+            if any(map(is_node, node.items if isinstance(target, set) else node.keys or ())):
+                self._drain()  # an object is hashed by its parts
             old = [*(view.keys or ()), *view.items] if view is not None and target is like else None
             new = [*(keys or ()), *items]
             if old is None or len(old) != len(new) or not all(map(_is_same, old, new)):
@@ -439,6 +444,8 @@ class Writer:
                 raise TooShort(f"its loop was at {rest.start - rest.step}, but its range now stops at {stop}")
             arguments[0] = range(rest.start, stop, rest.step)
         if len(arguments) != len(node.items) or state is MISSING:
+            return MISSING
+        if node.label.endswith(_EAGER) and any(hasattr(type(each), "__next__") for each in arguments):
             return MISSING
         self._drain()  # an iterator of a list takes no place beyond its end
         made = views.ITERATORS[node.label](*arguments)
