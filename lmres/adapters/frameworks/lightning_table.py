@@ -21,16 +21,15 @@ from lmres.adapters.spi.fit import Fit
 def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     """Patch ``kind``, the class that writes the table."""
     create, save, check = kind.__init__, kind.save, getattr(kind, "_check_log_dir_exists", None)
-    continuing = weakref.WeakSet[Any]()  # writers of an earlier process's table, until their first write
+    own = weakref.WeakSet[Any]()  # other writers have yet to take over the table of an earlier process
 
     def is_there() -> bool:
         return engine.resume_step > 0 and engine.phase != "live"
 
     def patched_create(self: Any, *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
-        if is_there():
-            continuing.add(self)
-        else:
+        if not is_there():
+            own.add(self)
             with fit.tried("logs"):
                 engine.learned[_count_name(self)] = 0
 
@@ -40,11 +39,10 @@ def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
             if is_there():
                 self._record_new_keys()
                 self.metrics = []
-                continuing.add(self)
                 return None
             name, count = _count_name(self), len(self.metrics)
-            if count and self in continuing:
-                continuing.remove(self)
+            if count and self not in own:
+                own.add(self)
                 with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
                     _continue_table(engine, self)
         result = save(self, *args, **kwargs)
