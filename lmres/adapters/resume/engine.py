@@ -153,8 +153,13 @@ class ResumeEngine(Released):
 
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
+        is_judged = self.way_back is not None  # after the next step, which needs protection until then
         self.phase, self.way_back, self.steps = "live", None, step
         self.rounds, self._stepped_by, self._has_forward = Rounds(step, stepped), None, False
+        if not is_judged:
+            self._give_up_if_refused()
+
+    def _give_up_if_refused(self) -> None:
         if self.refused is not None and self.checkpointer is not None:
             self.give_up(self.refused)
 
@@ -247,6 +252,7 @@ class ResumeEngine(Released):
             )
         if self.checkpointer is not None and self.phase == "live":
             self.tried(f"step {self.steps} cannot be recorded", self.checkpointer.stepped, self.steps)
+            self._give_up_if_refused()
         self._on_step(self.steps)
 
     def before_step(self, optimizer: Any = None) -> None:

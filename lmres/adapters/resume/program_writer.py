@@ -202,7 +202,18 @@ class ProgramWriter:
                 next(each, None)
         del present
         self.written = self._writer.write(self._roots(frame, arguments))
+        self._fill_gaps(frame)
         return self.written
+
+    def _fill_gaps(self, frame: FrameType) -> None:
+        """Give ``NOTHING`` to variables in which the loop had put an inert object: it may wait for a thread later."""
+        graph, held = self._captured.graph, self._captured.graph[0].parts()
+        for name, scope in scopes(frame).items():
+            present = scope.variables()
+            for variable, part in graph[held[name][0]].parts().items() if name in held else ():
+                is_inert = type(part) is list and graph[part[0]].kind is Kind.INERT
+                if is_inert and type(variable) is str and variable not in present:
+                    scope.assign(variable, NOTHING)
 
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
         """Walk all again, and hand the verdict what is not as it was captured."""
