@@ -77,7 +77,7 @@ def test_pretrained_weights_and_a_first_step_without_effect(program: Start) -> N
 
 def test_another_batch_size_is_named(program: Start) -> None:
     resumed = program("changes.py").is_state(9, "args.batch", arguments=["--batch", "4"], settings=NEW_JOB)
-    assert sorted(rates(resumed)) == list(range(10, 37))
+    assert sorted(rates(resumed)) == list(range(10, 28)), "half of the second epoch, and the third, with 12 steps each"
 
 
 def test_parameters_are_found_inside_a_new_wrapper(program: Start) -> None:
@@ -196,7 +196,7 @@ def test_a_new_job_with_another_model_is_refused_before_it_copies_outputs(progra
 
 
 def test_a_new_job_with_fewer_steps_than_the_state_is_refused(program: Start) -> None:
-    resumed = program("changes.py").is_stopped(9, "step 9", "loop ends", arguments=["--epochs", "1"], settings=NEW_JOB)
+    resumed = program("changes.py").is_stopped(9, "step 9", "stops at 1", arguments=["--epochs", "1"], settings=NEW_JOB)
     assert resumed.noted("failure")[0][2] == "StateMismatch"
 
 
@@ -209,7 +209,7 @@ def test_a_batch_with_nan_after_the_capture_does_not_come_back(program: Start) -
 
 
 def test_a_loop_that_ends_too_early_fails(program: Start) -> None:
-    assert program("stops.py", "shorter").is_stopped(8, "step 8", "loop ends").noted("failure")[0][2] == "ResumeError"
+    assert program("stops.py", "shorter").is_stopped(8, "step 8", "stops at 6").noted("failure")[0][2] == "ResumeError"
 
 
 def test_without_the_loop_the_state_is_restored_at_the_first_forward(program: Start) -> None:

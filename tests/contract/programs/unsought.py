@@ -33,7 +33,8 @@ def recurse():
 
 
 if kind == "no_source":
-    exec("while step < 10:\n    train()")
+    exec("def rounds():\n    while step < 10:\n        train()")
+    globals()["rounds"]()
 elif kind == "map":
     any(map(train, range(10)))
 elif kind == "recursion":
