@@ -45,6 +45,8 @@ def test_what_an_own_adapter_was_offered(tmp_path):
     with engine.ours:
         assert not engine.outside()
     engine.learned["key"] = 1
+    engine.hooks.restored.append(print)
+    assert not (engine.is_returning or engine.may_jump or list(engine.roots) or list(engine.optimizers))
     checkpoints.saved(engine, tmp_path)
     assert checkpoints.to_begin_with(engine) is None
     Framework().keep(engine, "name", object())  # without protection it does nothing

@@ -15,6 +15,7 @@ from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.variables import views
 from tests.messages import mentions
 
 # The methods that the adapters patch, by module and class. Each returns its arguments.
@@ -22,48 +23,25 @@ NAMES: dict[str, dict[str, list[str]]] = {
     "accelerate": {"accelerate": [], "accelerate.accelerator:Accelerator": ["save_state(output_dir=None"]},
     "deepspeed": {
         "deepspeed": [],
-        "deepspeed.runtime.engine:DeepSpeedEngine": [
-            *("_configure_optimizer(optimizer", "backward(loss", "step(lr_kwargs=None", "load_checkpoint(folder")
-        ],
+        "deepspeed.runtime.engine:DeepSpeedEngine": ["_configure_optimizer(optimizer", "step(lr_kwargs=None"],
+        "deepspeed.runtime.base_optimizer:ZeROOptimizer": [],
     },
     "lightning": {
         "lightning": [],
-        "lightning.pytorch.strategies.strategy:_ForwardRedirection": [
-            "__call__(wrapper_module, original_module, method_name"
-        ],
         "lightning.pytorch.callbacks.model_checkpoint:ModelCheckpoint": ["file_exists(filepath, trainer"],
-        "lightning.pytorch.loops.fit_loop": ["_set_sampler_epoch(loader, epoch"],
-        "lightning.pytorch.loops.fit_loop:_FitLoop": ["run(unused=None"],
-        "lightning.pytorch.loops.fit_loop:_TrainingEpochLoop": ["on_run_start(data_fetcher", "advance(data_fetcher"],
         "lightning.fabric.loggers.csv_logs:_ExperimentWriter": ["save(unused=None"],
     },
     "megatron": {
         "megatron.core": [],
-        "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBucketGroup": [
-            *("start_grad_sync(force", "finish_grad_sync(force", "start_param_sync(force")
-        ],
-        "megatron.core.pipeline_parallel.schedules": ["custom_backward(output", "deallocate_output_tensor(out"],
         "megatron.core.tensor_parallel.random": ["initialize_rng_tracker(force"],
         "megatron.core.optimizer.optimizer:MixedPrecisionOptimizer": ["step(unused=None"],
         "megatron.core.optimizer.optimizer:ChainedOptimizer": ["step(unused=None"],
-        "megatron.core.dist_checkpointing.serialization": ["save(state"],
     },
-    "torchtitan": {
-        "torchtitan": [],
-        "torchtitan.components.optim.optimizer": ["init_optim_state(optim"],
-        "torchtitan.trainer:Trainer": ["train(unused=None", "should_continue_training(unused=None"],
-    },
-    "transformers": {
-        "transformers.trainer:Trainer": [
-            *("train(resume_from_checkpoint=None", "_save_checkpoint(model, trial", "_inner_training_loop(size"),
-            "_run_epoch(epoch, train_dataloader, resume_from_checkpoint, epochs_trained,"
-            " steps_trained_in_current_epoch",
-            *("get_batch_samples(epoch_iterator, num_batches", "get_resumed_dataloader(loader", "_load_rng_state(path"),
-        ]
-    },
+    "torchtitan": {"torchtitan": [], "torchtitan.components.optim.optimizer": ["init_optim_state(optim"]},
+    "transformers": {"transformers.trainer:Trainer": []},
 }
 PATCHED = [(name, place, each) for name in NAMES for place, methods in NAMES[name].items() for each in methods]
-COSTS = {"fit_loop": "jump", "csv_logs": "logs", "serialization": "position", "trainer": "jump"}
+COSTS = {"csv_logs": "logs"}
 Install = Callable[..., SimpleNamespace]
 
 
@@ -72,6 +50,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> Install:
     """Return a function that makes version 99 of a framework, and installs a new adapter for it."""
     monkeypatch.setattr(metadata, "version", lambda _: "99.0")
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    monkeypatch.setattr(views, "SPECIAL", dict(views.SPECIAL))
 
     def made(name: str, change: Callable[[str, str], str] = lambda place, method: method) -> SimpleNamespace:
         modules: dict[str, ModuleType] = {}
@@ -88,7 +67,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> Install:
                 exec(f"def {method.replace('(', '(self, ' if kind else '(')}, new=0): return new", {}, defined)
                 setattr(owners[place], *defined.popitem())
         problems: list[str] = []
-        engine = ResumeEngine(resume_step=0, resume="framework", on_step=lambda _: None, on_problem=problems.append)
+        engine = ResumeEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
         engine.phase = "live"
         adapter = type(next(each for each in FRAMEWORKS if each.name == name))()
         adapter.install(engine, SimpleNamespace(begin=lambda *_: None, end=lambda *_: None, within=None))
@@ -104,7 +83,7 @@ def test_another_version_number_costs_nothing(install: Install, name: str) -> No
     assert (found.problems, found.adapter.misfits()) == ([], {})
 
 
-@pytest.mark.parametrize(("name", "place", "method"), [each for each in PATCHED if "__call__" not in each[2]])
+@pytest.mark.parametrize(("name", "place", "method"), PATCHED)
 def test_a_name_that_is_gone_costs_one_level_at_most(install: Install, name: str, place: str, method: str) -> None:
     found = install(name, lambda *each: "" if each == (place, method) else each[1])
     ((cost, sentence),) = found.adapter.misfits().items()
@@ -122,10 +101,7 @@ def test_every_call_gets_through(install: Install, name: str, place: str, method
     owner = found.owners[place]
     call = getattr(owner() if isinstance(owner, type) else owner, function)
     names = [each.partition("=")[0] for each in parameters.split(", ")]
-    if function == "__call__" and not is_renamed:
-        result = call(None, SimpleNamespace(step=None), "step", new=True)
-    else:
-        result = call(*[None] * is_renamed, **dict.fromkeys(names, "text"), new=True)
+    result = call(*[None] * is_renamed, **dict.fromkeys(names, "text"), new=True)
     assert result is True
     assert found.problems == []
 

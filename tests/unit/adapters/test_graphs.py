@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -69,20 +70,13 @@ def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
     steps: list[int] = []
     problems: list[str] = []
     engine = ResumeEngine(resume_step=0, on_step=steps.append, on_problem=problems.append)
-    touched: list[str] = []
-    engine.checkpointer = SimpleNamespace(  # type: ignore[assignment]
-        forget=lambda: None,
-        begun=lambda: None,
-        own_start=lambda: 0,
-        at_boundary=lambda *_: touched.append("boundary"),
-        before_step=lambda: None,
-    )
+    engine.protect_with(checkpointer := Mock(**{"wants_head.return_value": False}))
     model, optimizer = Thing(), Thing()
     engine.forward(model, ((), {}))
     engine.attempted(optimizer)
     graph.capture_begin()
     engine.forward(model, ((), {}))
-    assert touched == [] and problems == []
+    assert not checkpointer.at_boundary.called and problems == []
     engine.before_step()
     engine.attempted(optimizer)
     graph.capture_end()

@@ -5,11 +5,14 @@ from __future__ import annotations
 import mmap
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 import lmres
+from lmres.adapters.resume.checkpointer import Checkpointer
+from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.session import Session
 
@@ -28,8 +31,9 @@ class Inner:
 
 
 def attachment() -> Any:
-    checkpointer = SimpleNamespace(states={}, capture_next=False)
-    return SimpleNamespace(checkpointer=checkpointer, engine=SimpleNamespace(checkpointer=checkpointer))
+    engine = ResumeEngine(resume_step=0, on_step=print, on_problem=print)
+    engine.protect_with(checkpointer := Mock(Checkpointer, states={}))
+    return SimpleNamespace(checkpointer=checkpointer, engine=engine)
 
 
 def of(inner: Inner) -> Session:
@@ -65,7 +69,7 @@ def test_protected_while_the_engine_has_a_checkpointer() -> None:
     made = attachment()
     found = of(Inner(made))
     assert found.protected
-    made.engine.checkpointer = None
+    made.engine.give_up("a reason")
     assert not found.protected
 
 
@@ -96,7 +100,7 @@ def test_without_protection_adding_and_capturing_do_nothing() -> None:
 def test_checkpoint_asks_for_the_next_boundary() -> None:
     made = attachment()
     of(Inner(made)).checkpoint()
-    assert made.checkpointer.capture_next
+    made.checkpointer.capture_soon.assert_called_once_with()
 
 
 def test_progress_is_marked() -> None:
