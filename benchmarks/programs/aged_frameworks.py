@@ -5,7 +5,7 @@
 The first two train one shuffled epoch, log every 10 steps, and keep that history. Megatron runs the tests' program.
 """
 
-import importlib
+import importlib.util
 import os
 import sys
 from pathlib import Path
@@ -39,7 +39,8 @@ class Net(nn.Module):
 
 
 def with_transformers(steps: int) -> None:
-    import_apart("transformers.trainer")
+    later = filter(importlib.util.find_spec, ["deepspeed"])  # the Trainer imports it if it is installed
+    import_apart("transformers.trainer", *later)
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     class Steps(TrainerCallback):
