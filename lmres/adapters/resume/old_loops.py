@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import torch
+from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.resume.captured import Captured
@@ -236,9 +237,21 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
     else:
         loop = for_loops(path, scopes[path])[0]
         is_moved = any(f"{path}.{name}" in values for name in loop.names) or any(map(pass_of, loop.parts))
-    lost = f"the state lacks what {path.partition(':')[2]} has counted, so its steps and epochs were computed"
+    _advance_schedules(read(scopes, f"{path}.self"), batches, int(epoch))
+    lost = f"the state lacks what {path.partition(':')[2]} and its handlers have counted, but for steps and epochs"
     values = {each: value for each, value in values.items() if ".self." not in each or not is_own_module(own)}
     return Counters(is_of_loop=True, variables=values, epoch=int(epoch), lost=lost) if is_moved else None
+
+
+def _advance_schedules(trainer: Any, batches: int, epochs: int) -> None:
+    """Call the schedules that mmengine and Ignite have in place of torch's. The optimizer is restored afterwards."""
+    for each in pytree.tree_leaves(getattr(getattr(trainer, "runner", None), "param_schedulers", None) or []):
+        for _ in range(epochs if each.by_epoch else batches):
+            each.step()
+    for event, handlers in getattr(trainer, "_event_handlers", {}).items():
+        for each in (handler for handler, *_ in handlers if hasattr(handler, "event_index")):
+            for _ in range({"EPOCH": epochs, "ITERATION": batches}.get(event.name.partition("_")[0], 0)):
+                each(trainer)
 
 
 def begin_at_rounds(values: Mapping[str, Any]) -> None:
