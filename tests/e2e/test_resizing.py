@@ -19,7 +19,6 @@ from tests.contract.resume_kit import COMMON, Nursery
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import Run, ends, running
 from tests.e2e.test_frameworks import IMPORTED, TORCHRUN, nursery_with
-from tests.messages import mentions
 from tests.stored import kit, make
 
 pytestmark = pytest.mark.e2e

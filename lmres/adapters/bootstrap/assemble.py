@@ -66,7 +66,7 @@ class Attachment:
     def _stop_seeking(self) -> None:
         if self.way_back is not None and self.engine.way_back is not None:
             self.way_back.stop()
-            self.engine.way_back = None
+            self.engine.lead_with(None)
 
 
 def build(
@@ -110,11 +110,12 @@ def build(
     engine.protect_with(checkpointer)
     attachment = Attachment(engine, checkpointer, contents, saves, evidence, verdict)
     if restored is not None:
-        engine.way_back = attachment.way_back = WayBack(
+        attachment.way_back = WayBack(
             *(engine, contents, saves, verdict, evidence, settings, restored, report),
             on_arrival=checkpointer.reserve_like,
             fail=on_failure,
         )
+        engine.lead_with(attachment.way_back)
     for framework in builtin.FRAMEWORKS:
         framework.install(engine, forwards)
     if settings.adapter is not None:

@@ -19,6 +19,7 @@ from typing import Any, ClassVar
 
 import torch
 
+from lmres.adapters.resume import route
 from lmres.adapters.resume.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
@@ -50,6 +51,11 @@ class DeepSpeed(Framework):
         names.LEFT_OUT.update(f"deepspeed.{name}" for name in _OF_ONE_PROCESS)
         self.after_import(
             engine, "deepspeed.runtime.base_optimizer", lambda module: views.show_only(module.ZeROOptimizer, _STATE)
+        )
+        self.after_import(
+            engine,
+            "deepspeed.runtime.pipe.engine",
+            lambda module: route.WITHIN_A_STEP.add(module.PipelineEngine._exec_schedule.__code__),
         )
         powers = _Powers(engine.optimizers, self.fit)
         self.after_import(
@@ -207,7 +213,7 @@ class _Powers:
             if hasattr(adam, "ds_opt_adam"):
                 with self._fit.tried():
                     first, last = self._steps.get(adam.opt_id, (1, 0))
-                    for step in (last + 2, *range(first, last + 1)):  # after a jump it begins anew
+                    for step in (last + 2, *range(first, last + 1)):  # after a gap it begins anew
                         self._repeat(adam, step)
 
     def _repeat(self, adam: Any, step: int) -> None:

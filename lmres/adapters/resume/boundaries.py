@@ -24,7 +24,7 @@ STEPLESS = (
 )
 CROSSED = (
     "every backward uses a forward from before the last optimizer step, and a graph cannot be captured. Repeat the"
-    " forward after that step, or let the program start its loop at LMRES_RESUME_STEP"
+    " forward after that step, or let the program save checkpoints"
 )
 
 

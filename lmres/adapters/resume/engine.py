@@ -151,6 +151,26 @@ class ResumeEngine(Released):
         self.checkpointer = checkpointer
         self.objects.roots.on_drop = self.objects.optimizers.on_drop = checkpointer.release
 
+    def lead_with(self, way_back: Return | None) -> None:
+        """Tell ``way_back`` what the program does until it has arrived. None: it has given up."""
+        self.way_back = way_back
+
+    def follow_with(self, replica: Replica) -> None:
+        self.replica = replica
+
+    def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
+        """Take over what the earlier process knew."""
+        self.learned, self.lost_times = learned, lost_times
+
+    def aim_at(self, step: int) -> None:
+        self.resume_step = step
+
+    def count_evaluations(self, *, counts: bool) -> None:
+        self.evaluation_counts = counts
+
+    def end_set_up(self) -> None:
+        self.phase = "seek"
+
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
         is_judged = self.way_back is not None  # after the next step, which needs protection until then
@@ -247,8 +267,8 @@ class ResumeEngine(Released):
         if self.phase == "setup" and self.checkpointer is not None and self.steps >= BLIND_STEPS:
             self.give_up(
                 f"{self.steps} optimizer steps ran without a training forward of a module: the forward is probably"
-                " inside a compiled or transformed function. Compile the module instead, or let the program start its"
-                " loop at LMRES_RESUME_STEP"
+                " inside a compiled or transformed function. Compile the module instead, or let the program save"
+                " checkpoints"
             )
         if self.checkpointer is not None and self.phase == "live":
             self.tried(f"step {self.steps} cannot be recorded", self.checkpointer.stepped, self.steps)

@@ -187,7 +187,9 @@ class Fence:
             return False
 
     def _opened(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        writes = isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._is_up)) and not isinstance(file, int)
+        writes = (
+            isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._is_up)) and not isinstance(file, int)
+        )
         if not writes or self._engine.inside or len(args) > 5 or kwargs.get("opener"):
             return self._open(file, mode, *args, **kwargs)
         if self._is_kept(file) and (self._is_up or "w" in mode):

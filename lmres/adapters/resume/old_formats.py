@@ -187,7 +187,8 @@ class OldWriter(ProgramWriter):
             self.written |= {f"{BESIDE}{kind} {at}": thing for at, thing in self._counterparts(kind)}
         optimizers = self._counterparts("optimizers")
         self._notes["stepped"] = [at for at, each in optimizers if id(each) in self._stepped]
-        self._engine.evaluation_counts &= not (self._early_steps or self._phases.left)
+        if self._early_steps or self._phases.left:
+            self._engine.count_evaluations(counts=False)
         return self.written
 
     def _counterparts(self, kind: str) -> Iterable[tuple[int, Any]]:

@@ -39,7 +39,8 @@ Running = Sequence[tuple[str, Scope, FrameType]]
 def refuse(step: int, why: str) -> NoReturn:
     raise StateMismatch(
         f"an older lmres has written the state of step {step} without a record of loops, and {why}. The state is"
-        " unchanged. Let that lmres finish the run, or let the program start its loop at LMRES_RESUME_STEP"
+        " unchanged. Let that lmres finish the run, or set workers.resume: env and start the loop at"
+        " LMRES_RESUME_STEP"
     )
 
 
@@ -168,7 +169,7 @@ class Phases:
         if event == "opcode":
             self._fence.guard_call(frame)
         elif loops := self._leaving.get(frame):
-            self._engine.evaluation_counts = False  # a step on the way back sets it
+            self._engine.count_evaluations(counts=False)  # a step on the way back sets it
             loops[:] = [each for each in loops if event != "return" and each.has(frame.f_lineno or each.end)]
             for loop in loops:
                 if event == "line" and loop.target is None and loop.head == frame.f_lasti:

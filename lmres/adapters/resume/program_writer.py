@@ -80,6 +80,7 @@ class ProgramWriter:
             and (other is None or other.may_end_elsewhere),
             move_pass=self._mover,
             makes_objects=not is_last_try,
+            is_switched_off=changes.is_new_job and any(each.now in (None, MISSING, 0) for each in settings),
         )
         self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: verdict.differs(_CROSSED))
         self._writer = Writer(captured.graph, self._tensors, self._rules, captured.first, fresh)

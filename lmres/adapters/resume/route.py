@@ -25,6 +25,8 @@ from lmres.adapters.variables.nodes import NUMBERS
 from lmres.adapters.variables.scopes import is_program, scope_of, stack
 
 MAX_PLACES = 1024
+WITHIN_A_STEP: set[CodeType] = set()
+"""Functions of frameworks whose loops make the parts of one step, such as the schedule of a pipeline."""
 _DRIVERS = ("map", "starmap", "reduce", "accumulate", "filter")
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
 
@@ -82,7 +84,7 @@ def _place(innermost: FrameType) -> Place:
     calls: list[Text] = []
     for at, each in enumerate(running):
         function = function_of(each)
-        for loop in function.running(each):
+        for loop in function.running(each) if each.f_code not in WITHIN_A_STEP else ():
             loops.append(Running(Site(tuple(calls), loop.statement.text), loop, each.f_code, depths[id(each)]))
         if (statement := function.statement_at(each.f_lineno or 0)) is not None:
             calls.append(statement.text)

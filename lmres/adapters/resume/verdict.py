@@ -21,7 +21,7 @@ from lmres.errors import NotExact, ResumeError
 
 MAX_SHOWN = 6
 MAX_BATCHES = 16
-_WAYS_OUT = "Set workers.resume: auto to continue all the same, or start the loop at LMRES_RESUME_STEP"
+_WAYS_OUT = "Set workers.resume: auto to continue all the same, or env and start the loop at LMRES_RESUME_STEP"
 
 
 class Verdict:

@@ -100,8 +100,8 @@ class WayBack:
 
     def _recall(self) -> None:
         engine, notes, now = self._engine, self._captured.notes, dividing_time()
-        engine.learned, engine.evaluation_counts = notes["learned"], notes.get("evaluation_counts", False)
-        engine.lost_times = [*notes["lost_times"], (notes.get("time", now), now)]
+        engine.recall(notes["learned"], [*notes["lost_times"], (notes.get("time", now), now)])
+        engine.count_evaluations(counts=notes.get("evaluation_counts", False))
         engine.learned.pop(NO_REPEAT, None)
         if not self._captured.has_graph:
             old_formats.prepare(self._captured, self._contents, moves=not self.starts_by_itself)
@@ -237,7 +237,7 @@ class WayBack:
 
     def _end_set_up(self, frame: FrameType) -> None:
         engine, captured, contents = self._engine, self._captured, self._contents
-        engine.phase = "seek"
+        engine.end_set_up()
         fresh = contents.begin(frame)
         self._tuning = tuning.Tuning(engine.objects, fresh.objects)
         told = ranks.ask(is_patient=True) if self._asks_rank_0() else 0

@@ -45,6 +45,12 @@ def thaw(data: bytes, roots: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
+def classes(data: bytes) -> list[str]:
+    """Return the classes of the objects whose state this is."""
+    graph, _ = nodes.decode(data, tuple[Graph, _Stored])
+    return [graph[part[0]].label for part in graph[0].values if type(part) is list]
+
+
 def _tensor(dtype: str, shape: list[int], raw: bytes) -> torch.Tensor:
     if not raw:
         return torch.empty(shape, dtype=DTYPES[dtype], device="cpu")

@@ -24,6 +24,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from lmres.adapters.capture.restore import OUT_OF_MEMORY
+from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import compare, frames, names, values, views
 from lmres.adapters.variables.bytecode import flow_of
@@ -59,6 +60,7 @@ class Rules:
     ``own``: nodes in whose place this process keeps what it has. ``has_new_length``: the outermost loop ends where
     this process would end it. ``is_at_forward``: the program has already passed tensors to a forward.
     ``makes_objects``: objects of libraries are made also where none like them stands, although they may lack parts.
+    ``is_switched_off``: a new setting may be why a place is empty.
     ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
     """
 
@@ -69,6 +71,7 @@ class Rules:
     has_new_length: bool = False
     is_at_forward: bool = False
     makes_objects: bool = True
+    is_switched_off: bool = False
     move_pass: Callable[[Node, Any, Place], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
 
@@ -168,6 +171,8 @@ class Writer:
     def _is_setting(self, name: Any, part: Any, live: Any, was: _Was) -> bool:
         if not compare.is_unchanged(self._graph, part, self._first, was.first):
             return False
+        if live is None and is_node(part) and self._is_of_first_round(self._graph[part[0]]):
+            return False
         then, now = (
             g[each[0]] if is_node(each) else each for g, each in ((self._graph, part), (self._fresh, was.fresh))
         )
@@ -177,6 +182,21 @@ class Writer:
             return is_other and self._objects[was.fresh[0]] is live
         is_untouched = self._objects[was.fresh[0]] is live if is_node(was.fresh) else same(now, live)
         return is_untouched and not same(part, was.fresh) and not self._rules.overrules(name, part, live)
+
+    def _is_of_first_round(self, node: Node) -> bool:
+        """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
+        forward, so it has the buffers that the first round makes before that."""
+        held = (node, *(self._graph[each[0]] for each in node.items if is_node(each)))
+        is_changed = any(each.kind in (Kind.TENSOR, Kind.ARRAY) and each.data[0] == Holds.STORED for each in held)
+        is_reserved = bool(node.items) and all(each is None for each in node.items)
+        return (is_changed or is_reserved) and not self._rules.is_switched_off
+
+    def _has_new_size(self, node: Node, was: _Was) -> bool:
+        """Return whether a container has other keys or another length because of a new setting."""
+        if was.first is None or was.fresh is None or Kind.LONG in (was.first.kind, was.fresh.kind):
+            return False
+        is_other = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
+        return is_other and bool(was.fresh.items or not self._is_of_first_round(node))
 
     def _place(self, part: Any, live: Any, was: _Was = _NEW, *, is_member: bool = False) -> Any:
         if not is_node(part):
@@ -222,7 +242,7 @@ class Writer:
         if node.kind is Kind.VALUE:
             data = self._renamed(node.data) if node.label in values.PATHS else node.data
             return live if view and same(view.data, data) else values.make_value(Node(node.kind, node.label, data=data))
-        if _has_new_size(node, was) and view:
+        if self._has_new_size(node, was) and view:
             return live
         items = self._items(node, view, was)[1]
         if view and len(items) == len(view.items) and all(map(_is_same, items, view.items)):
@@ -350,7 +370,7 @@ class Writer:
             )
             if key is not MISSING and (item := live if item is MISSING else item) is not MISSING:
                 found[place] = key, item
-        if view is not None and _has_new_size(node, was) and not self._rules.overrules("", None, None):
+        if view is not None and self._has_new_size(node, was) and not self._rules.overrules("", None, None):
             keys = view.keys or [None] * len(view.items)
             found = {
                 place: found.get(place, pair) for place, *pair in zip(view.places(), keys, view.items, strict=True)
@@ -370,6 +390,8 @@ class Writer:
         if not isinstance(live, torch.Tensor):
             return MISSING
         described = Described(*node.data)
+        if first is not None and not described.is_parameter and described.dtype != Described(*first.data).dtype:
+            live.data = live.data.to(DTYPES[described.dtype])  # the first forward has converted this buffer
         is_setting = (
             twin is not None and first is not None and first.data[5] == described.grad != self._fresh[twin].data[5]
         )
@@ -522,13 +544,6 @@ def _view(live: Any, node: Node, *, looks: bool = True) -> Node | None:
         return node
     view = views.look(live)
     return view if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED) else None
-
-
-def _has_new_size(node: Node, was: _Was) -> bool:
-    """Return whether a container has other keys or another length because of a new setting."""
-    if was.first is None or was.fresh is None or Kind.LONG in (was.first.kind, was.fresh.kind):
-        return False
-    return list(node.places()) == list(was.first.places()) != list(was.fresh.places())
 
 
 def _is_same(a: Any, b: Any) -> bool:

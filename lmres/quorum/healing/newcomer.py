@@ -91,10 +91,10 @@ class Newcomer:
         self._of_own: tuple[ProgramWriter, EarlierLife] | None = None
         self._unchanged = Unchanged()
         self._fence = Fence(engine, functools.partial(places.is_of_loop, engine))
-        engine.resume_step = received.step if received is not None else stored.step if stored is not None else 1
+        engine.aim_at(received.step if received is not None else stored.step if stored is not None else 1)
         if self._own is not None:
             notes, now = self._own.notes, dividing_time()
-            engine.learned, engine.lost_times = notes["learned"], [*notes["lost_times"], (now, now)]  # none is lost
+            engine.recall(notes["learned"], [*notes["lost_times"], (now, now)])  # none is lost
             contents.initial_rng = self._own.initial_rng
             rng.set_rng(rng.unpack(contents.initial_rng))
         self._seeker = Seeker(self._route, self, self._fence, is_loose=False) if self._route.running else None
@@ -131,7 +131,7 @@ class Newcomer:
                 yield
         except (SystemExit, StateLost):
             self.stop()
-            self._engine.way_back = None
+            self._engine.lead_with(None)
             raise
         except Exception as error:
             pass_on(error)
@@ -140,7 +140,8 @@ class Newcomer:
 
     def _fail(self, what: str) -> NoReturn:
         self.stop()
-        self._engine.way_back, error = None, ResumeError(f"the new replica {what}")
+        self._engine.lead_with(None)
+        error = ResumeError(f"the new replica {what}")
         self._on_failure(error)
         raise error
 
@@ -196,7 +197,7 @@ class Newcomer:
 
     def _end_set_up(self, frame: FrameType) -> None:
         engine, contents, own = self._engine, self._contents, self._own
-        engine.phase = "seek"
+        engine.end_set_up()
         self._fresh = contents.begin(frame)
         self._join()
         captured = self._read(self._answer)
@@ -346,7 +347,8 @@ class Newcomer:
             mine.batches.clear()
         self._answer = self._own = self._stored = self._fresh = self._seeker = None
         numbers = [number for number, _, _ in engine.objects.optimizers.all()]
-        engine.resume_step, engine.evaluation_counts = captured.step, captured.notes["evaluation_counts"]
+        engine.aim_at(captured.step)
+        engine.count_evaluations(counts=captured.notes["evaluation_counts"])
         engine.go_on(captured.step, [numbers[at] for at in captured.notes["stepped"] if 0 <= at < len(numbers)])
 
 

@@ -43,7 +43,8 @@ def give(
     *before: Callable[[int], None],
 ) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
-    sender = engine.replica = HealSender(engine, replicas, snapshot, route, before)
+    sender = HealSender(engine, replicas, snapshot, route, before)
+    engine.follow_with(sender)
     replicas.state, replicas.on_link = sender.state, sender.begin_precopy
     replicas.on_reconfiguration = sender.at_reconfiguration
 

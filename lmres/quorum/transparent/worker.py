@@ -208,7 +208,7 @@ def lead(
             attachment, replicas, receiver, route, report, stored=stored, received=received, fail=fail
         )
     elif state is not None:  # as after a restart
-        engine.resume_step = state.step
+        engine.aim_at(state.step)
         is_sought = bool(Captured(state).route.running)
         attachment.way_back = WayBack(
             *(engine, attachment.contents, attachment.saves, attachment.verdict, attachment.evidence),
@@ -218,7 +218,7 @@ def lead(
             on_arrival=attachment.checkpointer.reserve_like,
             fail=fail,
         )
-    engine.way_back = attachment.way_back
+    engine.lead_with(attachment.way_back)
 
 
 def _end_as_wrong(session: WorkerSession, membership: Membership) -> None:

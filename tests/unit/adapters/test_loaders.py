@@ -139,6 +139,11 @@ def test_another_batch_size_keeps_the_share_of_the_pass(passes: Passes) -> None:
     assert (next(now.batches).tolist(), mover.stretch) == ([18, 19], 2)
 
 
+def test_a_new_shuffle_takes_effect_and_is_named(passes: Passes) -> None:
+    _, now, mover = moved(passes, lambda: DataLoader(Rows(), 4), 5, lambda: DataLoader(Rows(), 4, shuffle=True))
+    assert next(now.batches).tolist() != [20, 21, 22, 23] and "data order" in mover.differences[0]
+
+
 def test_a_pass_that_the_program_has_dropped_is_freed(passes: Passes) -> None:
     kept = iter(made := loader()())
     for _ in range(10):

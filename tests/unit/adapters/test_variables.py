@@ -483,3 +483,17 @@ def test_a_framework_beside_the_program_is_not_part_of_it(monkeypatch: pytest.Mo
     scopes.leave_out(SimpleNamespace(__path__=["/home/me/clone/framework"]))
     assert not scopes.is_program("/home/me/clone/framework/layers/attention.py")
     assert scopes.is_program("/home/me/clone/framework_user.py")
+
+
+def test_buffers_that_the_first_round_has_made_before_its_forward_come_back() -> None:
+    def add_one(held: Any) -> None:
+        for each in (held["one"], *held["many"]):
+            each.add_(1)
+
+    def made() -> dict[str, Any]:
+        return {"one": torch.zeros(2), "many": [torch.zeros(1), torch.zeros(1)]}
+
+    _, now, differences = carry(made, add_one, lambda: {"one": None, "many": []})
+    assert (now["one"].tolist(), torch.cat(now["many"]).tolist(), differences) == ([1, 1], [1, 1], [])
+    _, now, _ = carry(made, add_one, lambda: {"one": None, "many": []}, is_switched_off=True)
+    assert now == {"one": None, "many": []}

@@ -40,7 +40,7 @@ from lmres.adapters.resume.loaders.workers import Note
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.variables import write
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.frozen import thaw
+from lmres.adapters.variables.frozen import classes, thaw
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import Graph, Node
 
@@ -111,7 +111,7 @@ class Mover:
             return
         if loader.num_workers:
             iterator._shutdown_workers()
-        if place.sampler and not self._is_others and (loader.batch_size or 0) == place.batch_size:  # else a new setting
+        if not self._is_others and _is_as_set_up(place, loader, _pass(iterator)):
             thaw(place.sampler, sampled(loader))
         count = self._scaled(place, loader)
         is_same = count == place.delivered and not self._is_others
@@ -226,6 +226,12 @@ def _pass(iterator: Any) -> Pass:
     mine = pass_of(iterator)
     assert mine is not None
     return mine
+
+
+def _is_as_set_up(place: Place, loader: Any, mine: Pass) -> bool:
+    """Return False if a new setting has changed the size of the batches or the kind of the sampler."""
+    is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
+    return is_known and (not mine.sampler or classes(place.sampler)[:2] == classes(mine.sampler)[:2])
 
 
 def _take_over(mine: Pass, place: Place) -> None:

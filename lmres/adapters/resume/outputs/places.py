@@ -78,11 +78,13 @@ def is_of_loop(engine: Memory, path: Any) -> bool:
 def written_files() -> list[str]:
     """Return the files that this process has open for writing, beside its standard output and those of lmres."""
     found, ours = [], os.environ.get("LMRES_STATE_DIR") or "\0"
-    for number in sorted(map(int, os.listdir("/proc/self/fd")))[3:]:  # noqa: PTH208
+    standard = {os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2)}  # libraries duplicate them
+    for number in sorted(map(int, os.listdir("/proc/self/fd"))):  # noqa: PTH208
         with contextlib.suppress(OSError):
             status, path = os.fstat(number), os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
             is_written = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
-            if is_written and stat.S_ISREG(status.st_mode) and status.st_nlink and not path.startswith(ours):
+            is_programs = path not in standard and not path.startswith(ours)
+            if is_written and is_programs and stat.S_ISREG(status.st_mode) and status.st_nlink:
                 found.append(os.path.relpath(path) if Path(path).is_relative_to(Path.cwd()) else path)
     return found[:MAX_FILES]
 

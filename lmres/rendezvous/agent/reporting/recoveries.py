@@ -29,8 +29,8 @@ log = logging.getLogger("lmres")
 FIRST_STEP_MS = 120_000
 """How long to wait for the first step of a program that has never reported one: it may have no optimizer of torch."""
 REMEDY = (
-    "To lose no steps, start the loop at LMRES_RESUME_STEP or let the program save its own checkpoints;"
-    " register further state with lmres.session().add_state(name, object)"
+    "To lose no steps, set workers.resume: env and start the loop at LMRES_RESUME_STEP, or let the program save its own"
+    " checkpoints; register further state with lmres.session().add_state(name, object)"
 )
 _WHERE = {
     "state": "the state of step {}, but not exactly,",
