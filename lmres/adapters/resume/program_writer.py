@@ -147,7 +147,7 @@ class ProgramWriter:
         node, name = self._scope(frame), getattr(loop.target, "id", "")
         if self.written or node is None or not node.items:
             return 0
-        then, now = node.parts().get(name), scope_of(frame).variables().get(name)
+        then, now = node.parts().get(name, MISSING), scope_of(frame).variables().get(name, MISSING)
         is_counted = self._captured.graph[node.items[0][0]].kind is Kind.ITERATOR and type(then) is type(now) is int
         slot = flow_of(frame.f_code).iterators(frame.f_lasti)[:1]
         return (

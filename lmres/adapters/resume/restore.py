@@ -128,9 +128,8 @@ def put(
         for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
             meta[key] = [meta[key][at] for at in kept]
         getattr(objects, kind).reset([found[kind][at] for at in kept], [used[at] for at in kept])
-    state = State(
-        **{kind: tuple(getattr(objects, kind)) for kind in KINDS}, extra_tensors=tensors, states=dict(contents.added)
-    )
+    held: dict[str, Any] = {kind: tuple(getattr(objects, kind)) for kind in KINDS}
+    state = State(**held, extra_tensors=tensors, states=dict(contents.added))
     try:
         with contents.shown():
             restore.apply(state, replace(loaded, meta=meta), left_out, resharding)

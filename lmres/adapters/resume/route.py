@@ -244,7 +244,9 @@ def _left_by_loops(frame: FrameType) -> dict[str, Any]:
     """Return the single numbers that the frame's running loops have assigned. No other value is kept alive."""
     assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
     names = scope_of(frame).names
-    found = frames.variables(frame, assigned) if names is None else {name: names.get(name) for name in assigned}
+    found: Mapping[str, Any] = (
+        frames.variables(frame, assigned) if names is None else {name: names.get(name) for name in assigned}
+    )
     return {
         name: value if type(value) in NUMBERS else value.detach()
         for name, value in found.items()

@@ -151,7 +151,7 @@ class _Follower:
         for loop in function_of(frame).loops:
             if loop in self._inside and not loop.has(line) and loop.statement.node.end_lineno != line:
                 self._gates = {}
-                if (site := self._inside.pop(loop)) in seeker._route.running and seeker._is_on:
+                if (site := self._inside.pop(loop)) is not None and site in seeker._route.running and seeker._is_on:
                     seeker._stops.is_lost(site)
             elif loop not in self._inside and loop.has(line) and seeker._is_on:
                 site = self._inside[loop] = seeker.enter(frame, loop)

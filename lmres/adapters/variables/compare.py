@@ -47,7 +47,9 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
     found, taken = {0: 0}, {0}
     scopes, others = then[0].parts(), now[0].parts()
     for is_beside in (False, True):
-        waiting = deque((part, others.get(name)) for name, part in scopes.items() if (name[0] == BESIDE) is is_beside)
+        waiting: deque[tuple[Any, Any]] = deque(
+            (part, others.get(name)) for name, part in scopes.items() if (name[0] == BESIDE) is is_beside
+        )
         while waiting:
             a, b = waiting.popleft()
             if not (is_node(a) and is_node(b)) or a[0] in found or then[a[0]].label != now[b[0]].label:

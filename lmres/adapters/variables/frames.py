@@ -16,7 +16,7 @@ import os
 import sys
 from collections.abc import Container, Iterator
 from types import CellType, CodeType, FrameType
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.errors import CaptureError
@@ -156,7 +156,7 @@ def next_line_at(file: io.TextIOWrapper) -> int | None:
     for chunk, used in ((each, words[words.index(id(each)) + 1]) for each in chunks):
         if 0 < used <= len(chunk):
             rest = chunk[used - 1 :].encode(file.encoding, file.errors or "strict")
-            at = file.buffer.tell() - waiting - len(rest)
+            at: int = cast(BinaryIO, file.buffer).tell() - waiting - len(rest)
             if at >= 0 and os.pread(file.fileno(), len(rest), at) == rest:
                 return at + len(chunk[used - 1].encode(file.encoding))
     return None

@@ -134,7 +134,9 @@ class Tensors:
         for number, (node, tensor) in enumerate(self._stored):
             is_small = type(tensor) is torch.Tensor and tensor.nbytes <= BUNDLED_BYTES
             groups[(tensor.shape, tensor.dtype, tensor.device) if is_small else number].append((node, tensor))
-        found, parts, shards = {}, {}, 0
+        found: dict[str, Any] = {}
+        parts: dict[str, list[Any]] = {}
+        shards = 0
         for group in groups.values():
             if len(group) >= BUNDLED_FROM:
                 name, rows = f"bundle {len(found) - shards}", [tensor.detach() for _, tensor in group]

@@ -179,7 +179,8 @@ def _is_wrapper(kind: Any) -> bool:
 
 
 def _module(value: Any) -> Node:
-    kind, own = type(value), vars(value)
+    kind: Any = type(value)
+    own = vars(value)
     if isinstance(value, torch.jit.ScriptModule):  # its members lie in C++, and are changed in place
         return _with(label_of(kind), {f".{name}": each for name, each in value.state_dict(keep_vars=True).items()})
     found = {name: each for name, each in own.items() if name not in _OF_MODULES}
@@ -209,9 +210,11 @@ def _is_own(function: Any) -> bool:
 
 def set_attribute(owner: Any, name: str, value: Any) -> None:
     """Write an attribute as ``look`` shows it, without the object's own code. ``MISSING`` removes it."""
-    kind = type(owner)
+    kind: Any = type(owner)
     if kind is Scope:
-        return owner.assign(name, value) if value is not MISSING else None
+        if value is not MISSING:
+            owner.assign(name, value)
+        return None
     if issubclass(kind, type):
         if name.startswith("__"):  # no walk shows these
             return None
@@ -326,8 +329,8 @@ def _frame(kind: Kind, label: str, scope: Scope) -> Node:
     code, flow = frame.f_code, flow_of(frame.f_code)
     assigned, unread = flow.variables(frame.f_lasti)
     kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if kind is Kind.GENERATOR else ()
-    is_kept = lambda name, each: name not in unread or name in kept or isinstance(each, (str, int, os.PathLike))  # noqa: E731
-    node = _with(label, {name: each for name, each in found.items() if is_kept(name, each)}, kind)
+    dead = {name for name in unread if name not in kept and not isinstance(found.get(name), (str, int, os.PathLike))}
+    node = _with(label, {name: each for name, each in found.items() if name not in dead}, kind)
     node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti) if frames.has_known_layout()]
     node.data = sorted(assigned)
     return node

@@ -315,7 +315,7 @@ class Writer:
     def _function(self, node: Node) -> Any:
         found, code = names.find_callable(node.label, self._libraries), node.parts().get(views.CODE)
         is_found = code is None or (type(found) is types.FunctionType and names.label_of_code(found) == code)
-        return found if is_found else names.new_closure(node.label, code, self._libraries)
+        return found if is_found else names.new_closure(node.label, str(code), self._libraries)
 
     def _fill(self, node: Node, target: Any, like: Any, was: _Was) -> None:
         view = _view(like, node)
@@ -373,7 +373,8 @@ class Writer:
         if view is not None and self._has_new_size(node, was) and not self._rules.overrules("", None, None):
             keys = view.keys or [None] * len(view.items)
             found = {
-                place: found.get(place, pair) for place, *pair in zip(view.places(), keys, view.items, strict=True)
+                place: found.get(place, (key, item))
+                for place, key, item in zip(view.places(), keys, view.items, strict=True)
             }
         return None if node.keys is None else [key for key, _ in found.values()], [item for _, item in found.values()]
 

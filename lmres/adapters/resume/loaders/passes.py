@@ -146,8 +146,8 @@ def sampled(loader: Any) -> dict[str, Any]:
 
 def _hash_of(indices: Any) -> int:
     numbers = indices.tolist() if hasattr(indices, "tolist") else indices
-    listed = numbers if isinstance(numbers, (list, tuple)) else [numbers]
-    return zlib.crc32(repr([each for each in listed if type(each).__repr__ is not object.__repr__]).encode())
+    listed: Any = numbers if isinstance(numbers, (list, tuple)) else [numbers]
+    return zlib.crc32(repr([each for each in listed if type(each) is int or " at 0x" not in repr(each)]).encode())
 
 
 def _view(iterator: Any) -> Node:

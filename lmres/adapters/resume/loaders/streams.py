@@ -20,7 +20,7 @@ def has_state(value: Any) -> bool:
 def state_of(fetcher: Any) -> list[Any] | None:
     """Return the states of a fetcher's stream and of its iterator, None if they do not tell its place."""
     dataset, iterator = fetcher.dataset, fetcher.dataset_iter
-    parts = dataset, (iterator if iterator is not dataset else None)
+    parts: tuple[Any, Any] = dataset, (iterator if iterator is not dataset else None)
     if not any(map(has_state, parts)) or _lacks_buffer(dataset):
         return None
     try:

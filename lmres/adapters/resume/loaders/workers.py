@@ -97,8 +97,10 @@ class _Reader:
             state = _load(fetcher, goal) if goal is not None else None
         except Exception as error:
             answer.problem = f"{describe(error):.200}"
-        load = functools.partial(streams.load, fetcher, state)
-        answer.batch = fetch() if state is None else streams.first_fetch(fetcher.dataset, load, fetch)
+        if state is None:
+            answer.batch = fetch()
+        else:
+            answer.batch = streams.first_fetch(fetcher.dataset, functools.partial(streams.load, fetcher, state), fetch)
         if task.must_note or time.monotonic() >= self._next_note_s:
             answer.note = self._note(fetcher, is_bare=task.is_bare)
         return answer
