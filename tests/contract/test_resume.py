@@ -227,14 +227,13 @@ def test_a_newer_checkpoint_that_only_rank_0_loads(program: Start) -> None:
     assert resumed.level[0] == "own_checkpoint"
 
 
-@pytest.mark.parametrize("kind", ["averages", "cached", "deep", "features", "inference", "rows"])
+@pytest.mark.parametrize("kind", ["averages", "cached", "deep", "features", "inference", "rows", "saved", "table"])
 def test_tensors_in_unusual_places(program: Start, kind: str) -> None:
     program("keeps.py", kind).is_exact(6)
 
 
-@pytest.mark.parametrize(("kind", "says"), [("made", "data.x"), ("table", "values.sample")])
-def test_what_cannot_be_restored_is_compared(program: Start, kind: str, says: str) -> None:
-    program("keeps.py", kind).is_state(6, says)
+def test_what_cannot_be_restored_is_compared(program: Start) -> None:
+    program("keeps.py", "made").is_state(6, "data.x")
 
 
 def test_an_exception_from_a_signal_handler_reaches_the_program(program: Start) -> None:

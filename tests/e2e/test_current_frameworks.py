@@ -41,6 +41,7 @@ def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> Non
         ("with_megatron.py --half=bf16 --distributed-optimizer --experts=4", 2),
         ("with_megatron.py --half=fp16 --pipeline=2 --chunks=2", 2),
         ("with_torchtitan.py --ema --folder=outputs --steps=8", 1),
+        ("with_torchtitan.py --count --steps=8", 1),
         ("with_torchtitan.py --tensor=2 --steps=8", 2),
     ],
 )
@@ -50,12 +51,3 @@ def test_repeats_a_step(nursery: Nursery, tmp_path: Path, words: str, ranks: int
 
 def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
     pinned.test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery, tmp_path)
-
-
-def test_torchtitan_jumps_to_its_position(nursery: Nursery, tmp_path: Path) -> None:
-    pinned.test_torchtitan_jumps_to_its_position(nursery, tmp_path)
-
-
-@pytest.mark.parametrize(("options", "says"), [("--ema", pinned.JUMPED), ("--count", pinned.CHANGED)])
-def test_torchtitan_jumps_by_default_with_proof(nursery: Nursery, tmp_path: Path, options: str, says: str) -> None:
-    pinned.test_torchtitan_jumps_by_default_with_proof(nursery, tmp_path, options, says)

@@ -94,14 +94,15 @@ class ProgramContents:
     def walk(self, roots: Mapping[str, Any], guesses: list[Guess] | None = None) -> Walk:
         objects = self._engine.objects
         modules = [module for root in objects.roots for _, module in modules_of(root)]
-        kept = [
-            each for m in modules for own in (m._parameters, m._buffers) for each in own.values() if each is not None
+        own = [
+            each for m in modules for held in (m._parameters, m._buffers) for each in held.values() if each is not None
         ]
-        kept += [shard for m in modules for _, shard in framework_of(m).shards(m)]
-        for optimizer in objects.optimizers:
-            kept += [each for group in optimizer.param_groups for each in group["params"]]
-            states = (state for state in optimizer.state.values() if type(state) is dict)
-            kept += [each for state in states for each in state.values() if isinstance(each, torch.Tensor)]
+        own += [shard for m in modules for _, shard in framework_of(m).shards(m)]
+        states = [pair for at, each in enumerate(objects.optimizers) for pair in states_of(each, at)]
+        own += [
+            each for optimizer in objects.optimizers for group in optimizer.param_groups for each in group["params"]
+        ]
+        kept = [*zip(own, itertools.repeat(None)), *states]
         scratch = [each for root in objects.roots for each in framework_of(root).scratch(root)]
         # An added object restores its own memory.
         held = (value for added in self.added.values() for value in getattr(added, "__dict__", {}).values())
@@ -189,6 +190,16 @@ class ProgramContents:
 
     def forget(self) -> None:
         self._sample = None
+
+
+def states_of(optimizer: Any, number: int) -> Iterator[tuple[Any, tuple[int, int, str]]]:
+    """Yield the tensors of an optimizer's state, each with its place."""
+    parameters = (each for group in optimizer.param_groups for each in group["params"])
+    positions = {id(each): at for at, each in enumerate(parameters)}
+    for parameter, state in optimizer.state.items():
+        for key, each in state.items() if type(state) is dict else ():
+            if isinstance(each, torch.Tensor):
+                yield each, (number, positions.get(id(parameter), -1), str(key))
 
 
 def command_numbers() -> dict[str, float]:

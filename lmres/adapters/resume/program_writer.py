@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import itertools
 import types
+from collections.abc import Sequence
 from types import FrameType
 from typing import Any
 
@@ -13,7 +14,7 @@ import torch
 from lmres.adapters.resume import process
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents
+from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents, states_of
 from lmres.adapters.resume.engine import Arguments
 from lmres.adapters.resume.evidence import hash_of_batch
 from lmres.adapters.resume.fence import NOTHING
@@ -205,6 +206,12 @@ class ProgramWriter:
         self.written = self._writer.write(self._roots(frame, arguments))
         self._fill_gaps(frame)
         return self.written
+
+    def write_states(self, frame: FrameType, arguments: Arguments | None, optimizers: Sequence[Any]) -> None:
+        """See ``Writer.write_states``. ``optimizers``: the program's object for each captured one."""
+        with self._contents.shown():
+            pairs = [pair for at, each in enumerate(optimizers) if each is not MISSING for pair in states_of(each, at)]
+            self._writer.write_states(self._roots(frame, arguments), {where: each for each, where in pairs})
 
     def _fill_gaps(self, frame: FrameType) -> None:
         """Give ``NOTHING`` to variables in which the loop had put an inert object: it may wait for a thread later."""

@@ -101,7 +101,7 @@ def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
     if code.co_name in _COMPREHENSIONS:
         return "a comprehension makes the steps"
     if not function.has_source:
-        return f"{name} has no source ({code.co_filename})" if flow.variables(frame.f_lasti)[0] else ""
+        return f"{name} has no source ({code.co_filename})" if flow.is_in_loop(frame.f_lasti) else ""
     if any(loop.head < 0 for loop in function.running(frame)):
         return f"the loop in {name} has no body with lines of its own, or its source has changed"
     if is_program(code.co_filename) and any(each.f_code is code for each in inner) and not code.co_freevars:

@@ -344,6 +344,9 @@ class WayBack:
                 engine.loops.recall(captured.route.ended, written[LEFT])
         found = self._put(written, verdict.differences, searches=True)
         with rng.kept_rng():
+            with self._part("the program's variables"):
+                if writer is not None and captured.has_graph:
+                    writer.write_states(frame, arguments, found["optimizers"])
             with self._part("the state of a framework"):
                 restore.put_internals(captured, found)
                 for hook in engine.hooks.restored:

@@ -107,6 +107,10 @@ class Flow:
         }
         return [by_slot.get(slot, -1) for slot in self.iterators(offset)]
 
+    def is_in_loop(self, offset: int) -> bool:
+        at = self.index(offset)
+        return at in _reached(list(self._next[at]), self._next)
+
     def variables(self, offset: int) -> tuple[frozenset[str], frozenset[str]]:
         """Return the variables that the running loops assign, and those whose present values are never read."""
         at = self.index(offset)

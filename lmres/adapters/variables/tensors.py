@@ -29,7 +29,7 @@ class Holds(enum.IntEnum):
     """Where the values are. The numbers are stored."""
 
     STORED = 0  # ``where``: the name of the item, and the row in it if it is a bundle
-    KEPT = 1  # with the models and optimizers
+    KEPT = 1  # with the models and optimizers; ``where``: the optimizer, the parameter and the key of a state
     CONSTANT = 2  # the set-up makes them; ``where``: a hash of a sample
     VIEW = 3  # in the tensor that is the node's item; ``where``: strides and offset
 
@@ -50,16 +50,16 @@ class Described(NamedTuple):
 
 
 class Tensors:
-    """The tensors of one walk. ``kept``: those of the models and optimizers. ``scratch``: those whose memory is left
-    out. ``guesses``: see ``Collector.collect``."""
+    """The tensors of one walk. ``kept``: those of the models and optimizers, each with its ``where``. ``scratch``:
+    those whose memory is left out. ``guesses``: see ``Collector.collect``."""
 
     def __init__(
-        self, baseline: Baseline, kept: Sequence[Any], scratch: Iterable[Any], guesses: list[Guess] | None
+        self, baseline: Baseline, kept: Sequence[tuple[Any, Any]], scratch: Iterable[Any], guesses: list[Guess] | None
     ) -> None:
         self._baseline, self._guesses = baseline, guesses
         self._is_first = not baseline.graph
         self._room = FIRST_BYTES
-        self._kept, self._kept_ids = kept, set(map(id, kept))
+        self._kept, self._kept_ids = kept, {id(each): where for each, where in kept}
         self._scratch = {_storage(each) for each in scratch}
         self._by_storage: dict[int, list[Any]] | None = None
         self._stored: list[tuple[Node, Any]] = []
@@ -68,7 +68,7 @@ class Tensors:
         """Complete the node. It may get the tensor's base as an item."""
         where: Any = None
         if id(tensor) in self._kept_ids:
-            holds = Holds.KEPT
+            holds, where = Holds.KEPT, self._kept_ids[id(tensor)]
         elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
             is_left = node.first is not None or self._is_first or tensor.is_meta or _storage(tensor) in self._scratch
             node.kind = Kind.INERT if is_left or is_freed(tensor) else Kind.UNKNOWN
@@ -99,7 +99,7 @@ class Tensors:
         if base is None or self._is_first or self._baseline.index_of(base) is None:
             if self._by_storage is None:
                 self._by_storage = defaultdict(list)
-                for each in self._kept:
+                for each, _ in self._kept:
                     if type(each) in (torch.Tensor, torch.nn.Parameter) and each.layout is torch.strided:
                         self._by_storage[_storage(each)].append(each)
             alike = self._by_storage.get(_storage(tensor), ())

@@ -44,7 +44,7 @@ _VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     torch.device: (str, torch.device),
 }
 _MAKERS = {kind.__name__: make for kind, (_, make) in _VALUES.items()}
-_NUMPY = "numpy:"
+_NUMPY, _MAPPED = "numpy:", "memmap"
 _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 
@@ -57,6 +57,8 @@ def viewer(kind: type) -> Callable[[Any], Node] | None:
         return lambda value: Node(Kind.VALUE, label, data=str(value._name_))
     if numpy is not None and issubclass(kind, (numpy.number, numpy.bool_, numpy.str_)):
         return lambda value: Node(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
+    if numpy is not None and kind is numpy.memmap:
+        return _mapped
     generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
     has_state = issubclass(kind, (torch.Generator, random.Random, io.StringIO, *generators)) or label == SHARED
     if has_state and not issubclass(kind, random.SystemRandom):
@@ -64,7 +66,21 @@ def viewer(kind: type) -> Callable[[Any], Node] | None:
     return None
 
 
+def _mapped(value: Any) -> Node:
+    """An array that shows a part of a file, and cannot change it, is known by that part."""
+    whole = value
+    while type(whole.base) is type(value):
+        whole = whole.base
+    if value.mode != "r" or not value.filename or not value.flags.c_contiguous or value.dtype.names or not value.size:
+        return Node(Kind.INERT, "numpy:memmap")
+    offset = whole.offset + value.ctypes.data - whole.ctypes.data
+    return Node(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
+
+
 def make_value(node: Node) -> Any:
+    if node.label == _MAPPED:
+        (path, dtype, offset, shape), numpy = node.data, sys.modules["numpy"]
+        return MISSING if numpy.dtype(dtype).hasobject else numpy.memmap(path, dtype, "r", offset, tuple(shape))
     if node.label in _MAKERS:
         return _MAKERS[node.label](node.data)
     if node.label.startswith(_NUMPY):

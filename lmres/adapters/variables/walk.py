@@ -46,7 +46,7 @@ def walk(
     roots: Mapping[str, Any],
     baseline: Baseline,
     *,
-    kept: Sequence[Any] = (),
+    kept: Sequence[tuple[Any, Any]] = (),
     scratch: Iterable[Any] = (),
     left_out: Iterable[Any] = (),
     largest: int = 0,

@@ -41,6 +41,7 @@ MAX_YIELDS = 8
 """So often a generator is asked, until it waits at the captured ``yield``."""
 MAX_ROUNDS = 4
 """Moving an iterator runs code that may change what was written. So all is written until nothing has to be moved."""
+_OPAQUE = ("numpy:ndarray", "numpy:memmap", "mmap:")
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
 _EAGER = (":product", ":permutations", ":combinations", "_with_replacement")
 """These iterators read their arguments when they are made."""
@@ -122,6 +123,16 @@ class Writer:
             if not self._has_moved and self._round:
                 break
         return found
+
+    def write_states(self, roots: Mapping[str, Any], states: Mapping[Any, Any]) -> None:
+        """Write once more if variables hold tensors of the optimizers' states, as ``state_dict()`` gives them. These
+        exist only after the restore. ``states``: the tensors by their ``where``."""
+        kept = (
+            (at, n.data[1]) for at, n in enumerate(self._graph) if n.kind is Kind.TENSOR and n.data[0] == Holds.KEPT
+        )
+        if found := {at: states[tuple(where)] for at, where in kept if where and tuple(where) in states}:
+            self._of_models |= found
+            self._write(roots)
 
     def has_taken(self, thing: Any) -> bool:
         """Return whether the last write has used this object for a captured one."""
@@ -512,17 +523,19 @@ class Writer:
 
 def hides(graph: Graph, part: Any) -> bool:
     """Return whether an iterator takes its items from something that cannot be seen into."""
-    waiting, seen = [(part, 2)], set()
+    waiting, seen = [(part, 2, False)], set()
     while waiting:
-        part, depth = waiting.pop()
+        part, depth, is_in_generator = waiting.pop()
         if not is_node(part) or part[0] in seen:
             continue
         seen.add(part[0])
         node = graph[part[0]]
-        if node.kind is Kind.HIDDEN:
+        is_opaque = node.kind is Kind.UNKNOWN or (node.kind is Kind.INERT and node.label.startswith(_OPAQUE))
+        if node.kind is Kind.HIDDEN or (is_in_generator and is_opaque and node.first is None):  # such as a later shard
             return True
         if node.kind is not Kind.PASS and (depth := depth - (node.kind is Kind.OBJECT)) >= 0:
-            waiting += [(each, depth) for each in (*node.values, *node.items)]
+            is_in_generator = node.kind is Kind.GENERATOR or (is_in_generator and node.first is None)
+            waiting += [(each, depth, is_in_generator) for each in (*node.values, *node.items)]
     return False
 
 

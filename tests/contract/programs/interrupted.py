@@ -27,16 +27,17 @@ torch.manual_seed(1)
 data, model = Rows(), net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 schedule = Schedule(optimizer, 0.9)
-for step in range(1, 11):
-    rows = [(step * 5 + i) % len(data) for i in range(8)]
+steps = iter(range(1, 11))
+for _ in range(2):
     try:
-        loss = F.cross_entropy(model(data.x[rows]), data.y[rows])
+        for step in steps:
+            rows = [(step * 5 + i) % len(data) for i in range(8)]
+            loss = F.cross_entropy(model(data.x[rows]), data.y[rows])
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            schedule.step()
+            pace(step)
     except Preempted:
         print("preempted", flush=True)
-        continue
-    optimizer.zero_grad()
-    loss.backward()
-    optimizer.step()
-    schedule.step()
-    pace(step)
 finish(model, optimizer, step)

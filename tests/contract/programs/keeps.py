@@ -78,13 +78,26 @@ def cached():
 
 
 def table():
-    """In a large array, which is only compared."""
+    """In a large array."""
     values = np.zeros((CLASSES, 1 << 21), np.float32)
 
     def update(loss):
         with torch.no_grad():
             values[:] = 0.5 * values + model(data.x[:CLASSES]).mean(1, keepdim=True).expand(-1, 1 << 21).numpy()
         return 0.0
+
+    return update
+
+
+def saved():
+    """The checkpoint that was written last, whose tensors are those of the optimizer."""
+    optimizer.param_groups[0]["momentum"] = 0.9
+    last = {}
+
+    def update(loss):
+        before = float(last["state"][0]["momentum_buffer"].sum()) if last else 0.0
+        last.update(optimizer.state_dict())
+        return before
 
     return update
 

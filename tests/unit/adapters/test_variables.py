@@ -497,3 +497,22 @@ def test_buffers_that_the_first_round_has_made_before_its_forward_come_back() ->
     assert (now["one"].tolist(), torch.cat(now["many"]).tolist(), differences) == ([1, 1], [1, 1], [])
     _, now, _ = carry(made, add_one, lambda: {"one": None, "many": []}, is_switched_off=True)
     assert now == {"one": None, "many": []}
+
+
+@pytest.mark.parametrize("mode", ["r", "c"])
+def test_a_generator_goes_on_in_a_later_mapped_file_or_is_named(tmp_path: Path, mode: Any) -> None:
+    for number in range(3):
+        np.save(tmp_path / f"{number}.npy", np.arange(5) + 10 * number)
+
+    def rows() -> Any:
+        for number in range(3):
+            shard = np.load(tmp_path / f"{number}.npy", mmap_mode=mode)[1:]
+            for at in range(4):
+                yield int(shard[at])
+
+    def begun() -> Any:
+        next(made := rows())
+        return made
+
+    _, now, differences = carry(begun, lambda held: [next(held) for _ in range(5)])
+    assert (list(now), differences) == ([13, 14, 21, 22, 23, 24], []) if mode == "r" else differences
