@@ -19,7 +19,6 @@ import itertools
 import json
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -32,7 +31,7 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.resume import generators, old_loops, old_paths, restore
+from lmres.adapters.resume import generators, old_loops, old_paths, restore, tuning
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.contents import LEFT, ProgramContents
@@ -229,8 +228,8 @@ class OldWriter(ProgramWriter):
         if moves and (problem := self._engine.loops.place(frame).problem):
             self._differences.append(f"{problem}, so the program may make more steps")
         self._differences.append(self._notes["unsought"])
-        if not is_compared and self._contents.set_up["built"] == self._notes["set_up"]["built"]:
-            self._verdict._settings = replace(self._verdict._settings, exact_only=False)
+        if not is_compared and not tuning.changes(self._notes["set_up"]["built"], self._contents.set_up["built"]):
+            self._verdict.is_strict = False  # else no job with the policy ``exact`` could upgrade
 
     # -- loops ---------------------------------------------------------------------------------------------------------
 

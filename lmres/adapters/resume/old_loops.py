@@ -233,7 +233,10 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
     }
     (path, outermost), own = loops[0], type(read(scopes, f"{loops[0][0]}.self")).__module__
     if outermost.target is None:
-        is_moved = any(each.startswith(f"{path}.") for each in values) or is_own_module(own)
+        test = getattr(outermost.statement.node, "test", None)
+        tested = set(re.findall(r"\w+", ast.unparse(test))) if isinstance(test, (ast.Compare, ast.BoolOp)) else None
+        moved = {each.rpartition(".")[2] for each in values if each.startswith(f"{path}.")}
+        is_moved = bool(moved if tested is None else moved & tested) or is_own_module(own)
     else:
         loop = for_loops(path, scopes[path])[0]
         is_moved = any(f"{path}.{name}" in values for name in loop.names) or any(map(pass_of, loop.parts))

@@ -95,7 +95,9 @@ class Phases:
         elif (has_twin or has_later_optimizer) and made + len(self.left) >= total:
             return len(rounds)
         holders = {f"{path}.{name}" for path, scope, _ in outer for name in self._holders_of_optimizers(scope)}
-        if has_twin and has_later_optimizer and holders.isdisjoint(_assigned(outer)):
+        here = {_function(path) for path in (*scopes, *self._first)}
+        has_others = any(path[0] != LIBRARY and _function(path) not in here for path in self._values)
+        if (has_twin or has_others) and has_later_optimizer and holders.isdisjoint(_assigned(outer)):
             return len(rounds)
         if has_twin and holders:
             refuse(step, "it may be of either of two loops with the same variables")

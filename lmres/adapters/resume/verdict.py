@@ -34,6 +34,8 @@ class Verdict:
         self.doubts: list[str] = []
         self.is_alone = False
         """The other ranks have not restarted, as in quorum mode."""
+        self.is_strict = settings.exact_only
+        """The run ends rather than continue at a lower level."""
         self._evidence, self._settings, self._report, self._fail = evidence, settings, report, fail
         self._expected: dict[Subject, dict[int, int]] = {}
         self._equal: set[Subject] = set()
@@ -52,7 +54,7 @@ class Verdict:
         self._step, self._pending = step, self._judge
         self._before = fingerprint if isinstance(fingerprint, int) else fingerprint.number()
         self._evidence.until = step + STEPS
-        if self._settings.exact_only and self.differences:
+        if self.is_strict and self.differences:
             self._lower(self.differences)
 
     def elsewhere(self, step: int, captured: int) -> None:
@@ -108,7 +110,7 @@ class Verdict:
 
     def _lower(self, reasons: Sequence[str], verified: str = "none") -> None:
         self._expected, self._level = {}, "state"
-        if self._settings.exact_only:
+        if self.is_strict:
             self._fail(NotExact(f"the run would not continue exactly: {sentence(reasons)}. {_WAYS_OUT}"))
         self._report.returned("state", self._step, sentence(reasons), verified)
 
