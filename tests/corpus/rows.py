@@ -186,7 +186,7 @@ FRAMEWORKS = [
     *framework("with_fabric.py", "."),
     *framework("lightning_table.py", "--flush=4, --flush=8, --flush=8 --save=3, --no-steps, --no-steps --save=9",
         ranks=1, imports=IMPORTED["with_lightning.py"]),
-    *own("frameworks", "lightning_loop.py", "--epochs 4, --epochs 4 --ckpt 5",
+    *own("frameworks", "lightning_loop.py", "--epochs 4 --bar 1, --epochs 4 --ckpt 5",
         **program_of("with_lightning.py", edge=8, save=11)),
     *framework("with_deepspeed.py", """. --stage=0 --precision=bf16, . --stage=1 --precision=fp16,
         . --stage=2 --offload=torch, . --stage=3 --precision=bf16, . --stage=3, . --pipe=2"""),
@@ -221,6 +221,7 @@ LIBRARIES = [
     *library("ignite_engine.py", "", "ignite.engine", "ignite.handlers", save=17),
     *library("speechbrain_brain.py", ", --checkpoints", "speechbrain", save=17, varies=["*/CKPT.yaml"]),
     *library("timm_loop.py", "", "timm", save=17),
+    *library("rich_bars.py", "", "rich.progress", edge=12),
     *library("trl_trainer.py", "sft, dpo", *TRL, save=21),
 ]
 

@@ -21,6 +21,7 @@ from lmres.adapters.runtime.any_source import any_source
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Counters, Framework, Running
+from lmres.adapters.variables import names
 from lmres.adapters.variables.scopes import leave_out
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
@@ -84,6 +85,7 @@ class Lightning(Framework):
                 keep_table(engine, self.fit, module._ExperimentWriter)
 
         for trainer, fabric in _PACKAGES:
+            names.LEFT_OUT.add(f"{trainer}.callbacks.progress")
             self.after_import(engine, trainer, leave_out)
             self.after_import(engine, fabric, leave_out)
             loop = f"{trainer}.loops.training_epoch_loop"

@@ -20,7 +20,7 @@ from lmres.adapters.resume.evidence import hash_of_batch
 from lmres.adapters.resume.fence import NOTHING
 from lmres.adapters.resume.loaders.mover import Mover
 from lmres.adapters.resume.other_rank import OtherRank
-from lmres.adapters.resume.outputs import places
+from lmres.adapters.resume.outputs import bars, places
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.runtime.log_output import say
@@ -202,6 +202,7 @@ class ProgramWriter:
             is_waiting = graph[index].kind is Kind.GENERATOR and graph[index].data > 0 and index not in rules.own
             if is_waiting and type(each := present.objects[twin]) is types.GeneratorType and not views.yield_of(each):
                 next(each, None)
+        bars.accept_old_tasks(present.objects)
         del present
         self.written = self._writer.write(self._roots(frame, arguments))
         self._fill_gaps(frame)

@@ -94,6 +94,7 @@ class WayBack:
         self._fence = Fence(engine, lambda path: places.is_of_loop(engine, path))
         with self._part("the notes of the state"):
             self._recall()
+        with self._part("the program's loop"):
             if captured.route.running and not settings.direct and not self.starts_by_itself:
                 self._seeker = Seeker(captured.route, self, self._fence, is_loose=settings.failures > 0)
                 self._seeker.start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import array
+import contextlib
 import functools
 import io
 import itertools
@@ -93,6 +94,8 @@ def _viewer(kind: Any) -> Viewer:
         return functools.partial(_object, label, *_layout(kind)[1:])
     if hasattr(kind, "__next__"):
         return _iterator if module in ("builtins", "itertools", "collections", "_collections", "array") else _hidden
+    if kind.__name__ == "SummaryWriter" and module.startswith(("torch.", "tensorboardX.")):
+        return _board
     if module.partition(".")[0] == "tqdm" and hasattr(kind, "update"):  # it goes on counting
         return lambda bar: _with(label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)})
     is_unknown = module in ("_hashlib", "_blake2", "_sha3", "ctypes") or (is_walked(module) and module != "builtins")
@@ -105,6 +108,14 @@ def _with(label: str, attributes: dict[str, Any], kind: Kind = Kind.OBJECT) -> N
 
 def _inert(value: Any) -> Node:
     return Node(Kind.INERT, label_of(type(value)))
+
+
+def _board(writer: Any) -> Node:
+    """A writer for TensorBoard is flushed like a file, unless that would be an upload."""
+    if "://" not in str(vars(writer).get("log_dir") or vars(writer).get("logdir")):
+        with contextlib.suppress(OSError):  # the program meets that error itself
+            writer.flush()
+    return _inert(writer)
 
 
 def _hidden(value: Any) -> Node:
