@@ -20,7 +20,7 @@ LONG = ("--steps", "100000")
 
 def lives(node: Node) -> list[list[int]]:
     """The steps that rank 0 has begun to train, for each start of the workers."""
-    parts = re.split(r"returning to step \d+: the program", node.log)
+    parts = re.split(r"plan g(?!1-)\d+-\w+: ", node.log)
     return [[int(n) for n in re.findall(r"^STATE (\d+) ", part, re.M)] for part in parts]
 
 

@@ -21,7 +21,8 @@ def assert_ends_with(run: Run, nodes: list[Node], *, restores: int) -> None:
     """These nodes end well. After each restore, the whole state was that of the ranks before, to the bit."""
     assert [node.wait_exit() for node in nodes] == [0] * len(nodes), run.logs()
     assert sorted(ends(run.folder)) == list(range(len(nodes)))
-    first, *later = (re.findall(r"^STATE (\d+) (\w+)$", life, re.M) for life in nodes[0].log.split("returning to step"))
+    lives = (re.findall(r"^STATE (\d+) (\w+)$", life, re.M) for life in re.split(r"plan g\d+-\w+: ", nodes[0].log))
+    first, *later = filter(None, lives)
     assert len(later) == restores, run.logs()
     known = dict(first)
     for states in later:

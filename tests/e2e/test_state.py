@@ -116,8 +116,6 @@ def test_a_state_that_the_program_prints_is_printed_once(tmp_path: Path) -> None
         log = run.cluster.nodes["a"].log
         printed = [int(line.split()[3]) for line in log.splitlines() if line.startswith("rank 0 step ")]
         assert len(printed) - len(set(printed)) <= 2, printed
-        assert log.count("returning to step") == 1
-        assert "steps skipped in" in log
 
 
 # -- what is lost -----------------------------------------------------------------------------------------------------

@@ -128,4 +128,4 @@ def test_a_folder_that_can_not_be_made_again(tmp_path: Path) -> None:
         vault.kill()
         os.kill(victim, signal.SIGKILL)
         run.assert_bitwise()
-        assert all("returning to step" in node.log for node in run.cluster.nodes.values()), run.logs()
+        assert all("resumes at step" in node.log for node in run.cluster.nodes.values()), run.logs()

@@ -176,6 +176,7 @@ class Phases:
             for loop in loops:
                 if event == "line" and loop.target is None and loop.head == frame.f_lasti:
                     old_loops.end_while(frame, loop)
+            loops[:] = [each for each in loops if each.has(frame.f_lineno or each.end)]  # a jump gives no new event
         return self._trace
 
     def stop(self) -> None:

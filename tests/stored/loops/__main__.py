@@ -15,9 +15,10 @@ with TemporaryDirectory() as folder, tarfile.open(ARCHIVE, "w:xz") as archive:
     subprocess.run(["tar", "-x"], input=packed, cwd=folder, check=True)
     os.chdir(folder)
     os.environ["PYTHONPATH"] = folder
-    nurseries = {
-        python: Nursery(str(python), ["lmres.adapters.bootstrap.assemble"]) for python in set(map(python_of, STEPS))
-    }
+    nurseries = {}
+    for python in set(map(python_of, STEPS)):
+        early = ["matplotlib"] * (python == python_of("mmengine"))  # else the state notes its folder
+        nurseries[python] = Nursery(str(python), [*early, "lmres.adapters.bootstrap.assemble"])
     for shape, steps in STEPS.items():
         images = Path(folder, shape, "images")
         life = nurseries[python_of(shape)].life("record", PROGRAM, [shape], images.parent, keep=steps, images=images)
