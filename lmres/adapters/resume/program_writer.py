@@ -55,6 +55,7 @@ class ProgramWriter:
         other: OtherRank | None,
         *,
         is_last_try: bool = False,
+        names_of_rank_0: Sequence[str] = (),
     ) -> None:
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
@@ -66,6 +67,8 @@ class ProgramWriter:
         self._has_read_step = changes.has_read_step(settled)
         self.has_new_settings = bool(settings or changes.typed) and not self._has_read_step
         names = [each for each in settled if changes.sort(each) == "name"]
+        # Each rank may name a folder by its own clock, and get that of rank 0 too. Then all must take the same one.
+        names.sort(key=lambda each: each.now in names_of_rank_0)
         self.renames = places.renames(engine, {each.then: each.now for each in names})
         if self.renames and changes.is_new_job:
             say(

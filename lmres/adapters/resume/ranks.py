@@ -6,8 +6,9 @@ count their steps from the same one, so rank 0 decides.
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -15,7 +16,7 @@ import torch
 
 from lmres.errors import ResumeError
 
-BEGINS, LEVEL, SAVED = "lmres/begins", "lmres/level", "lmres/saved"
+BEGINS, NAMES, LEVEL, SAVED = "lmres/begins", "lmres/names", "lmres/level", "lmres/saved"
 LATE_BY = 1.1
 WAIT = timedelta(seconds=20)
 
@@ -52,9 +53,11 @@ class Saves:
             self.step = int(_store().get(SAVED))
 
 
-def tell(step: int) -> None:
-    """Tell the other ranks where the program begins. Only rank 0 does so, and it does not wait."""
+def tell(step: int, names: Iterable[str] = ()) -> None:
+    """Tell the other ranks where the program begins, and the new places of its outputs. Only rank 0 does so, and it
+    does not wait."""
     if _rank() == 0:
+        _store().set(NAMES, json.dumps(list(names)))
         _store().set(BEGINS, str(step))
 
 
@@ -67,6 +70,11 @@ def ask(*, is_patient: bool = False) -> int:
         return int(_store().get(BEGINS))
     except RuntimeError as error:
         raise ResumeError(f"rank 0 did not say at which step the program begins: {error}") from error
+
+
+def told_names() -> list[str]:
+    """Return the new places of rank 0. Call it after ``ask``."""
+    return list(json.loads(_store().get(NAMES)))
 
 
 def first_texts(texts: Sequence[str]) -> list[str]:

@@ -264,6 +264,7 @@ class WayBack:
                     self._verdict,
                     self._other,
                     is_last_try=self._settings.direct,
+                    names_of_rank_0=ranks.told_names() if self._asks_rank_0() else (),
                 )
             else:
                 self._writer = OldWriter(engine, captured, contents, frame, *rest, is_shared=self._shares_state)
@@ -297,7 +298,7 @@ class WayBack:
             step = max(1, step)
         if self._settings.distrusts_log or self.starts_by_itself:
             step = min(step, captured.step)
-        ranks.tell(step)
+        ranks.tell(step, self._writer.renames.values() if self._writer is not None else ())
         return step
 
     def _is_past(self, rounds: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import decimal
 import enum
@@ -45,6 +46,7 @@ _VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 }
 _MAKERS = {kind.__name__: make for kind, (_, make) in _VALUES.items()}
 _NUMPY, _MAPPED = "numpy:", "memmap"
+MAX_CELLS = 4096
 _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 
@@ -59,6 +61,8 @@ def viewer(kind: type) -> Callable[[Any], Node] | None:
         return lambda value: Node(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
     if numpy is not None and kind is numpy.memmap:
         return _mapped
+    if label.startswith("pandas") and kind.__name__ == "DataFrame":
+        return _table
     generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
     has_state = issubclass(kind, (torch.Generator, random.Random, io.StringIO, *generators)) or label == SHARED
     if has_state and not issubclass(kind, random.SystemRandom):
@@ -75,6 +79,37 @@ def _mapped(value: Any) -> Node:
         return Node(Kind.INERT, "numpy:memmap")
     offset = whole.offset + value.ctypes.data - whole.ctypes.data
     return Node(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
+
+
+def _table(frame: Any) -> Node:
+    """A small table of plain cells has a state, as one that sums up metrics. Of another, only the shape is compared."""
+    label = names.label_of(type(frame))
+    if frame.size <= MAX_CELLS:
+        columns = [[str(each.dtype), each.tolist()] for _, each in frame.items()]
+        with contextlib.suppress(TypeError, ValueError):  # it has other cells
+            state = [frame.index.tolist(), frame.columns.tolist(), columns]
+            return Node(Kind.STATE, label, data=json.dumps(state, default=_of_numpy))
+    return Node(Kind.UNKNOWN, label, data=list(frame.shape))
+
+
+def _of_numpy(cell: Any) -> Any:
+    if not isinstance(cell, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
+        raise TypeError(type(cell).__name__)
+    return cell.item()
+
+
+def _fill_table(frame: Any, state: str) -> None:
+    pandas, (index, titles, columns) = sys.modules["pandas"], json.loads(state)
+    made = pandas.DataFrame({at: pandas.Series(cells, dtype=dtype) for at, (dtype, cells) in enumerate(columns)})
+    made.index, made.columns = (
+        here if json.dumps(here.tolist(), default=str) == json.dumps(then) else then
+        for here, then in ((frame.index, index), (frame.columns, titles))
+    )
+    frame._update_inplace(made)
+
+
+def is_table(node: Node) -> bool:
+    return node.label.startswith("pandas")
 
 
 def make_value(node: Node) -> Any:
@@ -111,6 +146,8 @@ def with_state(node: Node, live: Any) -> Any:
     elif isinstance(live, io.StringIO):
         if data is not None and not live.closed:
             live.__setstate__((data[0], live.__getstate__()[1], data[1], None))  # type: ignore[attr-defined, index]
+    elif is_table(node) and live is not MISSING:
+        _fill_table(live, data)
     elif rng.is_generator(live):
         rng.set_state_of(live, json.loads(data))
     elif live is not MISSING:
@@ -120,6 +157,8 @@ def with_state(node: Node, live: Any) -> Any:
 
 def _fresh(node: Node) -> Any:
     name, numpy = node.label.partition(":")[2], sys.modules.get("numpy")
+    if is_table(node) and "pandas" in sys.modules:
+        return sys.modules["pandas"].DataFrame()
     if node.label.startswith("torch"):
         return torch.Generator(node.data[0])
     if node.label.startswith("numpy") and numpy is not None:

@@ -274,6 +274,8 @@ class Writer:
                 return self._object(index, live if is_alike else MISSING, like, was)
             case Kind.TENSOR | Kind.ARRAY:
                 return self._tensor(index, live if is_alike else MISSING, like, was, is_member)
+            case Kind.STATE if values.is_table(node) and was.first is not None and was.first.data == node.data:
+                pass  # the set-up has made it
             case Kind.STATE if self._is_final and not (self._round and node.label == values.SHARED):
                 return values.with_state(
                     node, live if is_alike else MISSING

@@ -144,6 +144,13 @@ def test_a_new_shuffle_takes_effect_and_is_named(passes: Passes) -> None:
     assert next(now.batches).tolist() != [20, 21, 22, 23] and "data order" in mover.differences[0]
 
 
+def test_an_iterator_for_an_object_that_only_resembles_a_loader_is_left_alone(passes: Passes) -> None:
+    real = loader()()
+    held = {name: getattr(real, name) for name in dir(real) if name[:2] != "__" and name != "batch_sampler"}
+    assert next(dataloader._SingleProcessDataLoaderIter(SimpleNamespace(**held))).tolist() == [0, 1, 2, 3]
+    assert not list(passes)
+
+
 def test_a_pass_that_the_program_has_dropped_is_freed(passes: Passes) -> None:
     kept = iter(made := loader()())
     for _ in range(10):

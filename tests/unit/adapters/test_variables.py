@@ -516,3 +516,20 @@ def test_a_generator_goes_on_in_a_later_mapped_file_or_is_named(tmp_path: Path, 
 
     _, now, differences = carry(begun, lambda held: [next(held) for _ in range(5)])
     assert (list(now), differences) == ([13, 14, 21, 22, 23, 24], []) if mode == "r" else differences
+
+
+def test_a_small_table_of_pandas_is_restored_unless_it_is_as_the_set_up_made_it() -> None:
+    pandas = pytest.importorskip("pandas")
+
+    def table(first: float = 0.0) -> Any:
+        return pandas.DataFrame({"total": [first, math.nan], "count": [0, 0]}, index=["loss", "accuracy"])
+
+    def add(held: Any) -> None:
+        held.loc["loss", "total"] += 0.1
+        held.loc["new"] = [1.5, 2]
+
+    then, now, differences = carry(table, add)
+    assert now.equals(then) and not differences
+    assert carry(table, len, lambda: table(5.0))[1].loc["loss", "total"] == 5
+    then, now, differences = carry_new(table)
+    assert now.equals(then) and not differences

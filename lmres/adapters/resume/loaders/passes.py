@@ -203,7 +203,8 @@ class Passes:
 
     def _init(self, original: Any) -> Any:
         def call(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
-            if self._engine.is_protected:
+            # fastai makes these iterators for an object of its own. They count as any that cannot be seen into.
+            if self._engine.is_protected and isinstance(loader, dataloader.DataLoader) and "sampler" in vars(loader):
                 self._begin(iterator, loader, rng.pack(rng.get_rng()))
             original(iterator, loader, *args, **kwargs)
 
