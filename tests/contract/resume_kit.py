@@ -396,6 +396,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     report = SimpleNamespace(
         loaded=lambda size: None,
         alive=lambda: None,
+        seeks=lambda: None,
         captured=note("captured"),
         restored=note("restored"),
         returned=note("returned"),

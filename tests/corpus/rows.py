@@ -22,9 +22,10 @@ def hops(program: str, variants: str = "", *, steps: range = range(1, 13), **col
     """Return the rows of an endless loop: at these steps, and at an age after the changes that some of them make."""
     young = {"steps": steps, "env": {"STEPS": str(steps.stop + 8)}}
     old = {"steps": (300, 600, 1100), "first": (1100,), "interval": 100, "env": {"STEPS": "1230"}}
-    old["expected"] = columns.pop("old", "exact")
+    expected = columns.pop("old", "exact")
+    old |= columns | {"expected": expected}
     name = f"hops/{program}"
-    return [*each("small", name, variants, **young, **columns), *each("old", name, variants, **old, **columns)]
+    return [*each("small", name, variants, **young, **columns), *each("old", name, variants, **old)]
 
 
 def streams(variants: str, group: str = "small", **columns: Any) -> list[Row]:
@@ -47,7 +48,7 @@ def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: i
 
 
 PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_edited odd_environment odd_file odd_library
-    odd_once odd_pending odd_rows odd_setting odd_shown odd_thread"""
+    odd_once odd_pending odd_rows odd_setting"""
 
 # fmt: off
 SMALL = [
@@ -129,6 +130,8 @@ SMALL = [
     *hops("stream.py", ", --workers"),
     *hops("odd_rank.py", ranks=2),
     *hops("odd_hole.py", old="continues"),
+    *hops("odd_shown.py", old="continues"),
+    *hops("odd_thread.py", old="state", expected="state"),
     *(row for name in PLAIN_HOPS.split() for row in hops(f"{name}.py")),
 ]
 

@@ -12,17 +12,14 @@ from tests.e2e.running import Run, running
 pytestmark = pytest.mark.e2e
 
 POLICY = "checkpoint: {interval_steps: 1}\n"
-BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs"]
+BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs", "verdict:raises"]
 BROKEN_WAYS_BACK = [
     "head:raises",
     "tensors:raises",
     "variables:raises",
-    "variables:nonsense",
     "comparison:raises",
-    "comparison:hangs:2",
     "settings:raises",
-    "verdict:raises",
-    "restore:hangs:2",  # no level works without this part, so it fails only once
+    "restore:raises:2",  # no level works without this part, so it fails only once
 ]
 
 

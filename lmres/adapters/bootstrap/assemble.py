@@ -88,8 +88,7 @@ def build(
     def stepped(step: int) -> None:
         on_step(step)
         if on_aside is not None and restored is not None:
-            engine.step_aside()
-            on_aside()
+            engine.step_aside_at_forward(on_aside)
 
     engine = ResumeEngine(
         resume_step=settings.resume_step if restored is not None else 0,

@@ -128,6 +128,7 @@ class ResumeEngine(Released):
         self._on_step, self._on_problem = on_step, on_problem
         self._stepped_by: int | None = None  # the optimizer that has stepped since the last boundary
         self._has_forward = False  # since the last step
+        self._on_aside: Callable[[], None] | None = None
 
     @property
     def is_protected(self) -> bool:
@@ -188,6 +189,10 @@ class ResumeEngine(Released):
     def forward(self, module: Any, arguments: Arguments) -> None:
         """Handle the start of a training forward of a module that the program calls. May raise ResumeError."""
         if graphs.is_recording():
+            return
+        if self._on_aside is not None:
+            self.step_aside()
+            self._on_aside()
             return
         roots = self.objects.roots
         is_new = module not in roots and not roots.contain(module)
@@ -312,6 +317,10 @@ class ResumeEngine(Released):
         """Switch all patches off for the rest of this process."""
         self.inside, self.checkpointer, self.way_back = ASIDE, None, None
         self.loops.stop_tracing()
+
+    def step_aside_at_forward(self, then: Callable[[], None]) -> None:
+        """The same, when the present step is over. Nothing more is captured."""
+        self.checkpointer, self._on_aside = None, then
 
     def ended(self) -> None:
         """Handle the end of the program."""

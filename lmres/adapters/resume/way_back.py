@@ -239,6 +239,7 @@ class WayBack:
     def _end_set_up(self, frame: FrameType) -> None:
         engine, captured, contents = self._engine, self._captured, self._contents
         engine.end_set_up()
+        self._report.seeks()
         fresh = contents.begin(frame)
         self._tuning = tuning.Tuning(engine.objects, fresh.objects)
         told = ranks.ask(is_patient=True) if self._asks_rank_0() else 0

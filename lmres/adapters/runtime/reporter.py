@@ -35,6 +35,10 @@ class Reporter:
         """Report the size of the state that will be copied into the program, which takes time without progress."""
         self._send({"kind": "loaded", "bytes": size})
 
+    def seeks(self) -> None:
+        """Report that the set-up has ended, so that an error from now on is one of the way back."""
+        self._send({"kind": "seeks"})
+
     def restored(self, step: int, source: str, size: int, duration_ms: float) -> None:
         self._send(
             {

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.scopes import is_own_module
+from lmres.adapters.variables.scopes import is_own_module, stack
 
 _OF_PYTHON = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
 _OF_TORCH = ("torch.nn", "torch.optim", "torch.utils.data", "torch.amp", "torch.ao", "torch.distributions")
@@ -115,7 +115,9 @@ def find_callable(label: str, libraries: Collection[str] = ()) -> Any:
 def label_of_code(function: types.FunctionType) -> str:
     """Return the name of an inner function's code, which ``functools.wraps`` does not change."""
     code = function.__code__
-    return f"{function.__globals__.get('__name__')}:{code.co_name}({','.join(code.co_freevars)})"
+    plain = [each for each in code.co_consts if type(each) in (int, float)]
+    words = f" {(code.co_varnames, code.co_names, plain)}" if code.co_name == "<lambda>" else ""  # they have no names
+    return f"{function.__globals__.get('__name__')}:{code.co_name}({','.join(code.co_freevars)}){words}"
 
 
 def new_closure(label: str, code_label: str, libraries: Collection[str]) -> Any:
@@ -123,9 +125,11 @@ def new_closure(label: str, code_label: str, libraries: Collection[str]) -> Any:
     module = sys.modules.get(code_label.partition(":")[0])
     if module is None or not _may_be_called(code_label, libraries):
         return MISSING
+    running = (each.f_code for each in stack(sys._getframe()) if each.f_globals is vars(module))
+    outer = {*running, *(each.__code__ for each in _functions(vars(module), module.__name__))}
     made = (
         types.FunctionType(code, vars(module), closure=tuple(types.CellType() for _ in code.co_freevars))
-        for code in {code for each in _functions(vars(module), module.__name__) for code in _inner(each.__code__)}
+        for code in {code for each in outer for code in _inner(each)}
     )
     found = [each for each in made if label_of_code(each) == code_label]
     if len(found) != 1:

@@ -297,8 +297,9 @@ def _function(value: types.FunctionType) -> Node:
     """Show the closure, and what else a function of the program holds."""
     module, found = str(value.__globals__.get("__name__")), {}
     is_own = is_program(value.__code__.co_filename)
-    if value.__closure__ and (is_own or (is_walked(module) and module.partition(".")[0] != "torch")):
-        cells = zip(value.__code__.co_freevars, map(frames.contents, value.__closure__), strict=True)
+    is_inner = value.__closure__ or (is_own and value.__name__ == "<lambda>")
+    if is_inner and (is_own or (is_walked(module) and module.partition(".")[0] != "torch")):
+        cells = zip(value.__code__.co_freevars, map(frames.contents, value.__closure__ or ()), strict=True)
         found = {name: each for name, each in cells if each is not MISSING and name != "__class__"}
         if not (value.__defaults__ or value.__kwdefaults__ or "__class__" in value.__code__.co_freevars):
             found[CODE] = names.label_of_code(value)

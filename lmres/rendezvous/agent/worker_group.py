@@ -396,6 +396,8 @@ class WorkerGroup:
                     log.info("if rank %d aborts, its message will not be known: %s", worker.place.rank, error)
             case "watch":
                 _note_watch(worker, message)
+            case "seeks":
+                reported.seeks = True
             case "loaded" if isinstance(size := message.get("bytes"), int) and 0 <= size < 1 << 63:
                 reported.restore_bytes = size
             case "holding":
@@ -544,7 +546,7 @@ class WorkerGroup:
     def _is_in_set_up(self, worker: WorkerProcess) -> bool:
         """Return whether the first forward is known not to have begun. Only a watched worker marks it."""
         page = worker.progress.look(worker.training_pid) if self._context.policy.detection.enabled else None
-        return page is not None and not page.in_loop and not worker.reported.stepped
+        return page is not None and not (page.in_loop or worker.reported.seeks or worker.reported.stepped)
 
     def add_evidence(
         self, cause: Cause, weight: Any, at_ms: int, *, generation: int | None = None, **more: Any

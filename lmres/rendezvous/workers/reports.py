@@ -27,6 +27,7 @@ class Reported:
     - ``paused_at``: the step at whose boundary it waits with its state saved. ``unprotected``: it can not save it.
     - ``lasting``: checksums of the files that it keeps open for writing. None before its first step.
     - ``last_words``: what its compiled code has printed last. ``restore_bytes``: the size of the state it restores.
+    - ``seeks``: it restores a state, and its set-up has ended.
     """
 
     attached: bool = False
@@ -40,6 +41,7 @@ class Reported:
     lasting: frozenset[int] | None = None
     last_words: LastWords | None = None
     restore_bytes: int = 0
+    seeks: bool = False
 
 
 class ReportReader:

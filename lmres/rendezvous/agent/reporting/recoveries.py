@@ -211,8 +211,9 @@ class Recoveries:
 
 def _are_in_loop(worker_group: WorkerGroup) -> bool:
     """Return whether all workers have ended their imports and their set-up. Only watched workers mark that."""
-    pages = [w.progress.look(w.training_pid) for w in worker_group.monitor.workers(worker_group.generation)]
-    return bool(pages) and all(page is not None and page.in_loop for page in pages)
+    workers = worker_group.monitor.workers(worker_group.generation)
+    pages = [(w.reported.seeks, w.progress.look(w.training_pid)) for w in workers]
+    return bool(pages) and all(seeks or (page is not None and page.in_loop) for seeks, page in pages)
 
 
 def _with_level(record: Recovered, now: Continuation) -> Recovered:
