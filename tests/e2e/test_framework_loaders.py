@@ -40,5 +40,5 @@ def test_a_second_failure(nursery: Nursery, tmp_path: Path) -> None:
     fails_twice(Trial(nursery, tmp_path, "streams.py", "stream", "0", "60", "stateful"), 100, 140)
 
 
-def test_a_shuffle_buffer_is_filled_by_fetching(nursery: Nursery, tmp_path: Path) -> None:
-    assert fetched(comes_back(Trial(nursery, tmp_path, "streams.py", "hf_shuffled", "0", "50"))) == STEPS
+def test_a_shuffle_buffer_comes_back(nursery: Nursery, tmp_path: Path) -> None:
+    assert fetched(comes_back(Trial(nursery, tmp_path, "streams.py", "hf_shuffled", "0", "50"))) < STEPS

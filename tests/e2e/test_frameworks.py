@@ -56,8 +56,8 @@ def nursery_with(modules: Sequence[str], python: Path = PYTHON) -> Iterator[Nurs
         for each in BEFORE_IMPORTS:
             patch.setenv(*each.split("="))
         found = Nursery(str(python), modules)
-    yield found
-    found.close()
+    with contextlib.closing(found):
+        yield found
 
 
 @contextlib.contextmanager

@@ -75,8 +75,8 @@ def test_a_loop_ends_with_its_epochs_also_if_these_have_fewer_steps_than_are_don
 
 def test_a_program_that_ends_early_on_fewer_ranks_is_not_taken_for_a_refusal(job: Job) -> None:
     """A refusal would give the state up at once, and for good."""
-    job.trained(2, "ddp", "--steps", "4", keep=3)
-    assert [note[2] for note in job.life(1, "ddp", "--steps", "2", step=3).noted("failure")] == ["ResumeError"]
+    job.trained(2, "ddp", "--epochs", "2", keep=15)
+    assert [note[2] for note in job.life(1, "ddp", "--epochs", "1", step=15).noted("failure")] == ["ResumeError"]
 
 
 def test_ranks_with_one_seed_keep_drawing_the_same_numbers(job: Job) -> None:
@@ -217,21 +217,21 @@ def test_the_files_of_each_release_are_continued_on_three_ranks(tmp_path: Path, 
 @pytest.mark.parametrize(
     ("program", "modules", "steps"),
     [
-        (("with_transformers.py", "--wide", "--stock", "--no-workers"), IMPORTED["with_transformers.py"], 44),
-        (("with_lightning.py", "--wide"), IMPORTED["with_lightning.py"], 44),
+        (("with_transformers.py", "--wide", "--stock", "--no-workers"), IMPORTED["with_transformers.py"], 26),
+        (("with_lightning.py", "--wide"), IMPORTED["with_lightning.py"], 26),
     ],
     ids=["transformers", "lightning"],
 )
 def test_a_trainer_continues_on_fewer_ranks(
     tmp_path: Path, program: tuple[str, ...], modules: tuple[str, ...], steps: int
 ) -> None:
-    """The two ranks are in their second epoch. One rank is in its first one then."""
+    """The two ranks are in their second epoch. One rank continues in that epoch."""
     with nursery_with(modules) as nursery:
         job, arguments = Job(nursery, tmp_path, COMMON / program[0], **TORCHRUN), (str(tmp_path / "out"), *program[1:])
         job.trained(2, *arguments, keep=18)
-        one = job.trained(1, *arguments, step=18, keep=25)
+        one = job.trained(1, *arguments, step=18, keep=22)
         assert one.level[0] == "state" and ";" not in one.level[1]
-        again = job.trained(1, *arguments, step=25)
+        again = job.trained(1, *arguments, step=22)
         assert again.level == ("exact", "")
         assert again.last_words[0].split()[:5] == one.last_words[0].split()[:5]
         assert int(one.last_words[0].split()[4]) == steps

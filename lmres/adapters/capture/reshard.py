@@ -167,8 +167,8 @@ class Resharding:
             return False
 
     def is_like_parameter(self, item: str) -> bool:
-        """Return whether this is a plain tensor with the shape of what the donor held of a parameter."""
-        shapes = (self.loaded.tensors[each].shape for each in self._parameters())
+        """Return whether this is a plain tensor with the shape of what the donor held of a sharded parameter."""
+        shapes = (self.loaded.tensors[each].shape for each in self._parameters() if self._spec(each) is not None)
         return self._spec(item) is None and self.loaded.tensors[item].shape in shapes
 
     def has_donors_boxes(self, parameters: Iterable[torch.Tensor]) -> bool:

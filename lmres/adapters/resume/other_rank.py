@@ -94,7 +94,7 @@ class OtherRank:
 
     def _own_parts(self, index: int, here: Node, live: Any) -> Iterator[Any]:
         node = self._captured.graph[index]
-        if isinstance(live, torch.utils.data.IterableDataset):  # reading it up to its place sets the others
+        if issubclass(type(live), torch.utils.data.IterableDataset):  # reading it up to its place sets the others
             yield from (name for name in node.names if "epoch" not in name)
         elif node.first is None:
             mine = here.parts() if node.names else {}

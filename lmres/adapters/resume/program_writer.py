@@ -69,7 +69,7 @@ class ProgramWriter:
         names = [each for each in settled if changes.sort(each) == "name"]
         # Each rank may name a folder by its own clock, and get that of rank 0 too. Then all must take the same one.
         names.sort(key=lambda each: each.now in names_of_rank_0)
-        self.renames = places.renames(engine, {each.then: each.now for each in names})
+        self.renames = places.renames(engine, {each.then: each.now for each in names}, names_of_rank_0)
         if self.renames and changes.is_new_job:
             say(
                 "lmres: this job continues with other names: "

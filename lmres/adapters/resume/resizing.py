@@ -47,7 +47,8 @@ class OldRank(OtherRank):
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         captured, resharded, lost = self._captured, self._resharded, set()
-        parameters = [each for each in present.objects if hasattr(type(each), "device_mesh") and each.requires_grad]
+        tensors = (each for each, node in zip(present.objects, present.graph, strict=True) if node.kind is Kind.TENSOR)
+        parameters = [each for each in tensors if hasattr(type(each), "device_mesh") and each.requires_grad]
         has_moved, items = bool(parameters) and not resharded.has_donors_boxes(parameters), captured.items
         for index, twin in twins.items():
             node = captured.graph[index]

@@ -25,7 +25,7 @@ from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, Graph, Kind
 from lmres.adapters.variables.tensors import Described, Holds
-from lmres.errors import StateMismatch
+from lmres.errors import ReshardRefused, StateMismatch
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
 Found = dict[str, list[Any]]
@@ -68,12 +68,17 @@ def counterparts(
             found[kind] = [others.pop(0) if each is MISSING else each for each in found[kind]]
     for at, root in enumerate(found["roots"]):
         if root is MISSING and searches:
-            found["roots"][at] = _search(meta["roots"][at], found["roots"], objects, is_taken)
+            root = _search(meta["roots"][at], found["roots"], objects, is_taken)
+            # Without its wrapper, as on one rank, a model stands for the one that was inside.
+            found["roots"][at] = root if root is not MISSING else _search(meta["roots"][at], found["roots"], objects)
     return found
 
 
 def _search(
-    captured: Mapping[str, Any], taken: Sequence[Any], objects: ProgramObjects, is_taken: Callable[[Any], bool]
+    captured: Mapping[str, Any],
+    taken: Sequence[Any],
+    objects: ProgramObjects,
+    is_taken: Callable[[Any], bool] = lambda _: False,
 ) -> Any:
     """Return the outermost module with these parameters; rather one that was called, or that an optimizer trains."""
     wanted = {restore.unwrapped(name) for name, _ in captured["parameters"]}
@@ -122,6 +127,8 @@ def put(
             problem = (
                 f"{len(kept) + len(lacking)} {kind.replace('roots', 'models')} were captured, but {len(kept)} are here"
             )
+            if resharding is not None and kind == "optimizers":  # such as one that is sharded only now
+                raise ReshardRefused(f"{resharding.change}, and the optimizers are others than before")
             if left_out is None or (kind == "roots" and not kept):
                 raise StateMismatch(problem)
             left_out.append(problem)

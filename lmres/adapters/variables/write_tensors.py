@@ -69,6 +69,10 @@ class TensorWriter:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
         shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
         described = Described(*node.data)
+        is_place = isinstance(live, torch.Tensor) and list(live.shape) == described.shape
+        if in_place and is_place and described.where[1] is None and described.is_sharded != (spec_of(live) is not None):
+            self.shards[described.where[0]] = live  # another number of ranks may have another layout
+            return live
         if described.is_sharded:
             return self._sharded(described, live)
         known, version = self._written.get(index, (None, 0))

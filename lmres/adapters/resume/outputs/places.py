@@ -23,7 +23,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -89,11 +89,13 @@ def written_files() -> list[str]:
     return found[:MAX_FILES]
 
 
-def renames(engine: Memory, names: Mapping[str, str]) -> dict[str, str]:
-    """Return those pairs of an old and a new text that name a new place, the longest first."""
+def renames(engine: Memory, names: Mapping[str, str], known: Collection[str] = ()) -> dict[str, str]:
+    """Return those pairs of an old and a new text that name a new place, the longest first. ``known``: new places that
+    another rank may be filling already."""
     paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT, {}).items()}
     names = {**{old: new for old, new in paths.items() if old != new}, **names}
-    found = [(old, new) for old, new in names.items() if len(old) >= MIN_NAME and new and not _was_used(engine, new)]
+    found = [(old, new) for old, new in names.items() if len(old) >= MIN_NAME and new]
+    found = [(old, new) for old, new in found if new in known or not _was_used(engine, new)]
     return dict(sorted(found, key=lambda pair: -len(pair[0])))
 
 
