@@ -456,8 +456,9 @@ def test_an_older_state_is_used_if_the_newest_files_are_damaged(tmp_path: Path) 
         newest = max(folder.glob("step-*/*.safetensors"))
         newest.write_bytes(bytes(newest.stat().st_size))
     with training(tmp_path / "next", "a", "b", policy=policy, run_id="again") as run:
-        assert run.pid(0) not in pids
-        assert run.notes(0)[0]["step"] > 1
+        # The new folder gets the earlier notes too.
+        new = wait_until("a new step", lambda: [note for note in run.notes(0) if note["pid"] not in pids])
+        assert new[0]["step"] > 1
         run.stop()
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
 

@@ -10,6 +10,8 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.contents import ProgramContents
@@ -47,14 +49,16 @@ class OldRank(OtherRank):
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         captured, resharded, lost = self._captured, self._resharded, set()
-        tensors = (each for each, node in zip(present.objects, present.graph, strict=True) if node.kind is Kind.TENSOR)
-        parameters = [each for each in tensors if hasattr(type(each), "device_mesh") and each.requires_grad]
+        trained = [each for each in present.objects if issubclass(type(each), torch.Tensor) and each.requires_grad]
+        parameters = [each for each in trained if hasattr(type(each), "device_mesh")]
         has_moved, items = bool(parameters) and not resharded.has_donors_boxes(parameters), captured.items
+        whole = {tuple(each.shape) for each in trained if each.is_leaf}
         for index, twin in twins.items():
             node = captured.graph[index]
             if node.kind in (Kind.TENSOR, Kind.ARRAY) and (described := Described(*node.data)).holds == Holds.STORED:
                 item = items.get(described.where[0], "")
                 is_shard = has_moved and node.first is not None and item and resharded.is_like_parameter(item)
+                is_shard = is_shard and not (tuple(described.shape) == present.objects[twin].shape in whole)
                 if is_shard or (described.is_sharded and item and not resharded.fits(item, present.objects[twin])):
                     lost.add(index)
         if lost:
