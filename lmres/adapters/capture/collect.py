@@ -52,13 +52,14 @@ class Collector:
     def forget(self) -> None:
         self._fixed = None
 
-    def collect(self, state: State, guesses: list[Guess] | None = None) -> ProgramSnapshot:
+    def collect(self, state: State, guesses: list[Guess] | None = None, *, are_spent: bool = False) -> ProgramSnapshot:
         """Return a training state as items and meta data.
 
         Call it between two steps: after the optimizer step and what follows it, before the next forward. Raises
         CaptureError, which names the place, when something cannot be captured exactly.
 
         With ``guesses`` it never waits for a device, and adds to that list what it assumes instead.
+        ``are_spent``: the program is about to drop its gradients, so they count as zero.
         """
         try:
             with quiet():
@@ -67,7 +68,8 @@ class Collector:
                     fixed = self._fixed = None
                     fixed = _Fixed(state)
                     self._fixed = fixed if self._may_keep(fixed) else None
-                return _Changing(state, fixed, lambda gradients: self._are_zero(gradients, guesses)).snapshot()
+                are_zero = None if are_spent else lambda gradients: self._are_zero(gradients, guesses)
+                return _Changing(state, fixed, are_zero).snapshot()
         except CaptureError:
             raise
         except Exception as problem:
@@ -307,9 +309,10 @@ def _is_steady(value: object) -> bool:
 
 
 class _Changing:
-    """Builds one snapshot: the fixed items, and everything else as it is now."""
+    """Builds one snapshot: the fixed items, and everything else as it is now. Without ``are_zero`` all dense
+    gradients count as zero."""
 
-    def __init__(self, state: State, fixed: _Fixed, are_zero: Callable[[list[torch.Tensor]], bool]) -> None:
+    def __init__(self, state: State, fixed: _Fixed, are_zero: Callable[[list[torch.Tensor]], bool] | None) -> None:
         self._are_zero = are_zero
         self._state = state
         self._fixed = fixed
@@ -384,11 +387,17 @@ class _Changing:
             # None means a zero gradient with the same layout as its parameter.
             gradients[item] = None
             is_alike, part = spec_of(gradient) == spec_of(tensor), local(gradient, where)
+            if is_alike and self._are_zero is None:
+                continue
             if is_alike and part.is_cuda:
                 on_device.append((item, gradient, where))
             elif not is_alike or not is_zero(part):
                 gradients[item] = self._own.put(f"grad.{item}", gradient, where)
-        if on_device and not self._are_zero([local(gradient, where) for _, gradient, where in on_device]):
+        if (
+            on_device
+            and self._are_zero
+            and not self._are_zero([local(gradient, where) for _, gradient, where in on_device])
+        ):
             gradients |= {item: self._own.put(f"grad.{item}", gradient, where) for item, gradient, where in on_device}
         return gradients
 

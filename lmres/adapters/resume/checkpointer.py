@@ -30,6 +30,7 @@ from lmres.adapters.resume import ranks
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import Arguments, Moment, ResumeEngine
 from lmres.adapters.resume.evidence import STEPS, Evidence, hash_of_batch
+from lmres.adapters.resume.gradients import Gradients
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.outputs import places
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints, step_of_optimizers
@@ -94,6 +95,7 @@ class Checkpointer:
         self._saved_step = self._nonfinite_step = self._flushing_step = -1
         self._is_asked = self._has_begun = False
         self._unsought = ""
+        self._gradients = Gradients(engine)
         self._copier = Copier()
         self._collector = Collector()
         self._player: Player | None = None
@@ -170,6 +172,8 @@ class Checkpointer:
                 self._begin()
         if not self._contents.set_up and is_in_loop:
             self._guarded(lambda: self._end_set_up(frame))
+        if self._gradients.are_watched:
+            self._guarded(lambda: self._check_gradients((frame, arguments)))
         if engine.steps < self._evidence.until:
             self._guarded(lambda: self._verdict.note_batch(engine.steps + 1, hash_of_batch(arguments)))
         if player is not None and player.is_looking:
@@ -197,6 +201,13 @@ class Checkpointer:
         ranks.tell(step)
         self._report.began(step, loaded=is_loaded and step > 0)
         engine.go_on(engine.steps + step)
+
+    def _check_gradients(self, moment: Moment) -> None:
+        """If the program still has the gradients that a state has left out, drop that state and make room for them."""
+        if not self._gradients.were_dropped():
+            self._withdraw([self._engine.steps])
+            if self._reserved is not None and not self._fits(layout := plan_layout(state := self.snapshot(moment, []))):
+                self._reserve_for(state, layout)
 
     def stepped(self, step: int) -> None:
         """Handle the end of an optimizer step."""
@@ -397,9 +408,7 @@ class Checkpointer:
         if not self._fits(layout):
             if grant is not None:
                 self._vault.discard(grant)
-            self._copier.prepare_for(snapshot)
-            kind = equals(snapshot, machine.kind())
-            self._reserve(layout.shared_bytes, layout.own_bytes, kind, varying_bytes=_varying_bytes(snapshot))
+            self._reserve_for(snapshot, layout)
             return
         if grant is None or len(grant.own) < layout.own_bytes:
             return
@@ -430,6 +439,11 @@ class Checkpointer:
         )
         if self._copier.blocking:  # the program changes parameters before its optimizer steps
             self._seal_if_done()
+
+    def _reserve_for(self, snapshot: ProgramSnapshot, layout: Any) -> None:
+        self._copier.prepare_for(snapshot)
+        kind = equals(snapshot, machine.kind())
+        self._reserve(layout.shared_bytes, layout.own_bytes, kind, varying_bytes=_varying_bytes(snapshot))
 
     def _reserve(self, shared_bytes: int, own_bytes: int, layout: str, *, varying_bytes: int = 0) -> None:
         """Request memory with some reserve, or twice the size if the state keeps growing (LBFGS collects a history).
@@ -488,7 +502,9 @@ class Checkpointer:
         contents, problem = self._contents, "" if self.is_at_forwards else self._engine.loops.problem
         notes = {"process": self._evidence.process, "unsought": problem and f"the loop cannot be sought: {problem}"}
         with contents.shown():
-            snapshot = self._collector.collect(contents.state(*moment, notes, guesses), guesses)
+            is_sized = self._reserved is None and guesses is not None  # this state is only measured
+            are_spent = moment[1] is None and self._gradients.are_spent(if_unknown=is_sized)
+            snapshot = self._collector.collect(contents.state(*moment, notes, guesses), guesses, are_spent=are_spent)
         unsought = notes["unsought"] or (contents.hidden and f"{contents.hidden} changes and cannot be seen into")
         if unsought != self._unsought:
             self._unsought = str(unsought)

@@ -68,9 +68,9 @@ def counterparts(
             found[kind] = [others.pop(0) if each is MISSING else each for each in found[kind]]
     for at, root in enumerate(found["roots"]):
         if root is MISSING and searches:
-            root = _search(meta["roots"][at], found["roots"], objects, is_taken)
-            # Without its wrapper, as on one rank, a model stands for the one that was inside.
-            found["roots"][at] = root if root is not MISSING else _search(meta["roots"][at], found["roots"], objects)
+            found["roots"][at] = _search(meta["roots"][at], found["roots"], objects, is_taken)
+            if found["roots"][at] is MISSING:  # without its wrapper, a model stands for the one that was inside
+                found["roots"][at] = _search(meta["roots"][at], found["roots"], objects)
     return found
 
 
