@@ -39,12 +39,12 @@ def test_where_gradients_are_cleared(program: Start, where: str) -> None:
 
 def test_gradients_that_the_loop_drops_first_are_not_stored(program: Start, tmp_path: Path) -> None:
     program("zero_grad.py", "before").recorded(2, 5)
-    assert all(b"grad.0" not in (tmp_path / "images" / f"{step}-own0").read_bytes() for step in (2, 5))
+    assert all(b'"grad.' not in (tmp_path / "images" / f"{step}-own0").read_bytes() for step in (2, 5))
 
 
 def test_gradients_that_outlive_the_head_are_stored_from_the_first_state_on(program: Start, tmp_path: Path) -> None:
     program("zero_grad.py", "never").is_exact(2)
-    assert b"grad.0" in (tmp_path / "images" / "2-own0").read_bytes()
+    assert b'"grad.' in (tmp_path / "images" / "2-own0").read_bytes()
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
