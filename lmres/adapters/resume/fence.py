@@ -223,10 +223,11 @@ class Fence:
             return
         if (argument := _SAVERS.get((module, name))) is not None:
             path = frames.variables(frame)[argument]
-            if self._is_kept(path):
+            is_named = self._is_up and isinstance(path, (str, os.PathLike))
+            if self._is_kept(path) or (is_named and os.path.lexists(path) and _absolute(path) not in self._saved):
                 self._scratch = self._scratch or tempfile.TemporaryDirectory(prefix="lmres-")
                 frames.assign(frame, argument, f"{self._scratch.name}/{Path(os.fsdecode(path)).name}")
-            elif self._is_up and isinstance(path, (str, os.PathLike)):
+            elif is_named:
                 self._saved.append(os.path.abspath(path))  # noqa: PTH100
         elif self._is_up and module.startswith("torch.distributed.checkpoint") and "save" in name:
             self._refuse("a distributed checkpoint")

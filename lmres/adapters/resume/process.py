@@ -33,6 +33,8 @@ CLOCKS = re.compile(
     r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
 )
 """Names that may hold a time."""
+_MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)")
+"""Those that may hold a moment, and no sum of seconds."""
 _FROM_CLOCK = re.compile(r"([\w.]+) = [\w.]*(monotonic|perf_counter|default_timer)\(\)$")
 _BEGAN_S = time.monotonic()
 
@@ -75,5 +77,5 @@ def reset_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameTyp
     assigned = {found[1].rpartition(".")[2] for text in texts if (found := _FROM_CLOCK.match(text))}
     for node in graph:
         for at, (name, value) in enumerate(zip(node.names, node.values, strict=True)):
-            if type(value) is float and first <= value <= last and (name in assigned or CLOCKS.search(name)):
+            if type(value) is float and first <= value <= last and (name in assigned or _MOMENTS.search(name)):
                 node.values[at] = now  # type: ignore[index]

@@ -414,6 +414,8 @@ def _file(file: Any) -> Node:
             at = frames.next_line_at(file)
         else:
             file.flush()
+        if "w" in file.mode and "+" not in file.mode and at != os.fstat(file.fileno()).st_size:
+            at = 0  # what follows is not of lost steps: another rank has written it, or the program seeks
         data = [file.name if isinstance(file.name, str) else "", file.mode, getattr(file, "encoding", None), at]
     except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
         return _inert(file)

@@ -497,7 +497,7 @@ class Writer:
             return live
         is_alike = _view(live, node, looks=False) is not None
         for generator in ([live] if is_alike and (node.data or not views.yield_of(live)) else []) + [None]:
-            made = self._placed[index] = generator or _new_generator(node.label)
+            made = self._placed[index] = generator or _new_generator(node.label, self._libraries)
             if made is not MISSING and self._run_to_yield(node, made, was):
                 return made
         del self._placed[index]
@@ -541,9 +541,9 @@ def hides(graph: Graph, part: Any) -> bool:
     return False
 
 
-def _new_generator(label: str) -> Any:
+def _new_generator(label: str, libraries: Collection[str]) -> Any:
     """Return a generator of this function that has not begun. Its arguments are written like its other variables."""
-    function = names.find(label)
+    function = names.find(label) if label.startswith("torch.") else names.find_callable(label, libraries)
     function = inspect.unwrap(function) if type(function) is types.FunctionType else None
     if function is None or not inspect.isgeneratorfunction(function):
         return MISSING

@@ -170,7 +170,8 @@ def file_at(node: Node, path: str, live: Any) -> Any:
             open(path, "ab" if "b" in mode else "a", encoding=encoding) if is_missing and Path(path).is_file() else live
         )
     live.flush()
-    if "a" not in mode and "a" not in live.mode and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:
+    is_placed = "a" not in mode and "a" not in live.mode and (at > 0 or "+" in mode)
+    if is_placed and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:
         live.seek(at)
         if "r" not in mode and "+" not in mode:
             live.truncate()

@@ -89,6 +89,12 @@ def test_reading_and_new_files_and_caches_are_free(tmp_path: Path) -> None:
     assert files(tmp_path) == OLD | {"new/b": "a", ".cache/kernel": "new"}
 
 
+def test_a_checkpoint_in_a_cache_is_neither_replaced_nor_removed(tmp_path: Path) -> None:
+    set_up = "import torch; os.mkdir('.cache'); pathlib.Path('.cache/last.pt').write_text('old')"
+    assert run(tmp_path, "torch.save(1, '.cache/last.pt')", set_up=set_up) == []
+    assert files(tmp_path) == OLD | {".cache/last.pt": "old"}
+
+
 def test_a_log_that_is_still_open_goes_on_at_its_end(tmp_path: Path) -> None:
     head = """
         log = open('old.pt', 'w'); log.write(' again')

@@ -18,6 +18,7 @@ import io
 import itertools
 import logging
 import math
+import os
 import queue
 import random
 import re
@@ -369,6 +370,17 @@ def test_a_file_is_read_on_from_its_line(tmp_path: Path) -> None:
     then, now, differences = carry(path.open, next)
     with then, now:
         assert (list(now), differences) == (["b\n", "c\n"], [])
+
+
+def test_a_rank_that_has_written_nothing_leaves_the_log_of_another_whole(tmp_path: Path) -> None:
+    (path := tmp_path / "log").touch()
+
+    def opened() -> Any:
+        return open(path, "w", opener=lambda name, _: os.open(name, os.O_WRONLY))
+
+    then, now, _ = carry(opened, lambda _: path.write_text("of rank 0"))
+    with then, now:
+        assert path.read_text() == "of rank 0"
 
 
 def test_a_sampler_is_frozen_and_thawed_without_a_baseline() -> None:
