@@ -272,7 +272,8 @@ class Checkpointer:
             self._guarded(lambda: self._end_set_up(moment[0]))
         if self._first_guesses is None or self._first_guesses:
             self._guarded(lambda: self._try_guesses(moment))
-        is_waiting = self._pending is not None or (self._first_guesses and self._reserved is None)
+        is_unsure = self._first_guesses or self._gradients.are_unknown
+        is_waiting = self._pending is not None or (is_unsure and self._reserved is None)
         if self._engine.is_protected and self._is_due(step) and not is_waiting:
             self._is_asked = False
             self._guarded(lambda: self._capture(step, moment))
@@ -502,7 +503,8 @@ class Checkpointer:
         contents, problem = self._contents, "" if self.is_at_forwards else self._engine.loops.problem
         notes = {"process": self._evidence.process, "unsought": problem and f"the loop cannot be sought: {problem}"}
         with contents.shown():
-            is_sized = self._reserved is None and guesses is not None  # this state is only measured
+            # Such a state is only measured. With a device that waits for the next forward: pinning twice costs more.
+            is_sized = self._reserved is None and guesses is not None and not torch.cuda.is_initialized()
             are_spent = moment[1] is None and self._gradients.are_spent(if_unknown=is_sized)
             snapshot = self._collector.collect(contents.state(*moment, notes, guesses), guesses, are_spent=are_spent)
         unsought = notes["unsought"] or (contents.hidden and f"{contents.hidden} changes and cannot be seen into")

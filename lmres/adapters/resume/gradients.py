@@ -20,6 +20,10 @@ class Gradients:
         self.are_watched = self._are_left_out = False
         self._engine = engine
 
+    @property
+    def are_unknown(self) -> bool:
+        return self.are_watched and _ARE_DROPPED not in self._engine.learned
+
     def are_spent(self, *, if_unknown: bool) -> bool:
         """Return whether the state at this head does without the gradients."""
         known = self._engine.learned.get(_ARE_DROPPED)

@@ -51,11 +51,12 @@ def counterparts(
     objects: ProgramObjects,
     *,
     searches: bool,
+    may_unwrap: bool = False,
     is_taken: Callable[[Any], bool] = lambda _: False,
 ) -> Found:
     """Return the program's objects. ``written``: what a ``Writer`` has returned. ``searches``: look for the models that
     no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured
-    one."""
+    one. ``may_unwrap``: a model may stand for its missing wrapper too, as when one rank needs no DDP."""
     meta = captured.loaded.meta
     found = {kind: [written.get(f"{BESIDE}{kind} {at}", MISSING) for at in range(len(meta[kind]))] for kind in KINDS}
     for kind in KINDS[1:]:  # one of another class is named by the restore
@@ -69,7 +70,7 @@ def counterparts(
     for at, root in enumerate(found["roots"]):
         if root is MISSING and searches:
             found["roots"][at] = _search(meta["roots"][at], found["roots"], objects, is_taken)
-            if found["roots"][at] is MISSING:  # without its wrapper, a model stands for the one that was inside
+            if may_unwrap and found["roots"][at] is MISSING:
                 found["roots"][at] = _search(meta["roots"][at], found["roots"], objects)
     return found
 

@@ -321,6 +321,7 @@ class WayBack:
             written,
             objects,
             searches=searches,
+            may_unwrap=self._resharding is not None,
             is_taken=self._writer.has_taken if self._writer is not None else lambda _: False,
         )
         shards = self._writer.shards if self._writer is not None else {}

@@ -100,6 +100,8 @@ def main():
 dist.init_process_group("gloo")
 if "STORING" in os.environ:  # a state has these texts, to tell them from the program's own values
     socket.gethostname = lambda: "host"
+    os.chdir(os.environ["FILES"])
+    os.environ["FILES"] = "."
     os.environ.update(MASTER_ADDR="host", TORCHELASTIC_ERROR_FILE="", LMRES_STATE_DIR="", LMRES_RESTART_CONTEXT="")
 main()
 dist.barrier()

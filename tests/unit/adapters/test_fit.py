@@ -111,6 +111,9 @@ def test_a_module_that_is_gone_is_found_without_an_import(install: Install, tmp_
     sys.modules["deepspeed"].__path__ = [str(tmp_path)]
     (tmp_path / "ops" / "adam").mkdir(parents=True)
     (tmp_path / "ops" / "adam" / "cpu_adam.py").touch()
+    for name in ("runtime/pipe/engine.py", "runtime/base_optimizer.py"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
     assert adapter.misfits() == {}
     (tmp_path / "ops" / "adam" / "cpu_adam.py").unlink()
     assert "deepspeed.ops.adam.cpu_adam" in adapter.misfits()["exactness"]

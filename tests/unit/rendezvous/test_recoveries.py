@@ -40,7 +40,9 @@ class Agent:
             generation=number, started_ms=now_ms(), stopped_ms=None, step=0 if attached else None, has_failure=False
         )
         self.page = SimpleNamespace(in_loop=False)
-        worker = SimpleNamespace(training_pid=1, progress=SimpleNamespace(look=lambda _: self.page))
+        worker = SimpleNamespace(
+            training_pid=1, reported=SimpleNamespace(seeks=False), progress=SimpleNamespace(look=lambda _: self.page)
+        )
         self.worker_group.monitor = SimpleNamespace(workers=lambda _: [worker])
         self.reports.follow(self.plans[-1])
         return self.say()
