@@ -55,3 +55,25 @@ def test_a_program_that_has_not_arrived_fails(program: Start, tmp_path: Path, sa
     if says == "has made a step":  # the last attempt needs no loop
         last = trial.live("resume", "last", step=5, images=tmp_path / "images", settings={"direct": True})
         assert last.level[0] == "state" and last.noted("captured")[0][1] == 6 and last.last_words[0].endswith(" 10")
+
+
+@pytest.mark.parametrize("kind", ["numbers", "appends"])
+def test_what_a_loop_does_before_its_forward_is_done_once(program: Start, kind: str) -> None:
+    program("first_round.py", kind).is_exact(6)
+
+
+def test_a_restore_at_the_first_forward_replaces_no_checkpoint(program: Start) -> None:
+    trial = program("first_round.py", "saves")
+    recorded, resumed = trial.recorded(8, resume="env"), trial.resumed(8, resume="env")
+    assert resumed.last_words == recorded.last_words
+    assert resumed.files == recorded.files and "replaced2.pt" in resumed.files[0]
+
+
+def test_other_data_get_no_files_of_the_earlier_data(program: Start, tmp_path: Path) -> None:
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "rows").write_text(name)
+    trial = program("first_round.py", "reads", str(tmp_path / "first"))
+    trial.recorded(6)
+    resumed = trial.resumed(6, arguments=["reads", str(tmp_path / "second")], settings={"is_new_job": True})
+    assert resumed.codes == [0] and [each.name for each in (tmp_path / "second").iterdir()] == ["rows"]

@@ -12,14 +12,19 @@ from tests.e2e.running import Run, running
 pytestmark = pytest.mark.e2e
 
 POLICY = "checkpoint: {interval_steps: 1}\n"
-BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs", "verdict:raises"]
+BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs"]
 BROKEN_WAYS_BACK = [
     "head:raises",
     "tensors:raises",
     "variables:raises",
+    "variables:nonsense",
+    "variables:hangs",
     "comparison:raises",
+    "comparison:hangs",
+    "verdict:raises",
     "settings:raises",
     "restore:raises:2",  # no level works without this part, so it fails only once
+    "restore:hangs:2",
 ]
 
 
@@ -38,14 +43,16 @@ def test_a_broken_part_does_not_end_the_run(tmp_path: Path, planted: str) -> Non
         run.cluster.assert_nothing_left()
 
 
+@pytest.mark.timeout(500)
 @pytest.mark.parametrize("planted", BROKEN_WAYS_BACK)
 def test_a_broken_part_of_the_way_back_does_not_cost_the_state(tmp_path: Path, planted: str) -> None:
     env = {"PLANT": planted, "HOLD_AT": "8"}
-    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", max_restarts=1, env=env, policy=POLICY) as run:
+    policy = POLICY + "detection: {hang_timeout_s: 15}\n"
+    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", max_restarts=1, env=env, policy=policy) as run:
         a, b = run.cluster.form("a", "b")
         run.wait_held()
         run.kill_worker(random.Random(1))
-        assert (a.wait_exit(), b.wait_exit()) == (0, 0)
+        assert (a.wait_exit(400), b.wait_exit()) == (0, 0)  # the agent ends a hang of the way back after 135 s
         (step,) = {plan["recovery_step"] for plan in a.events("plan_committed")[1:]}
         assert step > 0 and a.events("training_resumed")[-1]["step"] == step + 1
         (recovery,) = a.events("recovery_completed")

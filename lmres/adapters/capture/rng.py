@@ -55,21 +55,6 @@ def kept_rng() -> Iterator[None]:
             torch.cuda.set_rng_state_all(devices)
 
 
-class Noted:
-    """One state, by default the present one. It is packed into bytes only when needed."""
-
-    __slots__ = ("_packed", "state")
-
-    def __init__(self, state: State | None = None) -> None:
-        self.state = state or get_rng()
-        self._packed: bytes | None = None
-
-    def packed(self) -> bytes:
-        if self._packed is None:
-            self._packed = pack(self.state)
-        return self._packed
-
-
 def pack(state: State) -> bytes:
     tensor, (version, words, gauss), numpys = state
     packed = None

@@ -79,6 +79,8 @@ class Player:
         """Steps between two replays. It may change, but on all ranks at the same step."""
         self.devices: set[Any] = set()
         """The CUDA devices that compute parts."""
+        self.models = 0
+        """The number of models whose parts it holds."""
         self._learns = learns
         self._tell = tell
         self._covered = covered
@@ -124,7 +126,7 @@ class Player:
     def at_boundary(self, step: int, roots: list[Any], arguments: tuple[Any, Any]) -> None:
         """Run the work of this boundary. ``arguments``: those of the forward that begins now."""
         if self._parts is None:
-            self._parts = Parts.of(roots)
+            self._parts, self.models = Parts.of(roots), len(roots)
             self._record_inputs(self._parts.all, arguments)
             return
         if self._turn is None:

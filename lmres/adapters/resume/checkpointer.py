@@ -29,7 +29,7 @@ from lmres.adapters.replay.player import Player
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import Arguments, Moment, ResumeEngine
-from lmres.adapters.resume.evidence import STEPS, Evidence, hash_of_batch
+from lmres.adapters.resume.evidence import STEPS, Evidence, awaited, hash_of_batch
 from lmres.adapters.resume.gradients import Gradients
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.outputs import places
@@ -40,6 +40,7 @@ from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.spi.engine import ReleasedState
 from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
 from lmres.errors import LmresError, VaultAway, VaultError
 from lmres.system.torch_names import describe
@@ -70,7 +71,7 @@ class _Capture:
     is_void: bool = False
 
 
-class Checkpointer:
+class Checkpointer(ReleasedState):
     """Captures the state at boundaries."""
 
     def __init__(
@@ -136,6 +137,10 @@ class Checkpointer:
         """The steps between two captures."""
         return self._pace.interval
 
+    def note_difference(self, reason: str) -> None:
+        """Note why the run differs from the one before the restart."""
+        self._verdict.differs(reason)
+
     def replay_with(self, player: Player) -> None:
         """Run the replays of a player whose owner sets their interval and compares their results."""
         self._player, self._replay_every = player, 0
@@ -195,8 +200,7 @@ class Checkpointer:
             step = ranks.ask()
             is_loaded = step > 0
         elif is_loaded:
-            number = self._contents.fingerprint()
-            saved = self._evidence.step_saved_with(number if isinstance(number, int) else number.number())
+            saved = self._evidence.step_saved_with(awaited(self._contents.fingerprint()))
             step = saved or step_of_optimizers(engine.objects, engine.objects.roots) or 0
         ranks.tell(step)
         self._report.began(step, loaded=is_loaded and step > 0)
@@ -214,12 +218,14 @@ class Checkpointer:
         self._steps += 1
         if self._steps == 1 and not self._is_measuring:  # the set-up and the way back say nothing about a step
             self._meter.cut(steps=1, steps_s=0.0)
-        if step <= self._evidence.until:
-            self._verdict.note_step(step, self._contents.fingerprint())
-        self._evidence.poll()
-        if not self._engine.is_followed:
-            self._saves.stepped()
-        self._verdict.stepped()
+        try:
+            if step <= self._evidence.until:
+                self._verdict.note_step(step, self._contents.fingerprint())
+            self._evidence.poll()
+            if not self._engine.is_followed:
+                self._saves.stepped()
+        finally:  # the other ranks wait for this one's findings
+            self._verdict.stepped()
         if self._player is not None and self._player.devices and step == self._replayed_step + 1:
             self._player.note_peak()
 
@@ -247,10 +253,11 @@ class Checkpointer:
         at once. This may run at any moment, also in another thread."""
         self._contents.forget()
         self._collector.forget()
-        if self._engine.outside() and not len(self._engine.objects.roots):
-            if self._pending is not None:
+        if self._engine.outside():
+            models = len(self._engine.objects.roots)
+            if self._pending is not None and not models:
                 self._guarded(self._seal)
-            if self._player is not None:
+            if self._player is not None and models < self._player.models:
                 self._player.forget()
 
     # -- capture -------------------------------------------------------------------------------------------------------

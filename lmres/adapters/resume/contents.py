@@ -20,7 +20,6 @@ import torch
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample
-from lmres.adapters.capture.program import walk as modules_of
 from lmres.adapters.capture.state import State
 from lmres.adapters.resume import generators, process, tuning
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
@@ -93,15 +92,13 @@ class ProgramContents:
 
     def walk(self, roots: Mapping[str, Any], guesses: list[Guess] | None = None) -> Walk:
         objects = self._engine.objects
-        modules = [module for root in objects.roots for _, module in modules_of(root)]
+        modules = objects.modules()
         own = [
-            each for m in modules for held in (m._parameters, m._buffers) for each in held.values() if each is not None
+            *objects.parameters(modules),
+            *(each for m in modules for each in m._buffers.values() if each is not None),
         ]
         own += [shard for m in modules for _, shard in framework_of(m).shards(m)]
         states = [pair for at, each in enumerate(objects.optimizers) for pair in states_of(each, at)]
-        own += [
-            each for optimizer in objects.optimizers for group in optimizer.param_groups for each in group["params"]
-        ]
         kept = [*zip(own, itertools.repeat(None)), *states]
         scratch = [each for root in objects.roots for each in framework_of(root).scratch(root)]
         # An added object restores its own memory.

@@ -175,7 +175,7 @@ class ResumeEngine(Released):
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
         is_judged = self.way_back is not None  # after the next step, which needs protection until then
-        self.phase, self.way_back, self.steps = "live", None, step
+        self.phase, self.way_back, self.steps, self.started_at = "live", None, step, step
         self.rounds, self._stepped_by, self._has_forward = Rounds(step, stepped), None, False
         if not is_judged:
             self._give_up_if_refused()

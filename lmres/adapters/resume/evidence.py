@@ -52,6 +52,11 @@ class LateBatch:
 Number = int | Late | LateBatch
 
 
+def awaited(number: Number) -> int:
+    """Return a hash, and wait for the device if it must."""
+    return number if isinstance(number, int) else number.number()
+
+
 def hash_of_batch(arguments: tuple[Any, Any]) -> Number:
     """Return a hash of the shapes and of some elements of the tensors, 0 if there are none."""
     tensors = [each for each in leaves((*arguments[0], *arguments[1].values()), 3) if isinstance(each, torch.Tensor)]
@@ -81,7 +86,7 @@ class Evidence:
     def poll(self, *, waits: bool = False) -> None:
         while self._late and (isinstance(self._late[0][0], int) or waits or self._late[0][0].is_there):
             number, write = self._late.popleft()
-            write(number if isinstance(number, int) else number.number())
+            write(awaited(number))
 
     def _write(self, subject: Subject, step: int, then: Callable[[int], None], number: int) -> None:
         process = _ANY_PROCESS if subject == "saved" else self.process

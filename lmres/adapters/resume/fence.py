@@ -5,7 +5,7 @@ again.
 
 1. A file that exists is not replaced or appended to. The program writes to a scratch file instead. If it still has that
    open at the arrival, it goes on at the end of the real one. In the set-up this holds for files that the loop has
-   written, such as a log that is opened with ``w``.
+   written, such as a log that is opened with ``w``. Without a route to follow, all before the first forward is set-up.
 2. Whatever else would change a file, start a command or send something is *refused*: an exception ends the program's
    call that has led there. That call returns ``NOTHING``, and the program goes on behind it. To catch the exception,
    each call of the program's own code is wrapped, just before Python makes it.
@@ -111,6 +111,8 @@ class Fence:
         builtins.open = io.open = self._patched
         for traced in (Fence._guarded, Fence._on_audit, Fence._on_profile):
             untraced(traced.__code__)
+        self._is_auditing = True
+        sys.addaudithook(functools.partial(Fence._on_audit, self))
 
     @property
     def is_guarding(self) -> bool:
@@ -119,14 +121,19 @@ class Fence:
     def put_up(self) -> None:
         self._since_s, self._is_up = dividing_time(), True
         self._threads = {each.ident for each in threading.enumerate()} - {self._main}
-        sys.addaudithook(functools.partial(Fence._on_audit, self))
+        for file in [each for each in self._files if not each.closed and each.seekable()]:
+            if (flags := self._flags(file.fileno())) & os.O_APPEND:
+                file.flush()
+                scratch = self._open_scratch(os.readlink(f"/proc/self/fd/{file.fileno()}"), flags | os.O_CREAT)  # noqa: PTH115
+                os.dup2(scratch, file.fileno(), inheritable=os.get_inheritable(file.fileno()))
+                os.close(scratch)
         sys.setprofile(self._on_profile)
 
     def take_down(self, *, keeps_files: bool = True) -> None:
         """End all of it. The files that the program has open go on in the real ones."""
         if self._is_up:
             sys.setprofile(None)
-        self._is_up, self._is_of_loop = False, lambda _: False
+        self._is_up, self._is_auditing, self._is_of_loop = False, False, lambda _: False
         if builtins.open is self._patched:
             builtins.open = io.open = self._open
         if not keeps_files:
@@ -249,9 +256,12 @@ class Fence:
         raise Refused(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._is_up or self._engine.inside or threading.get_ident() in self._threads:
+        if not self._is_auditing or self._engine.inside or threading.get_ident() in self._threads:
             return
-        if event == "open":
+        if not self._is_up:  # nothing is refused in the set-up, so the new file gets the old one's bytes
+            if event == "os.rename" and self._replaces_kept_file(*arguments):
+                shutil.copy2(arguments[1], arguments[0])
+        elif event == "open":
             if arguments[2] & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(arguments[0]):
                 self._refuse(f"writing {arguments[0]}")
         elif event in _CHANGES:
@@ -271,6 +281,10 @@ class Fence:
             event == "http.client.send" and isinstance(arguments[1], bytes) and (found := _REQUEST.match(arguments[1]))
         ):
             self._refuse(f"the request {found[1].decode(errors='replace').partition('?')[0]}")
+
+    def _replaces_kept_file(self, source: Any, target: Any, *folders: int | None) -> bool:
+        are_files = all(os.path.isfile(each) and not os.path.islink(each) for each in (source, target))  # noqa: PTH113, PTH114
+        return are_files and set(folders) <= {None, -1} and self._is_kept(target) and not self._is_kept(source)
 
     def _on_profile(self, frame: FrameType, event: str, called: Any) -> None:
         if event != "c_call" or not self._is_up or self._engine.inside:

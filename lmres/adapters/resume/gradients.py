@@ -6,7 +6,6 @@ and would be stored for each rank. A state has zeros in their place. The next fo
 
 from __future__ import annotations
 
-from lmres.adapters.capture.program import walk
 from lmres.adapters.resume.engine import ResumeEngine
 
 _ARE_DROPPED = "the loop begins by dropping its gradients"
@@ -39,8 +38,4 @@ class Gradients:
 
     def _exist(self) -> bool:
         objects = self._engine.objects
-        held = [each for root in objects.roots for _, module in walk(root) for each in module._parameters.values()]
-        held += [
-            each for optimizer in objects.optimizers for group in optimizer.param_groups for each in group["params"]
-        ]
-        return any(each is not None and each.is_leaf and each.grad is not None for each in held)
+        return any(each.is_leaf and each.grad is not None for each in objects.parameters(objects.modules()))

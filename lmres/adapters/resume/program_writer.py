@@ -16,7 +16,7 @@ from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents, states_of
 from lmres.adapters.resume.engine import Arguments
-from lmres.adapters.resume.evidence import hash_of_batch
+from lmres.adapters.resume.evidence import awaited, hash_of_batch
 from lmres.adapters.resume.fence import NOTHING
 from lmres.adapters.resume.loaders.mover import Mover
 from lmres.adapters.resume.other_rank import OtherRank
@@ -85,6 +85,7 @@ class ProgramWriter:
             move_pass=self._mover,
             makes_objects=not is_last_try,
             is_switched_off=changes.is_new_job and any(each.now in (None, MISSING, 0) for each in settings),
+            is_same_start=not changes.is_new_job and other is None and not changes.typed,
         )
         self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: verdict.differs(_CROSSED))
         self._writer = Writer(captured.graph, self._tensors, self._rules, captured.first, fresh)
@@ -255,7 +256,4 @@ class ProgramWriter:
 
 def _content(value: Any) -> Any:
     """Return something that is equal for equal items."""
-    number = hash_of_batch(((value,), {}))
-    return [each for each in leaves([value]) if type(each) in ATOMS], number if isinstance(
-        number, int
-    ) else number.number()
+    return [each for each in leaves([value]) if type(each) in ATOMS], awaited(hash_of_batch(((value,), {})))

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from lmres.adapters.capture.program import walk
+
 KINDS = ("roots", "optimizers", "schedulers", "scalers")
 
 
@@ -98,3 +100,11 @@ class ProgramObjects:
     optimizers: WeakRegistry = field(default_factory=WeakRegistry)
     schedulers: WeakRegistry = field(default_factory=WeakRegistry)
     scalers: WeakRegistry = field(default_factory=WeakRegistry)
+
+    def modules(self) -> list[Any]:
+        return [module for root in self.roots for _, module in walk(root)]
+
+    def parameters(self, modules: Sequence[Any]) -> list[Any]:
+        """Return the parameters of these modules and of the optimizers. Some are in the list twice."""
+        found = [each for module in modules for each in module._parameters.values() if each is not None]
+        return found + [each for kept in self.optimizers for group in kept.param_groups for each in group["params"]]

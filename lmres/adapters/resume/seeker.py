@@ -41,7 +41,8 @@ class Stops(Protocol):
 
 
 class Seeker:
-    """``is_loose``: a running loop is found whatever calls lead to it."""
+    """``is_loose``: a running loop is found whatever calls lead to it. On an empty route it only shows calls to the
+    fence."""
 
     def __init__(self, route: Route, stops: Stops, fence: Fence, *, is_loose: bool) -> None:
         self._route, self._stops, self._fence, self._is_loose = route, stops, fence, is_loose
@@ -53,6 +54,14 @@ class Seeker:
         self._traced: dict[int, int] = {}
         for traced in (Seeker._on_call, _Follower.__call__):
             untraced(traced.__code__, all_below=True)
+
+    @property
+    def has_route(self) -> bool:
+        return bool(self._route.running)
+
+    def drop_route(self) -> None:
+        self._route, self._names = Route((), ()), set()
+        self._untrace_frames()
 
     def start(self) -> None:
         self._before, self._is_on = sys.gettrace(), True
@@ -68,6 +77,10 @@ class Seeker:
         if self._is_on:
             self._is_on = False
             sys.settrace(self._before)
+        self._untrace_frames()
+
+    @staticmethod
+    def _untrace_frames() -> None:
         frame: FrameType | None = sys._getframe()
         while frame is not None:
             if isinstance(frame.f_trace, _Follower):
@@ -79,7 +92,8 @@ class Seeker:
         if code.co_name in self._fence.WATCHED and event:
             self._fence.at_call(frame)
         is_on_route = code.co_name in self._names and (module_of(frame), code.co_name) in self._functions
-        if not (is_on_route or (self._fence.is_guarding and is_program(code.co_filename) and self.may_trace(frame))):
+        is_guarded = self.has_route and self._fence.is_guarding
+        if not (is_on_route or (is_guarded and is_program(code.co_filename) and self.may_trace(frame))):
             return None
         if not isinstance(frame.f_trace, _Follower):  # a generator is called again after each yield
             frame.f_trace = _Follower(self, is_on_route=is_on_route)

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from lmres.adapters.resume import ranks
-from lmres.adapters.resume.evidence import STEPS, Evidence, Number, Subject
+from lmres.adapters.resume.evidence import STEPS, Evidence, Number, Subject, awaited
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
@@ -52,7 +52,7 @@ class Verdict:
     def restored(self, step: int, fingerprint: Number) -> None:
         """Judge the restore of ``step`` after the next step."""
         self._step, self._pending = step, self._judge
-        self._before = fingerprint if isinstance(fingerprint, int) else fingerprint.number()
+        self._before = awaited(fingerprint)
         self._evidence.until = step + STEPS
         if self.is_strict and self.differences:
             self._lower(self.differences)
@@ -71,7 +71,7 @@ class Verdict:
     def note_step(self, step: int, weights: Number) -> None:
         """Keep the fingerprint after a step. Compare it and the batch with those of the earlier process."""
         if then := self._expected.get("batches", {}).get(step):  # the earlier process may have died before its last one
-            found = [each if isinstance(each, int) else each.number() for each in self._batches]
+            found = list(map(awaited, self._batches))
             self._compare("batches", step, True, then if then in found else next(iter(found), 0))
         self._batches.clear()
         self._evidence.add(

@@ -11,6 +11,7 @@ loop at the step by itself, or whose loop cannot be sought.
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
@@ -25,11 +26,12 @@ from lmres.adapters.resume.contents import LEFT, ProgramContents
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.old_formats import OldWriter
 from lmres.adapters.resume.outputs import places, repeats
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.route import Site
+from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.source import Loop
@@ -75,7 +77,6 @@ class WayBack:
         self._settings, self._restored, self._report = settings, restored, report
         self._on_arrival, self._on_failure = on_arrival, fail
         self._writer: ProgramWriter | None = None
-        self._seeker: Seeker | None = None
         self._is_early_due = False
         self.starts_by_itself = settings.resume == "env"
         """The program begins its loop at the step, so its iterators stay where they are."""
@@ -94,9 +95,11 @@ class WayBack:
         self._fence = Fence(engine, lambda path: places.is_of_loop(engine, path))
         with self._part("the notes of the state"):
             self._recall()
+        is_sought = not settings.direct and not self.starts_by_itself and bool(captured.route.running)
+        route = captured.route if is_sought else Route((), ())
+        self._seeker = Seeker(route, self, self._fence, is_loose=settings.failures > 0)
         with self._part("the program's loop"):
-            if captured.route.running and not settings.direct and not self.starts_by_itself:
-                self._seeker = Seeker(captured.route, self, self._fence, is_loose=settings.failures > 0)
+            if captured.has_graph:  # older states have a tracer of their own
                 self._seeker.start()
 
     def _recall(self) -> None:
@@ -149,8 +152,7 @@ class WayBack:
 
     def stop(self) -> None:
         """Stop seeking without arriving: the program has failed, or this is a forked child."""
-        if self._seeker is not None:
-            self._seeker.stop()
+        self._seeker.stop()
         self._fence.take_down(keeps_files=False)
 
     # -- called by the seeker ------------------------------------------------------------------------------------------
@@ -193,9 +195,8 @@ class WayBack:
     def starts_at_step(self) -> None:
         """Note that the program has said that it starts its loop at the step by itself."""
         self.starts_by_itself = True
-        if self._seeker is not None and self._engine.phase == "setup":
-            self._seeker.stop()
-            self._seeker = None
+        if self._engine.phase == "setup":
+            self._seeker.drop_route()
 
     def before_module(self) -> None:
         """Let a head that evaluates see the restored model. Most heads do not, and a large state takes long to copy."""
@@ -208,7 +209,7 @@ class WayBack:
         is_in_set_up = not is_in_loop and self._captured.notes.get("is_in_loop", False)
         if is_in_set_up and not self._captured.has_graph:
             is_in_set_up = not old_formats.repeats_without_loop(self._engine, frame)
-        if self._seeker is None and not is_in_set_up:
+        if not self._seeker.has_route and not is_in_set_up:
             with self._failing():
                 if not isinstance(self._writer, OldWriter):
                     self._end_set_up(frame)
@@ -344,7 +345,9 @@ class WayBack:
         own_rng += writer.own_generators() if isinstance(writer, OldWriter) else []
         with self._part("the program's variables", is_needed=True):
             if writer is not None:
-                written = writer.write(frame, arguments, moves=not self.starts_by_itself)
+                # Loaders may take long to move. Only the last attempt is cut short, since it has no other way.
+                write = functools.partial(writer.write, frame, arguments, moves=not self.starts_by_itself)
+                written = dict(engine.guarded(write) if self._settings.direct and captured.has_graph else write())
                 engine.loops.recall(captured.route.ended, written[LEFT])
         found = self._put(written, verdict.differences, searches=True)
         with rng.kept_rng():
@@ -357,9 +360,9 @@ class WayBack:
                     hook()
             with self._part("the program's variables"):
                 if writer is not None:
-                    writer.check(frame, arguments, moves=not self.starts_by_itself)
+                    engine.guarded(functools.partial(writer.check, frame, arguments, moves=not self.starts_by_itself))
             with self._part("the new settings"):
-                self._tune()
+                engine.guarded(self._tune)
         for put_back in own_rng:
             put_back()
         self._note_findings(is_at_forward=arguments is not None)
@@ -404,18 +407,17 @@ class WayBack:
             say(f"lmres: not repeated on the way back: {sentence(self._fence.refused)}")
 
     def _stop_on_arrival(self) -> None:
-        if self._seeker is not None:
-            self._seeker.stop()
+        self._seeker.stop()
         self._fence.take_down()
 
     def _leave(self, step: int, stepped: Any) -> None:
         self._stop_on_arrival()
         places.note_loop(self._engine)
         repeats.allow(self._engine)
-        for each in self._contents.passes:
-            vars(each)["_lmres_pass"].batches.clear()
+        for each in filter(None, map(pass_of, self._contents.passes)):
+            each.batches.clear()
         if self._writer is not None:
             self._writer.release()
-        self._writer = self._seeker = self._restored = None
+        self._writer = self._restored = None
         del self._captured, self._tuning  # they hold the objects of the set-up
         self._engine.go_on(step, stepped)

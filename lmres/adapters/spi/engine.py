@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
 from typing import Any, Literal, Protocol
 
@@ -81,6 +81,9 @@ class KeptState(Protocol):
     def states(self) -> dict[str, Any]:
         """The added objects that are captured and restored, by name."""
 
+    def note_difference(self, reason: str) -> None:
+        """Note why the run differs from the one before the restart. The level is then ``state``."""
+
 
 class Engine(Memory, Protocol):
     """What ``Framework.install`` gets."""
@@ -118,10 +121,16 @@ class Engine(Memory, Protocol):
         """The same, but during the set-up it does not wait for the first training forward."""
 
 
+Loop = Reads = Steps = Engine
+
+
 class Released:
     """Further members of the engine that adapters may use. No step is skipped, and no read is logged."""
 
     skipping = is_far = logging = may_jump = begins_late = has_failed = False
+    iterators = log_length = 0
+    started_at: int | None = None
+    """The step at which the program's loop began in this process, None before that."""
     phase: Phase
     objects: Any
 
@@ -149,6 +158,25 @@ class Released:
     def read(self, original: Callable[..., Any], arguments: tuple[Any, ...], site: int) -> Any:
         return original(*arguments)
 
+    def moving_loop(self, iterators: int) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def jump_to(self, step: int, *, iterators: int, log_length: int | None) -> None:
+        """Do nothing: a loop is sought."""
+
+    def leaves_out(self, steps: int) -> None:
+        """Do nothing: a loop is sought."""
+
+
+class ReleasedState:
+    """The same for the checkpointer."""
+
+    def has_new_settings(self) -> bool:
+        return False
+
+    def start_at(self, step: int) -> None:
+        """Do nothing: a loop is sought."""
+
 
 class Forwards(Protocol):
     """For a framework that runs code of the program through a forward, as Lightning does."""
@@ -157,7 +185,7 @@ class Forwards(Protocol):
         """Tell the engine that a training forward begins."""
 
     def end(self, module: Any, result: Any) -> None:
-        """Tell the engine the result of a real forward."""
+        """Tell the engine the result of a forward."""
 
     def within(self, method: Any, *args: Any, **kwargs: Any) -> Any:
         """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""

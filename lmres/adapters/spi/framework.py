@@ -233,6 +233,22 @@ class Framework:
         changed. None if this rank has nothing to compute. ``dtype`` and ``device`` are those of the inputs."""
         return copies.copy_of(module)
 
+    # -- for calls of ``super()``; lmres itself asks none of these -----------------------------------------------------
+
+    counters: ClassVar[frozenset[str]] = frozenset()
+
+    def needs_real_step(self, module: Any) -> bool:
+        return False
+
+    def needs_backward(self, module: Any) -> bool:
+        return False
+
+    def forward_skipped(self, module: Any, *, with_gradients: bool) -> None:
+        return None
+
+    def order_problem(self, loader: Any) -> str:
+        return ""
+
 
 def release(version: str) -> tuple[int, ...]:
     """Return the first two numbers of a version."""

@@ -48,7 +48,7 @@ def thaw(data: bytes, roots: Mapping[str, Any]) -> dict[str, Any]:
 def classes(data: bytes) -> list[str]:
     """Return the classes of the objects whose state this is."""
     graph, _ = nodes.decode(data, tuple[Graph, _Stored])
-    return [graph[part[0]].label for part in graph[0].values if type(part) is list]
+    return [graph[part[0]].label for part in graph[0].values if nodes.is_node(part)]
 
 
 def _tensor(dtype: str, shape: list[int], raw: bytes) -> torch.Tensor:

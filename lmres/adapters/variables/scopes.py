@@ -84,7 +84,7 @@ class Scope:
 
     @property
     def is_in_loop(self) -> bool:
-        return self.frame is not None and bool(flow_of(self.frame.f_code).variables(self.frame.f_lasti)[0])
+        return self.frame is not None and flow_of(self.frame.f_code).is_in_loop(self.frame.f_lasti)
 
 
 def scope_of(frame: FrameType) -> Scope:

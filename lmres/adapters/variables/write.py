@@ -61,7 +61,7 @@ class Rules:
     ``own``: nodes in whose place this process keeps what it has. ``has_new_length``: the outermost loop ends where
     this process would end it. ``is_at_forward``: the program has already passed tensors to a forward.
     ``makes_objects``: objects of libraries are made also where none like them stands, although they may lack parts.
-    ``is_switched_off``: a new setting may be why a place is empty.
+    ``is_switched_off``: a new setting may be why a place is empty. ``is_same_start``: it is not, for all we know.
     ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
     """
 
@@ -73,6 +73,7 @@ class Rules:
     is_at_forward: bool = False
     makes_objects: bool = True
     is_switched_off: bool = False
+    is_same_start: bool = False
     move_pass: Callable[[Node, Any, Place], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
 
@@ -182,7 +183,7 @@ class Writer:
     def _is_setting(self, name: Any, part: Any, live: Any, was: _Was) -> bool:
         if not compare.is_unchanged(self._graph, part, self._first, was.first):
             return False
-        if live is None and is_node(part) and self._is_of_first_round(self._graph[part[0]]):
+        if live is None and self._is_of_first_round(self._graph[part[0]] if is_node(part) else _holding(part)):
             return False
         then, now = (
             g[each[0]] if is_node(each) else each for g, each in ((self._graph, part), (self._fresh, was.fresh))
@@ -196,11 +197,13 @@ class Writer:
 
     def _is_of_first_round(self, node: Node) -> bool:
         """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
-        forward, so it has the buffers that the first round makes before that."""
+        forward, so it has the buffers and the numbers that the first round makes before that."""
         held = (node, *(self._graph[each[0]] for each in node.items if is_node(each)))
-        is_changed = any(each.kind in (Kind.TENSOR, Kind.ARRAY) and each.data[0] == Holds.STORED for each in held)
+        tensors = [each.data[0] for each in held if each.kind in (Kind.TENSOR, Kind.ARRAY)]
+        if self._rules.is_same_start and (tensors or any(type(each) in (int, float) for each in node.items)):
+            return True
         is_reserved = bool(node.items) and all(each is None for each in node.items)
-        return (is_changed or is_reserved) and not self._rules.is_switched_off
+        return (Holds.STORED in tensors or is_reserved) and not self._rules.is_switched_off
 
     def _has_new_size(self, node: Node, was: _Was) -> bool:
         """Return whether a container has other keys or another length because of a new setting."""
@@ -560,6 +563,10 @@ def _view(live: Any, node: Node, *, looks: bool = True) -> Node | None:
         return node
     view = views.look(live)
     return view if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED) else None
+
+
+def _holding(atom: Any) -> Node:
+    return Node(Kind.TUPLE, "", items=[] if atom is None else [atom])
 
 
 def _is_same(a: Any, b: Any) -> bool:

@@ -231,13 +231,9 @@ class WorkerVault:
         """Withdraw the snapshot of this step, captured in this generation: it must not be used."""
         self._send_or_skip(messages.Withdraw(step))
 
-    def begin_log(self) -> None:
-        """Write the log from its beginning again. All earlier snapshots of this rank are dropped."""
-        self._send_or_skip(messages.NewLog())
-
     @property
     def log(self) -> memoryview:
-        """The rank's log: writable, sparse, 1 GiB long. Only append; sealed bytes must not change."""
+        """The rank's log: writable, sparse, 1 GiB long. Sealed bytes must not change."""
         if self._log is None:
             raise VaultError(self._off or self._disconnected)
         return self._log

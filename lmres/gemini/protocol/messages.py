@@ -195,10 +195,6 @@ class Withdraw(_Message):
     step: Count
 
 
-class NewLog(_Message):
-    """The worker writes its log anew. So no earlier snapshot can be used."""
-
-
 class ReplayReport(_Message):
     result: Replayed
 
@@ -543,7 +539,7 @@ class NoPart(_Message):
 
 
 FromWorker: TypeAlias = (
-    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | NewLog | ReplayReport | Pace | Await | Flush | NeedSlot
+    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | ReplayReport | Pace | Await | Flush | NeedSlot
 )
 ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | RoundLimit | Flushed | Loading | Found | NotFound
 WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event

@@ -459,11 +459,6 @@ class LocalRank:
             if key is not None and not keep(key):
                 self.drop(key)
 
-    def begin_log(self) -> None:
-        """Drop all snapshots: the worker writes another log in the same memory."""
-        self.drop_except(lambda _: False)
-        self.journal.forget()
-
     def table_clear(self, index: int) -> None:
         """Empty the slot and remove its parts from the index."""
         slot = self.slots[index]

@@ -67,8 +67,6 @@ class WorkerLink:
                         return
                 case messages.Withdraw():
                     self._core.withdraw(self.rank, message.step)
-                case messages.NewLog():
-                    self.rank.begin_log()
                 case messages.Flush():
                     self._core.flush(self.rank, message.step, lambda: self.send(messages.Flushed(message.step)))
                     return

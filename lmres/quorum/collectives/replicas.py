@@ -676,6 +676,8 @@ class Replicas:
             else:
                 self._watched.append(self._met)
             gloo.as_wait(self._enter_newer, after)
+            if self._holds is not Holds.TRAINED and not self.is_in_loop:
+                self._enter_with_all_ranks()
             try:
                 result = self._exchange(self._met)
             except GroupBroken as error:
@@ -729,6 +731,18 @@ class Replicas:
         local.wait([local.start("allgather", [everyone], [mine])])
         found = {tuple(each.tolist()) for each in everyone}
         return len(found) == 1 and has_joined, max(epoch for epoch, _, _ in found)
+
+    def _enter_with_all_ranks(self) -> None:
+        """Move on until all ranks of this new replica are in one epoch. A sender may need all of its own ranks to
+        gather its state, and each of these waits for its partner here."""
+        while True:
+            number = self._met.epoch.number
+            newest, oldest = self.max_of_ranks(number, -number, meets=False)
+            if newest == -oldest:
+                return
+            if number < newest:
+                self._leave(self._met)
+                gloo.as_wait(self._enter_newer, newest - 1)
 
     def _enter_newer(self, after: int) -> None:
         said_s = time.monotonic() + SAY_AFTER_S

@@ -31,5 +31,5 @@ for fold in range(4):
     model, optimizer, loss = train(fold, data)
     losses.append(loss)
     gc.collect()
-    print("left:", [i for i, found in enumerate(old[:-2]) if found() is not None], flush=True)
+    print("left:", [i for i, found in enumerate(old) if found() is not None], flush=True)
 finish(model, optimizer, losses)

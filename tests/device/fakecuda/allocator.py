@@ -50,11 +50,13 @@ class Allocator:
         self.blocks: WeakValueDictionary[int, Block] = WeakValueDictionary()  # by address
         self._pools: defaultdict[tuple[Stream, int], list[Block]] = defaultdict(list)
         self._in_use_elsewhere: deque[tuple[Block, list[tuple[Stream, int]]]] = deque()
+        self.before_allocating = lambda: None
         self._address = FIRST_ADDRESS
         self._lock = threading.RLock()  # the garbage collector may free a block during an allocation
 
     def allocate(self, nbytes: int) -> Block:
         context.enter()
+        self.before_allocating()
         size, stream = -(-nbytes // ROUND) * ROUND, streams.current_stream()
         block = self._take(stream, size, nbytes)
         if block is None:

@@ -5,7 +5,8 @@ places show in the texts that the two set-ups have made, in the files that they 
 variables that the program names. What the loop has written to the old place is copied to the new one before the loop
 goes on, and logs get their earlier lines.
 
-1. Only what a loop has written is copied. So inputs are not.
+1. Only what was written while a loop ran is copied, and not into a folder that had files before the run, such as
+   other data.
 2. A file of a lost step is left out if its name has a number. Others, such as ``best.pt``, were overwritten in that
    step, and are the only version there is.
 3. A place that a loop has written is no new one: ``step-80`` must not get the files of ``step-10``.
@@ -157,6 +158,8 @@ def _copy(engine: Memory, old: Path, new: Path) -> int:
 
 def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Any, Path, Path]]:
     """Yield what must be done, each with its source and its target."""
+    began = engine.learned.get(LOOP_BEGAN, 0)
+    is_input = new.is_dir() and any(each.is_file() and each.lstat().st_ctime < began for each in new.iterdir())
     for source in _walk(old):
         name, then = source.relative_to(old), source.lstat()
         target, is_folder = new / name, stat.S_ISDIR(then.st_mode)
@@ -165,7 +168,7 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Any, Path, 
             is_lost = (
                 is_numbered and engine.is_lost(str(source)) and source.suffix not in (".log", ".txt", ".csv", ".jsonl")
             )
-            if then.st_mtime >= engine.learned.get(LOOP_BEGAN, 0) and not is_lost:
+            if then.st_mtime >= began and not (is_lost or is_input):
                 yield copying.copy_folder if is_folder else copying.copy_file, source, target
         elif stat.S_ISREG(then.st_mode) and target.is_file() and is_of_loop(engine, source):
             is_of_set_up = target.stat().st_mtime >= engine.lost_times[-1][1]

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ..allocator import allocator
 from ..streams import current_stream
 
 
@@ -105,7 +106,7 @@ class WorkNCCL(dist.Work):
 
 _held: list[WorkNCCL] = []
 """C++ does not keep the Python half of a work alive, and would lose its methods."""
-_lock = threading.Lock()
+_lock = threading.RLock()
 
 
 def _owners(work: WorkNCCL) -> int:
@@ -115,12 +116,19 @@ def _owners(work: WorkNCCL) -> int:
 
 
 def release_works() -> None:
-    """Drop the works that have ended and that C++ does not hold."""
+    """Drop the works that C++ does not hold, once they were waited for or have ended."""
     with _lock:
         before = list(_held)  # freed outside the lock
-        _held[:] = [work for work in before if _owners(work) > 1 or not work.is_completed()]
+        _held[:] = [work for work in before if _owners(work) > 1 or (work._used and not work.is_completed())]
+
+
+allocator.before_allocating = release_works  # torch frees their tensors at once, not when the watchdog comes by
 
 
 def boxed(work: dist.Work | None) -> Any:
     """Return a work, or a null one, as an operator of the dispatcher returns it."""
-    return dist.Work.boxed(work)
+    found = dist.Work.boxed(work)
+    with _lock:
+        if isinstance(work, WorkNCCL) and work not in _held:  # it has ended before C++ got it
+            _held.append(work)
+    return found
