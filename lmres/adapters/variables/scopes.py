@@ -84,7 +84,8 @@ class Scope:
 
     @property
     def is_in_loop(self) -> bool:
-        return self.frame is not None and flow_of(self.frame.f_code).is_in_loop(self.frame.f_lasti)
+        """Whether a loop runs that assigns variables. One that only retries a call is no part of a training."""
+        return self.frame is not None and bool(flow_of(self.frame.f_code).variables(self.frame.f_lasti)[0])
 
 
 def scope_of(frame: FrameType) -> Scope:
