@@ -234,7 +234,9 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
     (path, outermost), own = loops[0], type(read(scopes, f"{loops[0][0]}.self")).__module__
     if outermost.target is None:
         test = getattr(outermost.statement.node, "test", None)
-        tested = set(re.findall(r"\w+", ast.unparse(test))) if isinstance(test, (ast.Compare, ast.BoolOp)) else None
+        text = ast.unparse(test) if isinstance(test, (ast.Compare, ast.BoolOp)) else ""
+        asks_method = re.search(r"self\.\w+\(", text)  # it may read any counter
+        tested = set(re.findall(r"\w+", text)) if text and not asks_method else None
         moved = {each.rpartition(".")[2] for each in values if each.startswith(f"{path}.")}
         is_moved = bool(moved if tested is None else moved & tested) or is_own_module(own)
     else:
