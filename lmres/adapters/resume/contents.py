@@ -68,6 +68,7 @@ class ProgramContents:
         self._engine = engine
         self._first_graph = b""
         self._first_settings: dict[str, Any] = {}
+        self._coming_folders: list[str] = []
         self._hidden_labels: list[str] = []
         self._sample: tuple[weakref.ref[Any], Sample] | None = None
 
@@ -76,6 +77,7 @@ class ProgramContents:
         self.baseline = Baseline()
         found = self.walk(scopes(frame, of_set_up=True) | self.beside())
         self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
+        self._coming_folders = places.coming_folders(found.graph)
         self.set_up = {
             "built": tuning.built_settings(self._engine.objects),
             "numbers": command_numbers(),
@@ -125,6 +127,7 @@ class ProgramContents:
         route, left = engine.loops.route(frame)
         found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
         self._note_hidden(found.graph)
+        places.note_folders(engine, self._coming_folders)
         numbers = [number for number, _, _ in objects.optimizers.all()]
         extra = {
             "route": Route(route.running if arguments is None else (), route.ended),

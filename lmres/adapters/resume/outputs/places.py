@@ -31,12 +31,14 @@ from typing import Any
 from lmres.adapters.resume.outputs import copying, tensorboard
 from lmres.adapters.runtime.log_output import say
 from lmres.adapters.spi.engine import Memory
+from lmres.adapters.variables.nodes import Graph
 from lmres.adapters.variables.scopes import is_program, stack
 from lmres.system.file_times import dividing_time
 
 LOOP_BEGAN = "time at which the loop first began"
 SET_UPS = "times of the later set-ups"
 ENVIRONMENT = "paths in the environment"
+FOLDERS = "folders that the loop has made"
 """Keys of ``learned``."""
 MAX_SET_UPS = 16
 MAX_FILES = 32
@@ -51,6 +53,29 @@ def note_loop(engine: Memory) -> None:
     engine.learned[ENVIRONMENT] = _paths_in_environment()
     if engine.lost_times:
         engine.learned[SET_UPS] = [*engine.learned.get(SET_UPS, ()), (engine.lost_times[-1][1], now)][-MAX_SET_UPS:]
+
+
+def coming_folders(graph: Graph) -> list[str]:
+    """Return the folders that the set-up has named and not made. A logger may make its own at its first use."""
+    named = (pair for node in graph for pair in zip(node.names, node.values, strict=True))
+    found = {value for name, value in named if type(value) is str and "/" in value and name.endswith(("dir", "folder"))}
+    return [each for each in sorted(found)[:MAX_FILES] if not os.path.lexists(each)]
+
+
+def note_folders(engine: Memory, coming: list[str]) -> None:
+    """Note those that exist by now, and take them off the list."""
+    for each in [each for each in coming if os.path.isdir(each)]:  # noqa: PTH112
+        coming.remove(each)
+        engine.learned[FOLDERS] = sorted({*engine.learned.get(FOLDERS, ()), each})
+
+
+def _make_folders(engine: Memory, names: Mapping[str, str]) -> None:
+    """Make them on a disk that lacks them: the restored program knows that it has made them."""
+    made = [names.get(each, each) for each in engine.learned.get(FOLDERS, ())]
+    engine.learned[FOLDERS] = made
+    for each in made:
+        with contextlib.suppress(OSError):  # the program meets that error itself
+            Path(each).mkdir(parents=True, exist_ok=True)
 
 
 def _paths_in_environment() -> dict[str, str]:
@@ -114,6 +139,7 @@ def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now:
         except OSError as error:
             say(f"lmres: cannot copy the earlier output from {old} to {new}: {error}. Training continues")
             break
+    _make_folders(engine, names)
     tensorboard.follow(engine, pairs)
     if copied:
         old, new = min(pairs.items())
