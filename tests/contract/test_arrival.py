@@ -77,3 +77,7 @@ def test_other_data_get_no_files_of_the_earlier_data(program: Start, tmp_path: P
     trial.recorded(6)
     resumed = trial.resumed(6, arguments=["reads", str(tmp_path / "second")], settings={"is_new_job": True})
     assert resumed.codes == [0] and [each.name for each in (tmp_path / "second").iterdir()] == ["rows"]
+
+
+def test_a_second_phase_with_objects_of_its_own_needs_one_attempt(program: Start) -> None:
+    program("second_phase.py").is_exact(9)

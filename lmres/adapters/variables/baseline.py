@@ -48,7 +48,7 @@ class Baseline:
         self._nodes[id(value)] = index, kind, weakref.ref(value) if is_weak else None
 
     def index_of(self, value: Any) -> int | None:
-        """Return the node that this object had. A list may have the id of one that is gone, which does no harm."""
+        """Return the node that this object had. A list may have the id of one that is gone; the writer sees to that."""
         known = self._nodes.get(id(value))
         if known is None or known[1] is not type(value) or (known[2] is not None and known[2]() is not value):
             return None

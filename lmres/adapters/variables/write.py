@@ -228,6 +228,8 @@ class Writer:
             twin = self._pairs.get(node.first) if first is not None and node.first is not None else None
             if twin is not None and was.first == [node.first] and self._is_made_by_head(live, node):
                 twin = None
+            if twin is not None and first is not None and self._is_impostor(node, first, self._objects[twin], live):
+                twin = None
             target = live if twin is None else self._objects[twin]
             is_free = twin is not None or not (id(live) in self._taken or id(live) in self._reserved)
             nodes = _Was(first, self._fresh[twin]) if twin is not None else _Was()
@@ -237,6 +239,14 @@ class Writer:
             self._placed[index] = made
             self._taken.add(id(made))
         return self._placed[index]
+
+    def _is_impostor(self, node: Node, first: Node, twin: Any, live: Any) -> bool:
+        """Return whether a container in a new place may only have the address of one that the set-up had made and the
+        program had dropped. Here that one may still be in use."""
+        if twin is live or type(twin) not in (dict, list) or node.kind is not Kind.OBJECT:
+            return False
+        has_other_keys = bool(node.keys and first.keys) and set(node.places()).isdisjoint(first.places())
+        return has_other_keys or not self._is_final
 
     def _is_made_by_head(self, live: Any, node: Node) -> bool:
         """The earlier baseline is from the first forward, so it has what the heads of the loops make before that."""
