@@ -96,12 +96,12 @@ class Allocator:
         if self._is_resized and not self._knows_copies:
             found = replace(found, buffers=min(found.buffers, 1))
         wishes = []
-        if not frozen and (self.is_plentiful or all(rank.need is not None for rank in self._ranks.values())):
+        if not frozen and (self.is_plentiful or all(rank.memory.need is not None for rank in self._ranks.values())):
             self._report(found)
             wishes = self._fit_ranks(found, verdict)
         wishes += self._receiver.fit(found, self.shortage, trim=self._knows_copies or found.lacks == "state")
         self._grant(wishes, may_drop=not frozen)
-        is_tidy = self._receiver.is_tidy and all(rank.is_tidy for rank in self._ranks.values())
+        is_tidy = self._receiver.is_tidy and all(rank.memory.is_tidy for rank in self._ranks.values())
         self._is_settled = is_tidy and not wishes and not self._running and not frozen
 
     @property
@@ -147,13 +147,13 @@ class Allocator:
         return budget(needs, self._room.limit if self._ceiling is None else min(self._room.limit, self._ceiling[0]))
 
     def _fit_ranks(self, found: MemoryBudget, verdict: GroupVerdict) -> list[Wish]:
-        ranks = [rank for rank in self._ranks.values() if rank.need is not None]
-        keeper, counts = keepers(ranks), Counter(rank.content for rank in ranks)
+        ranks = [rank for rank in self._ranks.values() if rank.memory.need is not None]
+        keeper, counts = keepers(ranks), Counter(rank.memory.content for rank in ranks)
         wishes = []
         for rank in ranks:
-            shares = found.stores_once and counts[rank.content] > 1
-            stores = not shares or keeper[rank.content] is rank
-            wishes += rank.fit(found.buffers, verdict, stores_shared=stores, wants_checksum=shares)
+            shares = found.stores_once and counts[rank.memory.content] > 1
+            stores = not shares or keeper[rank.memory.content] is rank
+            wishes += rank.memory.fit(found.buffers, verdict, stores_shared=stores, wants_checksum=shares)
         return wishes
 
     def _grant(self, wishes: list[Wish], *, may_drop: bool) -> None:

@@ -189,7 +189,7 @@ class VaultCore:
         return [copy for rank in self.ranks.values() for copy in rank.copies()]
 
     def _own_bytes(self, rank: int) -> int:
-        need = self.ranks[rank].need if rank in self.ranks else None
+        need = self.ranks[rank].memory.need if rank in self.ranks else None
         return 0 if need is None else need.own
 
     def _copies(self) -> list[Copy]:
@@ -243,7 +243,7 @@ class VaultCore:
         """Free the buffers that the restore does not need, since ranks come that have no memory here."""
         for number in self.ranks.keys() - set(prepare.ranks):
             self.ranks[number].drop_except(self._is_past_of(prepare.key))
-            self.ranks[number].free_empty()
+            self.ranks[number].memory.free_empty()
         self.receiver.drop_except(self._is_past_of(prepare.key))
         self._lend_buffers()
 
@@ -255,7 +255,7 @@ class VaultCore:
             if not rank.restoring:
                 rank.drop_except(lambda other: other == key)
                 if rank not in self._restoration.ranks:
-                    rank.free_empty()
+                    rank.memory.free_empty()
         self._retired.trim(lambda other: other == key, with_memory=self._restoration.ranks)
         self.receiver.drop_except(lambda other: other == key)
         self._lend_buffers()
@@ -289,7 +289,7 @@ class VaultCore:
     def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
         if fetched is None and self._restoration is not None and rank in self._restoration.backups:
             self._services.log(f"no second copy of the old rank {rank.rank} is made: {why}")
-            rank.free_empty()
+            rank.memory.free_empty()
         elif fetched is None:
             self._services.emit("problem", {"rank": rank.rank, "reason": why})
         else:
@@ -309,7 +309,7 @@ class VaultCore:
             )
             rank.drop_except(self._is_past_of(copy.key))
             if self._is_resized:
-                rank.free_empty()
+                rank.memory.free_empty()
             else:
                 self.announcer.announce(copy)
             self.receiver.on_new_part()
@@ -381,7 +381,7 @@ class VaultCore:
         self._conditions.until(ready)
 
     def reserve(self, rank: LocalRank, asked: messages.Reserve) -> None:
-        rank.reserve(asked)
+        rank.memory.reserve(asked)
         self.allocator.needs_changed(measure=True)
         self.changed()
 
@@ -454,7 +454,7 @@ class VaultCore:
         self._balance()
         for rank in self.ranks.values() if not self._set_aside_jobs else ():
             if not self._is_restoring(rank):
-                rank.offer(verdict.reusable, self._round_s())
+                rank.memory.offer(verdict.reusable, self._round_s())
 
     def _with_restored(self, verdict: GroupVerdict) -> GroupVerdict:
         """Add the order to write the step that the run has gone back to, if files have only abandoned ones."""
@@ -496,7 +496,7 @@ class VaultCore:
             replays=tuple((r.rank, replayed) for r in ranks for replayed in r.replayed) if comparing else (),
             interval=max((rank.pace.wanted for rank in ranks), default=0),
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
-            room=comparing and all(rank.has_room for rank in ranks),
+            room=comparing and all(rank.memory.has_room for rank in ranks),
             safe=self.coordinator.safe,
             writing=self.persister.report(ranks, whole, self.coordinator.safe),
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),

@@ -1,66 +1,26 @@
-"""One local rank: its slots in memory, its log, and the worker that fills them.
+"""One local rank: the snapshots that its worker seals, and their digests. ``rank_memory`` has its slots.
 
-``slot`` holds the rules for the states of a slot, and this module carries them out. Before a slot is granted to the
-worker, its old parts are removed from the index. New parts are added only when their digests are known. A worker that
-lost its connection may still write to its slot, so that memory is not reused before the process has ended.
-
-The ``allocator`` says how many slots get memory, and whether they have a shared part (``replicas``).
+Parts are added to the index only when their digests are known.
 """
 
 from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Collection, Hashable
-from dataclasses import dataclass, field, replace
-from functools import partial
-from typing import Protocol
+from collections.abc import Callable, Collection
+from dataclasses import replace
 
-from lmres.gemini.memory import PartPlace, Segment, Wish, digest_of, whole_pages
+from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
 from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
-from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS, SlotState, SlotTable
-from lmres.gemini.protocol.watermark import GroupVerdict
+from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.vault.journal import VaultJournal
+from lmres.gemini.vault.rank_memory import RankMemory, Worker
 from lmres.gemini.vault.services import Services
 
-MEMORY_PARTS = ("shared", "own")
 MAX_REPLAYED = 8
-_ROUND_ROOM = 1.25  # so that the worker is not told of every small rise
-
-
-class Worker(Protocol):
-    """The vault's end of a worker's connection. ``awaits``: the worker waits for the snapshot to continue from."""
-
-    awaits: bool
-
-    def send(self, message: messages.Message, fds: tuple[int, ...] = ()) -> None: ...
-
-    def close(self, reason: str) -> None: ...
-
-
-@dataclass(slots=True)
-class SlotSegments:
-    """The memory of a slot.
-
-    ``coming``: segments that replace the current ones at the next grant. ``unmatched``: the seal and the other parts of
-    a snapshot whose shared part no replica has sealed yet. ``sent``: the segments that the worker has mapped.
-    """
-
-    segments: dict[str, Segment] = field(default_factory=dict)
-    coming: dict[str, Segment] = field(default_factory=dict)
-    copy: Copy | None = None
-    print: StateDigest | None = None
-    places: list[PartPlace] = field(default_factory=list)
-    unmatched: tuple[messages.Seal, dict[str, StatePart]] | None = None
-    sent: dict[str, Segment] = field(default_factory=dict)
-
-    @property
-    def next(self) -> dict[str, Segment]:
-        """The memory at the next grant."""
-        return self.segments | self.coming
 
 
 class LocalRank:
@@ -73,10 +33,9 @@ class LocalRank:
         self._services = services
         self._on_sealed = on_sealed
         self.on_change = on_change
-        self.table = SlotTable(SLOTS_WITH_ANCHORS if services.options.anchors else SLOTS_PER_RANK)
-        self.slots = [SlotSegments() for _ in range(len(self.table))]
+        self.memory = RankMemory(rank, services)
+        self.table, self.slots = self.memory.table, self.memory.slots
         self.journal = VaultJournal(services.memory)
-        self.worker: Worker | None = None
         self.generation = 0
         self.topology = ""
         self._history = 0
@@ -87,29 +46,23 @@ class LocalRank:
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: tuple[Key, StateDigest] | None = None
-        self._asked: messages.Reserve | None = None
-        self._learned = ""  # a digest or checksum that this rank's replicas have had too
-        self._sizes: dict[str, int] = {}  # of the parts that this rank stores
-        self._usable: frozenset[int] = frozenset()
-        self._allocating: set[tuple[int, str]] = set()
-        self._has_asked = self._reserved = False  # of the present worker
-        self._wants_checksum = self._granted_checksum = False
-        self._number = 0
-        self._round_s = 0.0  # as the present worker knows it
         self._to_hash: deque[Callable[[], None]] = deque()
         self._hashing = False
         self._unwanted: set[Key] = set()
-        self._closed = False
-        self._former_writers: dict[int, Worker] = {}
+
+    @property
+    def worker(self) -> Worker | None:
+        return self.memory.worker
+
+    @property
+    def is_closed(self) -> bool:
+        return self.memory.is_closed
 
     # -- the worker
 
     def attach(self, worker: Worker, generation: int) -> None:
-        assert self.worker is None
-        self.worker = worker
-        self.generation, self._round_s = generation, 0.0
-        for slot in self.slots:
-            slot.sent = {}
+        self.memory.attach(worker)
+        self.generation = generation
         log = self.journal.segment
         worker.send(messages.WorkerWelcome(pid=os.getpid(), log_bytes=log.capacity), (log.fd,))
 
@@ -122,212 +75,17 @@ class LocalRank:
         self.journal.close()
         self.journal = brought
 
-    def detach(self, *, dead: bool) -> None:
-        """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
-        worker, self.worker = self.worker, None
-        self._has_asked = self._reserved = False
-        granted = self.table.granted
-        if granted is not None:
-            self.table.clear(granted)
-            if not dead and worker is not None:
-                self._former_writers[granted] = worker
-
-    def died(self, worker: Worker) -> None:
-        """Note that the process of a detached worker has ended."""
-        self._former_writers = {index: by for index, by in self._former_writers.items() if by is not worker}
-
-    def replace_memory(self, index: int) -> None:
-        """Take new memory for a slot that a former worker may still write to."""
-        if self._former_writers.pop(index, None) is not None:
-            slot = self.slots[index]
-            for segment in slot.segments.values():
-                self._services.memory.give_back(segment)
-            slot.segments.clear()
-
-    def has_former_writer(self, index: int) -> bool:
-        return index in self._former_writers
-
-    # -- memory
-
-    def reserve(self, asked: messages.Reserve) -> None:
-        """Note the sizes that the worker needs. It learns of its memory by its next grant."""
-        self._asked, self._has_asked = asked, True
-        for index in range(len(self.slots)):
-            self.replace_memory(index)
-
-    def learn(self, digest: str) -> None:
-        """Note that the replicas of this rank are the ranks for which this digest or checksum is noted too."""
-        self._learned = digest
-
-    @property
-    def content(self) -> Hashable:
-        """A value that is equal for the ranks that probably have the same shared part."""
-        asked = self._asked
-        if asked is None or not asked.layout or not asked.shared_bytes:
-            return self.rank
-        return self._learned or (asked.layout, asked.shared_bytes)
-
-    @property
-    def need(self) -> RankNeed | None:
-        """The size of one slot, None if no worker of this generation has asked yet."""
-        asked = self._asked
-        if asked is None:
-            return None
-        return RankNeed(shared=whole_pages(asked.shared_bytes), own=whole_pages(asked.own_bytes), content=self.content)
-
-    @property
-    def likely_need(self) -> RankNeed | None:
-        """The size of one slot, by the newest snapshot if no worker has asked yet."""
-        copy = max(self.copies(), key=lambda copy: copy.key, default=None)
-        if self._asked is not None or copy is None:
-            return self.need
-        return RankNeed(shared=copy.shared.length, own=copy.own.length, content=copy.shared.digest)
-
-    @property
-    def shared_buffers(self) -> int:
-        """How many slots have memory for a shared part, or are about to."""
-        return sum("shared" in slot.next or (at, "shared") in self._allocating for at, slot in enumerate(self.slots))
-
-    @property
-    def stores_shared(self) -> bool:
-        return "shared" in self._sizes
-
-    def fit(self, count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool) -> list[Wish]:
-        """Use ``count`` slots from now on. Free what they do not need, and return the memory that they lack."""
-        need = self.need
-        assert need is not None
-        self._sizes = {"shared": need.shared, "own": need.own} if stores_shared else {"own": need.own}
-        self._wants_checksum = wants_checksum
-        usable = self._choose(count, verdict.safe)
-        self._usable = frozenset(usable)
-        for index in range(len(self.slots)):
-            self._trim(index, verdict.reusable)
-        wishes = [
-            Wish(
-                size=size,
-                what=f"a buffer for the {name} part of rank {self.rank}",
-                is_urgent=place < SLOTS_PER_RANK and self.table.state(index) is SlotState.EMPTY,
-                on_begin=partial(self._allocating.add, (index, name)),
-                on_done=partial(self._allocated, index, name),
-            )
-            for place, index in enumerate(usable)
-            for name, size in self._sizes.items()
-            if not self._serves(index, name, self.slots[index].next.get(name)) and (index, name) not in self._allocating
-        ]
-        return wishes if self._has_asked else []
-
-    @property
-    def is_tidy(self) -> bool:
-        """Whether all memory of the slots is of use."""
-        return all(
-            self._serves(index, name, segment)
-            for index, slot in enumerate(self.slots)
-            for name, segment in slot.segments.items()
-        )
-
-    @property
-    def has_room(self) -> bool:
-        """Return whether there is memory for the keys that are kept beside the safe one."""
-        return self._reserved and len(self._usable) >= SLOTS_WITH_ANCHORS
-
-    @property
-    def has_new_key(self) -> bool:
-        """Whether a snapshot of this generation is sealed."""
-        return any(key.origin == self.generation for _, key in self.table.sealed())
-
-    def free_empty(self) -> None:
-        """Free the memory that holds no snapshot, since this rank has moved to another host."""
-        self._usable = frozenset()
-        for index in range(len(self.slots)):
-            self._trim(index, lambda _: False)
-
-    def _choose(self, count: int, safe: Key | None) -> list[int]:
-        """Choose slots: that of the safe key, those being written, the newest snapshots, then those with memory."""
-
-        def worth(index: int) -> tuple[bool, bool, Key, int]:
-            key, busy = self.table.key(index), self.table.state(index) in (SlotState.GRANTED, SlotState.FILLED)
-            parts = {*self.slots[index].next, *(name for at, name in self._allocating if at == index)}
-            return key is not None and key == safe, busy, key or Key(-1, -1), len(parts)
-
-        return sorted(range(len(self.slots)), key=worth, reverse=True)[:count]
-
-    def _serves(self, index: int, name: str, segment: Segment | None) -> bool:
-        size = self._sizes.get(name)
-        return index in self._usable and size is not None and segment is not None and segment.capacity >= size
-
-    def _trim(self, index: int, reusable: Callable[[Key], bool]) -> None:
-        """Free the memory of a slot that is of no use, as soon as its snapshot is not needed."""
-        slot = self.slots[index]
-        for name in [name for name, segment in slot.coming.items() if not self._serves(index, name, segment)]:
-            self._services.memory.give_back(slot.coming.pop(name))
-        useless = [name for name, segment in slot.segments.items() if not self._serves(index, name, segment)]
-        if useless and (self.table.state(index) is SlotState.EMPTY or self.table.is_free(index, reusable)):
-            self.table_clear(index)
-            for name in useless:
-                self._services.memory.give_back(slot.segments.pop(name))
-
-    def _allocated(self, index: int, name: str, segment: Segment | None) -> None:
-        self._allocating.discard((index, name))
-        if segment is not None and self._closed:
-            self._services.memory.give_back(segment)
-        elif segment is not None:
-            self.slots[index].coming[name] = segment
-
-    def offer(self, reusable: Callable[[Key], bool], round_s: float) -> None:
-        """Send the worker its memory, and grant it a slot if one may be overwritten. ``round_s``: for its waits."""
-        if self.worker is None or not self._has_asked or not self._sizes:
-            return
-        if round_s > self._round_s:
-            self._round_s = _ROUND_ROOM * round_s
-            self.worker.send(messages.RoundLimit(self._round_s))
-        self._reserved = self._reserved or not self._allocating
-        if not self._reserved:
-            return
-        ready = [index for index in range(len(self.slots)) if self._send_slot(index)]
-        index = self.table.grantable(reusable, ready)
-        if index is None:
-            return
-        self.table_clear(index)
-        self._swap(index)
-        self.table.grant(index)
-        self._number += 1
-        self._granted_checksum = self._wants_checksum
-        self.worker.send(
-            messages.GrantSlot(
-                slot=index, number=self._number, stores_shared=self.stores_shared, wants_checksum=self._wants_checksum
-            )
-        )
-
-    def _send_slot(self, index: int) -> bool:
-        """Send the memory that the slot will have at its next grant. Return whether that is all it needs."""
-        slot = self.slots[index]
-        segments = {name: segment for name, segment in slot.next.items() if self._serves(index, name, segment)}
-        if self.worker is not None and segments != slot.sent and self.table.state(index) is not SlotState.GRANTED:
-            slot.sent = segments
-            shared, own = (segments[name].capacity if name in segments else 0 for name in MEMORY_PARTS)
-            fds = tuple(segments[name].fd for name in MEMORY_PARTS if name in segments)
-            self.worker.send(messages.SlotMemory(slot=index, shared_bytes=shared, own_bytes=own), fds)
-        return segments.keys() == self._sizes.keys()
-
-    def _swap(self, index: int) -> None:
-        slot = self.slots[index]
-        before, slot.segments = (*slot.segments.values(), *slot.coming.values()), dict(slot.sent)
-        slot.coming.clear()
-        for segment in before:
-            if segment not in slot.segments.values():
-                self._services.memory.give_back(segment)
-
     # -- captures
 
     def seal(self, message: messages.Seal) -> None:
         """Accept a slot that the worker has filled. Raises ValueError if the message does not fit the grant."""
-        index = self._granted(message)
+        index = self.memory.granted(message)
         slot = self.slots[index]
         for name, segment in slot.segments.items():
             length = getattr(message, f"{name}_length")
             if length > segment.capacity:
                 raise ValueError(f"the {name} part has {length} bytes, its slot only {segment.capacity}")
-        if self._granted_checksum and not message.checksum:
+        if self.memory.granted_checksum and not message.checksum:
             raise ValueError(f"the seal of step {message.step} has no checksum, but its grant wants one")
         key = Key(message.step, self.generation)
         if key.step <= self.last_step or self.table.find(key) is not None:
@@ -341,7 +99,7 @@ class LocalRank:
         self._hash_next()
 
     def discard(self, message: messages.Discard) -> None:
-        self.table.clear(self._granted(message))
+        self.table.clear(self.memory.granted(message))
 
     def report_not_finite(self, message: messages.Spoilt) -> None:
         """Note that a step has no snapshot because its parameters are not finite. Only the first such step matters."""
@@ -374,6 +132,19 @@ class LocalRank:
         return copy
 
     # -- snapshots
+
+    @property
+    def likely_need(self) -> RankNeed | None:
+        """The size of one slot, by the newest snapshot if no worker has asked yet."""
+        copy = max(self.copies(), key=lambda copy: copy.key, default=None)
+        if self.memory.need is not None or copy is None:
+            return self.memory.need
+        return RankNeed(shared=copy.shared.length, own=copy.own.length, content=copy.shared.digest)
+
+    @property
+    def has_new_key(self) -> bool:
+        """Whether a snapshot of this generation is sealed."""
+        return any(key.origin == self.generation for _, key in self.table.sealed())
 
     def copies(self) -> list[Copy]:
         """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
@@ -450,7 +221,7 @@ class LocalRank:
         if self.table.state(index) is SlotState.FILLED and self.slots[index].unmatched is None:
             self._unwanted.add(key)
         else:
-            self.table_clear(index)
+            self.memory.clear(index)
 
     def drop_except(self, keep: Callable[[Key], bool]) -> None:
         """Drop every snapshot whose key is not to be kept."""
@@ -459,23 +230,14 @@ class LocalRank:
             if key is not None and not keep(key):
                 self.drop(key)
 
-    def table_clear(self, index: int) -> None:
-        """Empty the slot and remove its parts from the index."""
-        slot = self.slots[index]
-        for place in slot.places:
-            self._services.contents.remove(place)
-        slot.places.clear()
-        slot.copy = slot.print = slot.unmatched = None
-        self.table.clear(index)
-
     def put(self, index: int, copy: Copy) -> None:
         """Register a complete snapshot whose parts are in the slot's memory and in the log."""
         if self.table.state(index) is not SlotState.SEALED or self.table.key(index) != copy.key:
-            self.table_clear(index)
+            self.memory.clear(index)
             self.table.put(index, copy.key)
         self._publish(index, copy)
         self.slots[index].print = StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite)
-        self.learn(copy.shared.digest)
+        self.memory.learn(copy.shared.digest)
 
     def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
         """Start a generation. Its steps count from the restored key."""
@@ -483,38 +245,21 @@ class LocalRank:
         self.topology = topology
         self._history = history
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
-        self._asked, self._sizes = None, {}
+        self.memory.forget_sizes()
         if safe is None:
             self.journal.forget()
-            self.learn("")
+            self.memory.learn("")
         self.last_step = safe.step if safe is not None else -1
 
     def skip_before(self, step: int) -> None:
         """Keep no snapshot before this step, not even one that is being captured: the other vaults rely on that."""
         self.last_step = max(self.last_step, step - 1)
 
-    @property
-    def is_closed(self) -> bool:
-        return self._closed
-
     def close(self) -> None:
-        self._closed = True
-        for index, slot in enumerate(self.slots):
-            if self.table.state(index) is not SlotState.FILLED:
-                self.table_clear(index)
-            for segment in (*slot.segments.values(), *slot.coming.values()):
-                self._services.memory.give_back(segment)
-            slot.segments.clear()
-            slot.coming.clear()
+        self.memory.close()
         self.journal.close()
 
     # -- inside
-
-    def _granted(self, message: messages.Seal | messages.Discard) -> int:
-        index = self.table.granted
-        if index is None or index != message.slot or message.number != self._number:
-            raise ValueError(f"slot {message.slot} was not granted with number {message.number}")
-        return index
 
     def _hash_next(self) -> None:
         if not self._hashing and self._to_hash:
@@ -537,7 +282,7 @@ class LocalRank:
             self._hashing = False
             for segment in kept:
                 segment.release()
-            if parts is None or key in self._unwanted or self._closed:
+            if parts is None or key in self._unwanted or self.is_closed:
                 self._unwanted.discard(key)
                 self.table.clear(index)
                 if error is not None:

@@ -22,8 +22,8 @@ from lmres.gemini.vault.ranks import LocalRank
 
 def keepers(ranks: Collection[LocalRank]) -> dict[Hashable, LocalRank]:
     """Return for each content the rank that stores it: the one that has the memory already, else the lowest."""
-    ordered = sorted(ranks, key=lambda rank: (rank.shared_buffers, -rank.rank))
-    return {rank.content: rank for rank in ordered}
+    ordered = sorted(ranks, key=lambda rank: (rank.memory.shared_buffers, -rank.rank))
+    return {rank.memory.content: rank for rank in ordered}
 
 
 def digested(ranks: Collection[LocalRank]) -> frozenset[Key]:
@@ -39,7 +39,7 @@ def pair(ranks: Collection[LocalRank]) -> None:
             part = next((part for part, its in stored.values() if its == checksum), None)
             if part is not None:
                 rank.match(key, part)
-            elif any(not its and other.content == rank.content for other, (_, its) in stored.items()):
+            elif any(not its and other.memory.content == rank.memory.content for other, (_, its) in stored.items()):
                 rank.drop(key)  # the keeper had its grant before the ranks began to share
 
 
@@ -49,7 +49,7 @@ def separate(ranks: Collection[LocalRank], verdict: GroupVerdict) -> bool:
     for rank in ranks:
         for key, checksum in rank.unmatched().items():
             if key == verdict.unlike:
-                rank.learn(checksum)
+                rank.memory.learn(checksum)
                 found = True
             if verdict.reusable(key):
                 rank.drop(key)

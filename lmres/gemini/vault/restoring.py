@@ -254,7 +254,7 @@ class Restoration:
         self._left.discard(rank.rank)
         if self._cancelled:
             if fetched is None or fetched.moved or rank.table.key(index) != self.prepare.key:
-                rank.table_clear(index)  # else it was only checked, and the next restore may need it
+                rank.memory.clear(index)  # else it was only checked, and the next restore may need it
             return
         if fetched is not None:
             rank.put(index, fetched.copy)
@@ -262,7 +262,7 @@ class Restoration:
             self._done(rank, fetched, "")
             return
         if not isinstance(error, MemoryRefused) or rank.table.key(index) != self.prepare.key:
-            rank.table_clear(index)
+            rank.memory.clear(index)
         why = str(error) if isinstance(error, VaultError) else f"rank {rank.rank} could not be restored: {error!r}"
         why = f"{self.prepare.key}: {why}"
         passing = isinstance(error, VaultError) and not isinstance(error, StateError)
@@ -277,7 +277,7 @@ class Restoration:
         if loop.attended_s - self._starved_s.setdefault(rank.rank, loop.attended_s) >= MEMORY_S:
             return False
         if rank.table.key(index) != self.prepare.key:
-            rank.table_clear(index)
+            rank.memory.clear(index)
         self._make_room()
         loop.after(_MEMORY_POLL_S, partial(self._when_idle, rank))
         return True
@@ -286,7 +286,7 @@ class Restoration:
 def _target_has_memory(rank: LocalRank, key: Key) -> bool:
     """Return whether the snapshot will be loaded into a slot with memory for a shared part."""
     index = rank.table.find(key)
-    return bool(rank.shared_buffers) if index is None else "shared" in rank.slots[index].next
+    return bool(rank.memory.shared_buffers) if index is None else "shared" in rank.slots[index].next
 
 
 def _target(rank: LocalRank, key: Key, manifests: Sequence[Copy]) -> int:
@@ -302,9 +302,9 @@ def _target(rank: LocalRank, key: Key, manifests: Sequence[Copy]) -> int:
         same = max((sum(copy.part(name) == part for name, part in want.parts()) for want in wanted), default=0)
         return same, memory, 0
 
-    usable = [index for index in range(len(rank.slots)) if not rank.has_former_writer(index)]
+    usable = [index for index in range(len(rank.slots)) if not rank.memory.has_former_writer(index)]
     best = max(usable or range(len(rank.slots)), key=worth)
-    rank.replace_memory(best)
+    rank.memory.replace_memory(best)
     if worth(best)[0] == 0:
-        rank.table_clear(best)
+        rank.memory.clear(best)
     return best

@@ -40,7 +40,7 @@ class RetiredRanks:
             if not rank.restoring:
                 rank.drop_except(keep)
                 if rank not in with_memory:
-                    rank.free_empty()
+                    rank.memory.free_empty()
 
     def close(self, only: Container[LocalRank] | None = None) -> None:
         for rank in [rank for rank in self._world_sizes if not rank.restoring and (only is None or rank in only)]:

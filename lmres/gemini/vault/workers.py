@@ -89,11 +89,11 @@ class WorkerLink:
         os.close(self._pidfd)
         self._pidfd = -1
         self._channel.read_and_close(f"its process {self.pid} ended")
-        self.rank.died(self)
+        self.rank.memory.died(self)
 
     def _closed(self, _: VaultChannel, reason: str) -> None:
         if self.rank.worker is self:
-            self.rank.detach(dead=self._pidfd < 0)
+            self.rank.memory.detach(dead=self._pidfd < 0)
             self._services.log(f"rank {self.rank.rank}: worker {self.pid} disconnected ({reason})")
             self._core.changed()
 

@@ -30,7 +30,7 @@ from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.protocol.slot import SLOTS_WITH_ANCHORS
 from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.journal import VaultJournal
-from lmres.gemini.vault.ranks import MEMORY_PARTS
+from lmres.gemini.vault.rank_memory import MEMORY_PARTS
 from lmres.gemini.vault.replication.buffers import CopyBuffers
 from lmres.gemini.vault.replication.transfer import Puller
 from lmres.gemini.vault.services import Services
