@@ -34,7 +34,20 @@ def enable(
     For programs that are started without an agent. Call it on all ranks, when model and optimizer exist, and begin the
     loop at the session's ``resume_step``. With several optimizers, name them in the order in which they step: the last
     one steps exactly once in each round of the loop. In a worker that an agent protects already, this returns the
-    running session. Raises TypeError, ValueError, or ConfigError if the states in the directory do not fit.
+    running session.
+
+    Args:
+        model: The module that is trained, or several.
+        optimizer: Its optimizer, or several.
+        directory: Where the states are kept.
+
+    Returns:
+        The session of this process.
+
+    Raises:
+        TypeError: An argument is of another type.
+        ValueError: An argument cannot be used.
+        ConfigError: The states in the directory do not fit the program.
     """
     from lmres.adapters.enabled.session import enable as start
 

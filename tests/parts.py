@@ -38,6 +38,7 @@ PARTS = {
 
 NEEDS = {
     "contract/quorum/test_links.py": "namespaces",
+    "contract/test_old_loops.py::test_the_loop_of_a_library_continues": "corpus",
     "corpus/test_all.py": "corpus",
     "e2e/every_mode.py": "modes",
     "e2e/test_current_frameworks.py": "current_frameworks",

@@ -51,9 +51,14 @@ class Session:
     def add_state(self, name: str, obj: Any) -> None:
         """Capture and restore ``obj`` together with the training state.
 
-        ``obj`` is a tensor, or an object with ``state_dict`` and ``load_state_dict``. Call this before the first
-        training forward, with the same name in every run of the program. Raises ValueError for any other object, or if
-        the name is used for a different object. Without protection it does nothing.
+        Call this before the first training forward. Without protection it does nothing.
+
+        Args:
+            name: The same in every run of the program.
+            obj: A tensor, or an object with ``state_dict`` and ``load_state_dict``.
+
+        Raises:
+            ValueError: ``obj`` is anything else, or the name is used for a different object.
         """
         check_addable(name, obj)
         attachment = self._inner.attachment

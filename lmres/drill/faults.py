@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from lmres.scout.evidence import FailureClass
+from lmres.scout.failures import FailureClass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,15 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from lmres.errors import ConfigError
 from lmres.fleet.faults import DAY_S
 from lmres.observer.events import AgentEvent, choose_run, incidents_of_events
-
-_KINDS = {
-    "node_lost": "node_lost",
-    "node_unhealthy": "node_unhealthy",
-    "straggler": "node_unhealthy",
-    "silent_corruption": "node_unhealthy",
-    "hang": "hang",
-    "collective_desync": "hang",
-}
+from lmres.scout.failures import traits_of
 
 
 def measured(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | None]:
@@ -25,11 +17,13 @@ def measured(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | No
     _, events = choose_run(events, None)
     replicas = len({e.replica for e in events if e.is_of_own_run}) or 1
     sizes = [replicas * len(e.plan.active_map()) + len(e.plan.standby) for e in events if e.plan is not None]
-    found = [i for i in incidents_of_events(events) if i.failure_class not in ("drain", "none")]
+    found = [
+        i for i in incidents_of_events(events) if i.failure_class != "none" and traits_of(i.failure_class).sized_as
+    ]
     days = (events[-1].time - events[0].time) / DAY_S if events else 0.0
     if not found or days <= 0:
         raise ConfigError("--events: the newest run in these files had no fault; give --rates instead")
-    counts = Counter(_KINDS.get(i.failure_class, "process_crash") for i in found)
+    counts: Counter[str] = Counter(traits_of(i.failure_class).sized_as for i in found)
     rates = {kind: count / days / max(sizes) for kind, count in counts.items()}
     return rates, restart_s(p.phases for i in found for p in i.phases)
 

@@ -17,12 +17,11 @@ from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
 from lmres.rendezvous.protocol.records import Participation, Recovered, Stepped, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.rounds import Inputs, MemberProgress, Outcome
-from lmres.scout.evidence import FailureClass
+from lmres.scout.failures import CLASSES
 
 Values = dict[str, dict[tuple[str, ...], float]]
 """The values of each metric, by its labels."""
 
-CLASSES: tuple[str, ...] = get_args(FailureClass)
 ACTIONS = tuple(action for action in get_args(Action) if action not in ("start", "stop"))
 ROLES: tuple[str, ...] = get_args(MemberProgress)
 PHASES = tuple(name.removesuffix("_s") for name in phases.PHASES if name != "total_s")
@@ -85,7 +84,7 @@ METRICS = (
     Metric(
         name="lmres_recovery_level",
         help="1 for the level at which this node last came back, 0 for the others.",
-        labels={"level": LEVELS},
+        labels={"level": tuple(LEVELS)},
     ),
     # the training state
     Metric(name="lmres_unprotected", help="1 while this node trains without captures that can be restored."),

@@ -19,21 +19,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from lmres.scout.device_errors import Origin, origin_of
+from lmres.scout.failures import FailureClass
 
-FailureClass = Literal[
-    "process_crash",
-    "user_exception",
-    "out_of_memory",
-    "hang",
-    "collective_desync",
-    "straggler",
-    "silent_corruption",
-    "node_lost",
-    "node_unhealthy",
-    "drain",
-    "store_lost",
-    "unknown",
-]
 Weight = Literal["primary", "ambiguous", "secondary"]
 
 WEIGHT_ORDER: dict[str, int] = {"primary": 0, "ambiguous": 1, "secondary": 2}

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from lmres.adapters.runtime.log_output import say
+from lmres.system.log_output import say
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])

@@ -32,7 +32,8 @@ def make_python(folder: Path, *, has_lmres: bool = True, has_packages: bool = Fa
 
 SMALL_TORCH = {
     "__init__.py": "",
-    "cuda/graphs.py": "class CUDAGraph:\n    capture_begin = capture_end = replay = reset = lambda self: None\n",
+    "cuda/__init__.py": "def _lazy_call(call): pass\n",
+    "cuda/graphs.py": "",
     "distributed/__init__.py": "def is_available(): return False\n",
     "nn/modules/module.py": "def register_module_parameter_registration_hook(hook): pass\n",
     "optim/optimizer.py": (

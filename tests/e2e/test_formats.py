@@ -35,7 +35,7 @@ def test_a_new_job_continues_from_the_files_of_each_release(tmp_path, name, argu
         assert first == STEP < second
         assert run.cluster.all_events("protection_off") == []
         degraded = run.cluster.all_events("resume_degraded")
-        assert [(told["to"], told["step"]) for told in degraded] == [("state", STEP)] * (name != kit.PRESENT)
+        assert [(told["to"], told["step"]) for told in degraded] == [("state", STEP)] * (name in kit.WITHOUT_LOOPS)
         assert all("no record of the loops" in told["reason"] for told in degraded)
 
 

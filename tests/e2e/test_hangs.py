@@ -86,12 +86,19 @@ def figures(name: str, began: float, fault: dict[str, Any], run: Run) -> None:
     ("kind", "at", "words"),
     [
         ("spin", 12, ("hangs.py:", "spin_in_c", "using the processor")),
-        ("sleep", 12, ("in the program's own code", "hangs.py:")),
         ("loader", 12, ("waits for its data loader", "hangs.py:")),
         ("save", 10, ("reads or writes a checkpoint", "hangs.py:")),
     ],
 )
 def test_a_rank_that_does_not_arrive(tmp_path: Path, kind: str, at: int, words: tuple[str, ...]) -> None:
+    assert_hang_is_found(tmp_path, kind, at, words)
+
+
+def test_a_rank_that_sleeps_is_named(tmp_path: Path) -> None:
+    assert_hang_is_found(tmp_path, "sleep", 12, ("in the program's own code", "hangs.py:"))
+
+
+def assert_hang_is_found(tmp_path: Path, kind: str, at: int, words: tuple[str, ...]) -> None:
     with three(tmp_path, "--fault", kind, "--at", str(at)) as run:
         began = planted_at(tmp_path)
         fault = first_fault(run, "hang")

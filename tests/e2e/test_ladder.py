@@ -43,7 +43,7 @@ def test_a_broken_part_does_not_end_the_run(tmp_path: Path, planted: str) -> Non
         run.cluster.assert_nothing_left()
 
 
-@pytest.mark.timeout(500)
+@pytest.mark.timeout(800)
 @pytest.mark.parametrize("planted", BROKEN_WAYS_BACK)
 def test_a_broken_part_of_the_way_back_does_not_cost_the_state(tmp_path: Path, planted: str) -> None:
     env = {"PLANT": planted, "HOLD_AT": "8"}
@@ -52,7 +52,7 @@ def test_a_broken_part_of_the_way_back_does_not_cost_the_state(tmp_path: Path, p
         a, b = run.cluster.form("a", "b")
         run.wait_held()
         run.kill_worker(random.Random(1))
-        assert (a.wait_exit(400), b.wait_exit()) == (0, 0)  # the agent ends a hang of the way back after 135 s
+        assert (a.wait_exit(700), b.wait_exit()) == (0, 0)  # the agent ends a hang after 135 s, the next after 405
         (step,) = {plan["recovery_step"] for plan in a.events("plan_committed")[1:]}
         assert step > 0 and a.events("training_resumed")[-1]["step"] == step + 1
         (recovery,) = a.events("recovery_completed")

@@ -81,7 +81,7 @@ def test_the_shutdown_timeout_wins_over_the_policy(tmp_path: Path) -> None:
 
 def test_a_helper_that_is_taken_for_the_training_is_named(tmp_path: Path) -> None:
     (tmp_path / "check.py").write_text("import own")
-    (tmp_path / "own.py").write_text("import torch\ntorch.nn.Linear(1, 1)(torch.ones(1))")
+    (tmp_path / "own.py").write_text("import torch\ntorch.optim.SGD(torch.nn.Linear(1, 1).parameters())")
     helper = f'if [ "$LMRES_GENERATION" = 2 ]; then {{python}} {tmp_path}/check.py; fi'
     with running(tmp_path, "epochs.py", nnodes="1:1", preload=False, env={"HOLD_AT": "7"}) as run:
         run.cluster.program = (*wrapper(tmp_path, helper), *run.cluster.program)

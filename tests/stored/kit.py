@@ -17,6 +17,7 @@ from tests.stored.make import HERE
 
 PRESENT = f"format-{FORMAT}"
 NAMES = sorted({PRESENT, *(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz"))})
+WITHOUT_LOOPS = [name for name in NAMES if not name.startswith("format-") or int(name.removeprefix("format-")) < 5]
 
 
 def unpack(name: str, folder: Path) -> Path:

@@ -16,6 +16,7 @@ from lmres.drill.campaign import Campaign
 from lmres.policy.schema import parse_policy
 from lmres.policy.strict_yaml import read_section
 from lmres.rendezvous.options import parse_options, split_conf
+from lmres.scout.failures import CLASSES
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
@@ -127,3 +128,9 @@ def test_the_page_of_events_has_every_event_and_no_other() -> None:
     for event, fields in events.items():
         described = page if "(#" in rows[event] else rows[event]  # its fields have a table of their own
         assert fields <= set(re.findall(r"`(\w+)`", described)), event
+
+
+@pytest.mark.parametrize("page", ["events.md", "metrics.md"])
+def test_each_failure_class_is_named(page: str) -> None:
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    assert [kind for kind in CLASSES if f"`{kind}`" not in text] == []

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from lmres.adapters.interpose.table import TABLE
 from lmres.policy.schema import Policy
 from tests.unit.test_docs import PAGES, ROOT, name
 
@@ -17,6 +18,8 @@ MOST_FUNCTIONS = 8
 FOLDERS = ("benchmarks", "docs", "examples", "lmres", "tests")
 FILE = re.compile(r"[\w./-]+\.(py|md|sh|yaml|toml|json|jsonl|txt|csv|pt|sbatch)|\w[\w.-]*/[\w./-]*")
 DOTTED = re.compile(r"[A-Za-z_]\w*(\.\w+)+")
+PATCHED = {target.rpartition(".")[0] for row in TABLE for target in row.targets}
+"""Frameworks among these need not be installed."""
 NOT_OURS = {
     # files of the user, and files that a run writes
     "train.py",
@@ -110,7 +113,7 @@ def is_name(text: str) -> bool:
 @pytest.mark.parametrize("page", PAGES, ids=name)
 def test_files_and_names_in_backticks_exist(page: Path) -> None:
     files = {text for text in quoted(page) if FILE.fullmatch(text)}
-    names = {text for text in quoted(page) - files if DOTTED.fullmatch(text)}
+    names = {text for text in quoted(page) - files if DOTTED.fullmatch(text)} - PATCHED
     missing = [text for text in files if not is_file(text, page)] + [text for text in names if not is_name(text)]
     assert sorted(missing) == []
 

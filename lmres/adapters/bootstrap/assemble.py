@@ -10,6 +10,8 @@ from typing import Any
 
 from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin, own
+from lmres.adapters.interpose import patches
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume.checkpointer import Checkpointer
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine, Return
@@ -25,7 +27,6 @@ from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.resume.way_back import Failure, WayBack
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.untraced import untraced
 
 LIMIT_S = 30.0
 """The longest that one internal call may block the program. A large state gets more, as in a pause."""
@@ -86,6 +87,7 @@ def build(
     builtin.register()
 
     def stepped(step: int) -> None:
+        patches.end_set_up()
         on_step(step)
         if on_aside is not None and restored is not None:
             engine.step_aside_at_forward(on_aside)

@@ -14,6 +14,8 @@ import os
 import sys
 
 from lmres.adapters.bootstrap import LINK_VARIABLE, ONPATH, PTH_VARIABLE, crash, exit_note, protect
+from lmres.adapters.interpose import patches
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.runtime import steps
 from lmres.adapters.runtime.agent_link import (
     CHECKPOINT_VARIABLE,
@@ -24,8 +26,7 @@ from lmres.adapters.runtime.agent_link import (
     connect,
     report_unwatched,
 )
-from lmres.adapters.runtime.import_watch import when_imported
-from lmres.adapters.runtime.log_output import say
+from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -159,6 +160,7 @@ def _install(
     def each_step() -> None:
         session.may_be_helper = False
         hook.renew()
+        patches.end_set_up()
 
     gloo_threads.install()
     _keep_last_words(session)

@@ -22,8 +22,9 @@ import os
 import sys
 import time
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.agent_link import WorkerSession, hold_s
-from lmres.adapters.runtime.log_output import say
+from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -55,7 +56,9 @@ class CrashHook:
         def excepthook(kind: type[BaseException], value: BaseException, trace: TracebackType | None) -> None:
             _crashed(self._session, previous, kind, value, trace)
 
-        sys.excepthook = self._ours = excepthook
+        self._ours = excepthook
+        patches.remove(table.CRASHES)  # it only forgets the one that the program has replaced
+        patches.put(table.CRASHES, sys, "excepthook", excepthook)
 
 
 def install(session: WorkerSession) -> CrashHook:

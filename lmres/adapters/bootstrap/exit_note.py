@@ -14,6 +14,8 @@ import mmap
 import os
 import struct
 
+from lmres.adapters.interpose import patches, table
+
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,4 +66,4 @@ def install(descriptor: int) -> None:
 
     # These end the program without the C library's exit. After an exec, only the wrapper's exit code counts.
     for name in ("_exit", "execv", "execve"):
-        setattr(os, name, noting(getattr(os, name), takes_code=name == "_exit"))
+        patches.put(table.EXITS, os, name, noting(getattr(os, name), takes_code=name == "_exit"))

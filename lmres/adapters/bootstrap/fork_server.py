@@ -32,9 +32,9 @@ import sys
 import time
 
 from lmres.adapters.bootstrap.preimport import CannotStartWarm, Warmed, refuse_customization
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.modules import Places
 from lmres.system import linux
+from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -64,9 +64,8 @@ def stand_by() -> None:
     mark = os.environ.pop(MARK_VARIABLE)
     message, descriptors = _receive(channel)
     output = HeldOutput()
-    for name in ("lmres.system", linux.__name__):  # a cold worker does not have them yet
-        sys.modules.pop(name, None)
-    vars(sys.modules["lmres"]).pop("system", None)
+    sys.modules.pop(linux.__name__)  # a cold worker does not have it yet
+    del vars(sys.modules["lmres.system"])["linux"]
     try:
         places = Places()
         refuse_customization(places)

@@ -13,8 +13,8 @@ import time
 
 from lmres.adapters.bootstrap import crash
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.steps import StepCounter
+from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:

@@ -8,6 +8,7 @@
 * A gradient is missing, all zero, or a tensor. Only a tensor becomes an item; a sparse one becomes two. The
   gradients on a device count as zero only if all of them are, and that is guessed, so that the host does not wait.
 * Fully sharded modules may have their gathered parameters registered at this moment. The shards are captured instead.
+* The extra state of a module is asked for each time. If it is no plain value, only the reason is stored.
 * Functions in a scheduler's state or an optimizer's settings are code of the program and are not captured.
 """
 
@@ -21,13 +22,15 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import naming, reductions
+from lmres.adapters.capture import naming, reductions, subclasses
 from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, without_code
+from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state, without_code
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
 from lmres.adapters.capture.state import FORMAT, Item, ProgramSnapshot, State
-from lmres.adapters.capture.tensors import core, is_zero, local, quiet, spec_of
+from lmres.adapters.capture.subclasses import first_part, wrapper_in
+from lmres.adapters.capture.tensors import core, is_zero, quiet, spec_of
 from lmres.adapters.capture.values import Path, encode, spelled
+from lmres.adapters.runtime.interrupts import pass_on
 from lmres.errors import CaptureError
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")
@@ -109,6 +112,7 @@ class _Items:
         self.items: list[Item] = []
         self.notes: dict[str, dict[str, Any]] = {}
         self.sources: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self.has_subclasses = False
         self._by_memory: dict[Any, str] = {} if before is None else dict(before._by_memory)
         self._names: set[str] = set() if before is None else set(before._names)
 
@@ -122,7 +126,7 @@ class _Items:
         parts: Sequence[torch.Tensor] = (),
     ) -> str:
         """Return the name of the item with this tensor's memory. Create the item if there is none."""
-        source = local(tensor, where)
+        source = first_part(tensor, where)
         self.sources.append((tensor, source))
         part = core(source)
         shape, stride = part.shape, part.stride()
@@ -137,9 +141,12 @@ class _Items:
         if memory is not None:
             self._by_memory[memory] = name
         note = _describe(tensor, part, stride)
+        self.items.append(Item(name=name, tensor=part, parameter=parameter, parts=parts))
+        if (wrapper := wrapper_in(tensor)) is not None:
+            self.has_subclasses = True
+            note["wrapper"] = subclasses.describe(wrapper, lambda key, each: self.put(f"{name}.{key}", each, where))
         if note:
             self.notes[name] = note
-        self.items.append(Item(name=name, tensor=part, parameter=parameter, parts=parts))
         return name
 
     def value(self, prefix: str, value: object, path: Path) -> Any:
@@ -192,6 +199,11 @@ class _Fixed:
         ]
         self.items = tuple(self.shared.items)
         self.notes = self.shared.notes | self.buffers.notes
+        self.with_extra_state = [
+            (index, prefix, weakref.ref(module))
+            for index, root in enumerate(state.roots)
+            for prefix, module in with_extra_state(root).items()
+        ]
         self._kept = self._held()
         self._ids = list(map(id, self._kept))
         self.sources = [*self.shared.sources, *self.buffers.sources]
@@ -202,7 +214,8 @@ class _Fixed:
     def holds(self, state: State) -> bool:
         """Return whether the same objects still hold the same tensors, at the same addresses."""
         return (
-            _are(self._roots, state.roots)
+            not (self.shared.has_subclasses or self.buffers.has_subclasses)  # anything may change inside them
+            and _are(self._roots, state.roots)
             and _are(self._optimizers, state.optimizers)
             and list(map(id, self._held())) == self._ids
             and all(tensor._local_tensor is source for tensor, source in self._sharded)
@@ -339,6 +352,7 @@ class _Changing:
             for name, tensor in state.extra_tensors.items()
         ]
         meta["states"] = [[name, self._added(name, added)] for name, added in state.states.items()]
+        meta["extra_states"] = [self._extra_state(*each) for each in fixed.with_extra_state]
         meta["extra"] = _json(state.extra)
         meta["rng"] = self._rng()
         meta["changing_items"] = self._shared.notes | self._own.notes
@@ -386,7 +400,10 @@ class _Changing:
                 continue
             # None means a zero gradient with the same layout as its parameter.
             gradients[item] = None
-            is_alike, part = spec_of(gradient) == spec_of(tensor), local(gradient, where)
+            is_alike, part = (
+                spec_of(gradient) == spec_of(tensor) and wrapper_in(gradient) is None,
+                first_part(gradient, where),
+            )
             if is_alike and self._are_zero is None:
                 continue
             if is_alike and part.is_cuda:
@@ -396,7 +413,7 @@ class _Changing:
         if (
             on_device
             and self._are_zero
-            and not self._are_zero([local(gradient, where) for _, gradient, where in on_device])
+            and not self._are_zero([first_part(gradient, where) for _, gradient, where in on_device])
         ):
             gradients |= {item: self._own.put(f"grad.{item}", gradient, where) for item, gradient, where in on_device}
         return gradients
@@ -435,6 +452,16 @@ class _Changing:
                 f"{path[0]} is a {class_name(added)}; add a tensor, or an object with state_dict and load_state_dict"
             )
         return self._own.value(f"u.{name}", state_dict(), path)
+
+    def _extra_state(self, index: int, prefix: str, module: weakref.ref[Any]) -> list[Any]:
+        """Return the root, the prefix, the value, and why there is none."""
+        where = f"the extra state of '{prefix[:-1]}' in root {index}"
+        try:
+            value = _living([module])[0].get_extra_state()
+            return [index, prefix, self._own.value(f"r{index}.e.{prefix}_extra_state", value, (where,)), ""]
+        except Exception as error:  # the weights matter more
+            pass_on(error)
+            return [index, prefix, None, str(error) if isinstance(error, CaptureError) else f"{where}: {error!r:.200}"]
 
     def _rng(self) -> dict[str, Any]:
         state = get_rng()

@@ -16,6 +16,7 @@ import xxhash
 
 from lmres.adapters.capture.arriving import Arriving, Guess
 from lmres.adapters.capture.program import sharded_parameters, walk
+from lmres.adapters.capture.subclasses import first_part
 from lmres.adapters.capture.tensors import as_bytes, core, local, quiet
 
 MAX_TENSORS = 16
@@ -46,7 +47,7 @@ class Sample:
                 if tensor is not None
             ]
             self._places = parameters[:: max(1, -(-len(parameters) // MAX_TENSORS))]
-            parts = [core(local(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
+            parts = [core(first_part(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
             self._sources = [_sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
             self._parts = parts

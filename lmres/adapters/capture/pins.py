@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import torch
 from torch import cuda
 
-from lmres.adapters.runtime.log_output import say
+from lmres.system.log_output import say
 
 PORTABLE = 1
 """``cudaHostRegisterPortable``: the memory is pinned for all devices."""

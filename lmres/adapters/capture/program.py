@@ -42,6 +42,12 @@ def sharded_parameters(roots: Iterable[torch.nn.Module]) -> dict[int, torch.Tens
     return {id(gathered): shard for m in modules for gathered, shard in framework_of(m).shards(m)}
 
 
+def with_extra_state(root: torch.nn.Module) -> dict[str, torch.nn.Module]:
+    """Return the modules that load an extra state with their ``state_dict``, by prefix."""
+    plain = torch.nn.Module.set_extra_state
+    return {prefix: module for prefix, module in walk(root) if type(module).set_extra_state is not plain}
+
+
 def class_name(value: object) -> str:
     return type(value).__qualname__
 

@@ -24,7 +24,8 @@ import torch
 from lmres.adapters.capture.image import Loaded
 from lmres.adapters.capture.shards import Box, box_of, overlap, shape_of, whole_box, within
 from lmres.adapters.capture.stored import Entry, StoredStep
-from lmres.adapters.capture.tensors import local, spec_of
+from lmres.adapters.capture.subclasses import first_part
+from lmres.adapters.capture.tensors import spec_of
 from lmres.errors import CaptureError, ReshardRefused
 from lmres.gemini.protocol.inventory import Copy, Key, donor_of
 from lmres.gemini.reading import StepSource
@@ -194,7 +195,7 @@ class Resharding:
             if box is None:
                 return None
             if not all(box):
-                empty = local(like, item).shape if is_alike else shape_of(box)
+                empty = first_part(like, item).shape if is_alike else shape_of(box)
                 return torch.empty(empty, dtype=self.loaded.tensors[item].dtype, device="cpu"), spec
             return self._read(item, box), spec
 

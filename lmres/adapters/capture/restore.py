@@ -21,14 +21,16 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.capture import subclasses
 from lmres.adapters.capture.collect import SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous
 from lmres.adapters.capture.image import Loaded, read
-from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk
+from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
 from lmres.adapters.capture.state import State
-from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, local, quiet, spec_of, without_replica
+from lmres.adapters.capture.subclasses import first_part, wrapper_in
+from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, quiet, spec_of, without_replica
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import pass_on
@@ -148,6 +150,7 @@ class _Restore:
                 self._generator(index, generator, meta["generators"][index])
         self._match("extra tensors", "extra tensor", dict(meta["extra_tensors"]), state.extra_tensors)
         self._states()
+        self._extra_states()
         devices = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if any(index >= devices for index, _ in self._cuda_generators()):
             self._differs(f"generators of more CUDA devices were captured than the {devices} here")
@@ -228,7 +231,7 @@ class _Restore:
         self._fit(item, tensor)
         source, spec = self._tensors[item], self._notes_of.get(item, {}).get("shard")
         try:
-            into = core(local(tensor, where))
+            into = core(first_part(tensor, where))
         except CaptureError as problem:
             self.differences.append(str(problem))
             return
@@ -238,10 +241,21 @@ class _Restore:
             self.differences.append(f"{where} was captured as {was}, but here it is {now}")
             return
         self._copy_later(item, into, where)
+        self._pair_inner(item, tensor, where)
+
+    def _pair_inner(self, item: str, tensor: torch.Tensor, where: str) -> None:
+        """Plan the same for the further tensors inside a subclass. It may not have made all of them yet."""
+        note, wrapper = self._notes_of.get(item, {}).get("wrapper"), wrapper_in(tensor)
+        if misfit := subclasses.misfit(note, tensor):
+            self.differences.append(f"{where} {misfit}")
+        elif note is not None and wrapper is not None:
+            for name, inner in note["inner"][1:]:
+                value = self._getter(first_part(tensor, where))(inner, present := getattr(wrapper, name, None))
+                self.then += [] if value is present else [partial(setattr, wrapper, name, value)]
 
     def _is_place_of(self, item: str, tensor: torch.Tensor) -> bool:
         """Return whether this tensor is another view of the memory that the item is copied to."""
-        return self._targets.get(_memory(core(local(tensor, f"'{item}'")))) == item
+        return self._targets.get(_memory(core(first_part(tensor, f"'{item}'")))) == item
 
     def _copy_later(self, item: str, into: torch.Tensor, where: str) -> None:
         known = self._targets.setdefault(_memory(into), item) if into.numel() else item
@@ -276,6 +290,11 @@ class _Restore:
             stride = contiguous(source.shape)
         made = torch.empty_strided(source.shape, stride, dtype=source.dtype, device=device)
         copy_all([made], [source])
+        if (wrapper := note.get("wrapper")) is not None:
+            inner = {name: made if each is None else self._make(each, made) for name, each in wrapper["inner"]}
+            if (whole := subclasses.made_of(wrapper, inner)) is None:
+                self.differences.append(f"'{item}' was captured as a {wrapper['class']}, which cannot be created here")
+            made = made if whole is None else whole
         shard = note.get("shard")
         return made if shard is None else self._shard(made, shard, near, item)
 
@@ -310,9 +329,11 @@ class _Restore:
             self._fit(item, into, near)
             source, shard = self._tensors[item], self._notes_of.get(item, {}).get("shard")
             if in_place and isinstance(into, torch.Tensor) and without_replica(spec_of(into)) == without_replica(shard):
-                part = core(local(into, f"'{item}'"))
-                if part.shape == source.shape and part.dtype == source.dtype:
+                part = core(first_part(into, f"'{item}'"))
+                is_alike = not subclasses.misfit(self._notes_of.get(item, {}).get("wrapper"), into)
+                if part.shape == source.shape and part.dtype == source.dtype and is_alike:
                     self._copy_later(item, part, f"'{item}'")
+                    self._pair_inner(item, into, f"'{item}'")
                     return into
             if not in_place:
                 return self._make(item, into if near is None and isinstance(into, torch.Tensor) and shard else near)
@@ -411,9 +432,9 @@ class _Restore:
                     gradient = self._getter(tensor)(source, present)
                 elif present is not None and present.layout is torch.strided and spec_of(present) == spec_of(tensor):
                     gradient = present
-                    self.then.append(local(present, "gradient").zero_)
+                    self.then.append(first_part(present, "gradient").zero_)
                 else:
-                    gradient = torch.zeros_like(local(tensor, "parameter"))
+                    gradient = torch.zeros_like(first_part(tensor, "parameter"))
                     spec = spec_of(tensor)
                     gradient = gradient if spec is None else self._shard(gradient, spec, tensor, item)
                 self.then.append(partial(setattr, tensor, "grad", gradient))
@@ -465,6 +486,16 @@ class _Restore:
         for name in filter(captured.__contains__, here):
             with self._optional():
                 self._added(name, here[name], captured[name])
+
+    def _extra_states(self) -> None:
+        here = [with_extra_state(root) for root in self._state.roots] if self._meta["extra_states"] else []
+        here = [{unwrapped(prefix): module for prefix, module in found.items()} | found for found in here]
+        for index, prefix, value, problem in self._meta["extra_states"]:
+            module = here[index].get(prefix, here[index].get(unwrapped(prefix)))
+            if problem or module is None:
+                self._differs(problem or f"the extra state of '{prefix[:-1]}' was captured, but has no place here")
+            else:
+                self.then.append(partial(module.set_extra_state, decode(value, self._getter(None, in_place=False))))
 
     def _added(self, name: str, added: Any, value: Any) -> None:
         if isinstance(value, dict) and "tensor" in value and isinstance(added, torch.Tensor):

@@ -27,13 +27,15 @@ _LEAST_SLAB_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """One item in the image of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.spec_of``."""
+    """One item in the image of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.spec_of``.
+    ``packed_by``: the tensor class that alone can give the values of these bytes."""
 
     dtype: torch.dtype
     shape: tuple[int, ...]
     part: str
     offset: int
     spec: dict[str, Any] | None = field(hash=False)
+    packed_by: str = ""
 
     @property
     def nbytes(self) -> int:
@@ -115,6 +117,8 @@ class StoredStep:
                 held = None if entry is None else entry.box
                 if entry is None or held is None:
                     continue
+                if entry.packed_by:
+                    raise CaptureError(f"'{item}' is packed by {entry.packed_by}, so lmres cannot join or convert it")
                 if first is None or target is None or box is None:
                     first, box = entry, whole_box(entry.whole_shape) if box is None else box
                     target = torch.empty(shape_of(box), dtype=entry.dtype, device="cpu")
@@ -165,12 +169,14 @@ class StoredStep:
         entries = {}
         for name, placed in items.items():
             begin, end = length + placed.begin, length + placed.end
+            wrapper = notes.get(name, {}).get("wrapper")
             entry = entries[sys.intern(name)] = Entry(
                 dtype=placed.dtype,
                 shape=tuple(placed.shape),
                 part="shared" if begin >= own_bytes else "own",
                 offset=begin - own_bytes if begin >= own_bytes else begin,
                 spec=self._once(notes.get(name, {}).get("shard")),
+                packed_by=wrapper["class"] if wrapper and wrapper["is_packed"] else "",
             )
             if entry.nbytes != end - begin:
                 raise ValueError(f"'{name}' has {end - begin} bytes, which does not fit its shape")

@@ -5,7 +5,7 @@
 * A dimension with stride 0 repeats the same memory. Only the first repetition counts (``core``), since torch refuses to
   write into the others.
 * Tensors that cannot be captured exactly raise an error: sparse ones (except gradients), quantized ones, those of
-  unknown size or on an unsupported device, and classes that define their own operations.
+  unknown size or on an unsupported device, and classes that define their own operations (but see ``subclasses``).
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
     if not plain:
         raise CaptureError(
             f"{where} is a {kind.__module__}.{kind.__qualname__}, a tensor class with its own operations; only "
-            "plain tensors and DTensor can be captured"
+            "plain tensors, DTensor and classes with __tensor_flatten__ can be captured"
         )
     if tensor.layout is not torch.strided:
         raise CaptureError(f"{where} is sparse ({tensor.layout}); only dense tensors can be captured")

@@ -8,7 +8,8 @@ format release     differs from the next line in
 2      0.2.0       its log
 3      0.4.0       no description of the models' ``state_dict`` (``naming``)
 4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
-5
+5                  no extra state of modules, and no tensor subclasses (``subclasses``)
+6
 ====== =========== ===================================================================================================
 
 Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
@@ -69,6 +70,7 @@ def upgrade(meta: Meta, tensors: Tensors) -> None:
     if meta["format"] < 5 and FIRST_VALUES in dict(meta["extra_tensors"]):
         _add_notes(meta, tensors)
     meta["state_dicts"] = state_dicts(meta)
+    meta.setdefault("extra_states", [])
     meta["format"] = FORMAT
 
 

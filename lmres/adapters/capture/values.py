@@ -9,7 +9,7 @@ floats exact). Everything else is an object with one key, which names its kind:
 | ``tuple``, ``set``, ``frozenset``, ``size`` | a list |
 | ``dict``, ``ordered``, ``counter`` | pairs of key and value, in order |
 | ``deque`` | its maximum length, then its elements |
-| ``bytes``, ``bytearray`` | hexadecimal digits |
+| ``bytes``, ``bytearray``, ``buffer`` (a ``BytesIO``) | hexadecimal digits |
 | ``dtype``, ``device`` | its name |
 | ``numpy`` | type, shape or null (a scalar), hexadecimal digits |
 | ``tensor`` | the name of the item that has the bytes |
@@ -19,6 +19,7 @@ A value of any other type raises an error that says where it was found.
 
 from __future__ import annotations
 
+import io
 import math
 import sys
 from collections import Counter, OrderedDict, deque
@@ -77,6 +78,8 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0) -> Any:
         return {_MAPPINGS[kind]: pairs}
     if kind in (bytes, bytearray):
         return {"bytes" if kind is bytes else "bytearray": value.hex()}
+    if kind is io.BytesIO:
+        return {"buffer": value.getvalue().hex()}
     if isinstance(value, torch.dtype):
         return {"dtype": str(value).removeprefix("torch.")}
     if isinstance(value, torch.device):
@@ -122,6 +125,8 @@ def decode(value: Any, get: Get, into: object = None) -> Any:
             return bytes.fromhex(body)
         case "bytearray":
             return bytearray.fromhex(body)
+        case "buffer":
+            return io.BytesIO(bytes.fromhex(body))
         case "dtype":
             return DTYPES[body] if body in DTYPES else getattr(torch, body)
         case "device":

@@ -20,10 +20,10 @@ not at all in the last round. It is not called after ``break`` either.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+
+from lmres.adapters.interpose.tracing import OnEvent, Tracing
 
 _PASSED_OVER = ("torch", "lmres")
 
@@ -33,53 +33,29 @@ class LoopRounds:
 
     def __init__(self, ended: Callable[[], None]) -> None:
         self._ended = ended
-        self._frames: list[tuple[FrameType, Any]] = []
-        self._tracer_before: Any = None
+        self._tracing = Tracing()
 
     @property
     def is_watching(self) -> bool:
-        return bool(self._frames)
+        return self._tracing.is_on
 
     def watch(self) -> None:
         """Follow each loop around the current call until its next round begins."""
-        self.stop()
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None:
-            if str(frame.f_globals.get("__name__")).partition(".")[0] not in _PASSED_OVER:
-                self._frames.append((frame, frame.f_trace))
-                frame.f_trace = self._follow(frame.f_lasti)
-            frame = frame.f_back
-        self._tracer_before = sys.gettrace()
-        sys.settrace(_enter_no_call)
+        self._tracing.start(self._follow)
 
     def stop(self) -> None:
-        if not self._frames:
-            return
-        if sys.gettrace() is _enter_no_call:  # else a debugger has taken over
-            sys.settrace(self._tracer_before)
-        for frame, tracer in self._frames:
-            frame.f_trace = tracer
-        self._frames.clear()
+        self._tracing.stop()
 
-    def _follow(self, call_at: int) -> Callable[[FrameType, str, Any], Any]:
-        """Return a trace function for a frame whose current call is at this instruction."""
-        is_after_call = True
+    def _follow(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] in _PASSED_OVER:
+            return None
+        call_at, is_after_call = frame.f_lasti, True
 
-        def trace(frame: FrameType, event: str, _: Any) -> Any:
+        def on_event(frame: FrameType, event: str) -> None:
             nonlocal is_after_call
-            if event != "line":
-                return trace
-            was_after_call, is_after_call = is_after_call, frame.f_lasti > call_at
-            if is_after_call:
-                return trace
-            if not was_after_call:
-                self.stop()
-                return None
-            self._ended()
-            return trace
+            if event == "line":
+                was_after_call, is_after_call = is_after_call, frame.f_lasti > call_at
+                if not is_after_call:
+                    self._ended() if was_after_call else self.stop()
 
-        return trace
-
-
-def _enter_no_call(_frame: FrameType, _event: str, _: Any) -> None:
-    """Trace no function that is called from now on."""
+        return on_event, False

@@ -23,10 +23,11 @@ from lmres.adapters.capture.state import State
 from lmres.adapters.enabled.files import Found, Ranks, StateFiles, interval, say
 from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.frameworks import builtin
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume import generators
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.session import Session, check_addable
 from lmres.gemini.files.place import place_of
 from lmres.gemini.protocol.inventory import donor_of
@@ -148,8 +149,7 @@ class EnabledSession(Session):
                 self._after_step()  # the scaler has skipped this step, but the program's loop counts it
             return result
 
-        torch.amp.GradScaler.step = step
-        untraced(step.__code__)
+        patches.put(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", patches.layer(original, step))
         for hook in (EnabledSession._before_step, EnabledSession._after_step):
             untraced(hook.__code__, all_below=True)
             hook._torchdynamo_disable = True  # type: ignore[union-attr]  # also if the step itself is compiled

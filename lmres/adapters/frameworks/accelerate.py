@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from lmres.adapters.frameworks.ddp import Ddp
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework, Running
@@ -66,4 +67,4 @@ def _count_saves(engine: Engine, fit: Fit, kind: Any) -> None:
                     self.wait_for_everyone()
         return original(self, output_dir, *args, **kwargs)
 
-    kind.save_state = save_state
+    patches.put(table.ACCELERATE, kind, "save_state", save_state)

@@ -7,14 +7,14 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any, ClassVar
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.frameworks import ddp_buckets
-from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
+from lmres.errors import CaptureError
 from lmres.system.torch_names import NEWEST, OLDEST
 
 
@@ -26,25 +26,11 @@ class Ddp(Framework):
     def manages(self, module: Any) -> bool:
         return isinstance(module, DistributedDataParallel)
 
-    def install(self, engine: Engine, forwards: Forwards) -> None:
-        from torch.distributed import is_available
-
-        if not is_available():
-            return
-        from torch.distributed import ProcessGroup
-
-        original = DistributedDataParallel.register_comm_hook
-
-        @functools.wraps(original)
-        def register_comm_hook(self: Any, state: Any, hook: Any, *args: Any, **kwargs: Any) -> Any:
-            if state is not None and not isinstance(state, ProcessGroup):
-                kind = type(state).__name__
-                engine.refuse(f"a communication hook of DDP keeps a state ({kind}), which is not captured")
-            return original(self, state, hook, *args, **kwargs)
-
-        DistributedDataParallel.register_comm_hook = register_comm_hook
-
     def internals(self, module: Any) -> Any:
+        for _, state in module._comm_hooks:
+            if state is not None and not isinstance(state, torch.distributed.ProcessGroup):
+                kind = type(state).__name__
+                raise CaptureError(f"a communication hook of DDP keeps a state ({kind}), which is not captured")
         order = ddp_buckets.bucket_order(module)
         return [order, True] if order is not None else [ddp_buckets.coming_bucket_order(module), False]
 

@@ -19,6 +19,7 @@ from typing import Any, ClassVar
 
 import torch
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.resume import route
 from lmres.adapters.resume.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
@@ -117,7 +118,7 @@ class DeepSpeed(Framework):
 
 def _hide_first_step(engine: Engine, fit: Fit, kind: Any) -> None:
     """Some of DeepSpeed's optimizers begin with a step."""
-    shield(engine, kind, "_configure_optimizer", must_exist=True)
+    shield(engine, kind, "_configure_optimizer")
 
 
 def _problem_of(engine: Any) -> str:
@@ -157,7 +158,7 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
             engine.attempted(optimizer)
         return result
 
-    kind.step = counted
+    patches.put(table.DEEPSPEED, kind, "step", counted)
 
 
 def _counts_micro_steps(engine: Any) -> bool:
@@ -197,7 +198,8 @@ class _Powers:
                 self._stepped(adam)
             return result
 
-        kind.__init__, kind.step = __init__, counted
+        patches.put(table.DEEPSPEED, kind, "__init__", __init__)
+        patches.put(table.DEEPSPEED, kind, "step", counted)
 
     def _stepped(self, adam: Any) -> None:
         step = max((state["step"] for state in adam.state.values()), default=0)

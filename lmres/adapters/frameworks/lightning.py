@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.frameworks.lightning_table import keep_table
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.any_source import any_source
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
@@ -108,7 +109,7 @@ def _count_on(tracker: Any, count: int) -> None:
 
 def _any_rank_tells(kind: Any) -> None:
     if hasattr(kind, "_broadcast_sigterm_tensor"):  # since 2.6
-        kind._broadcast_sigterm_tensor = any_source()(kind._broadcast_sigterm_tensor)
+        patches.put(table.LIGHTNING, kind, "_broadcast_sigterm_tensor", any_source()(kind._broadcast_sigterm_tensor))
 
 
 def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
@@ -121,7 +122,7 @@ def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
             engine.learned[name] = original(self, *args, **kwargs)
         return engine.learned[name]
 
-    kind._get_next_version = _get_next_version
+    patches.put(table.LIGHTNING, kind, "_get_next_version", _get_next_version)
 
 
 def _ignore_lost_files(engine: Engine, fit: Fit, kind: Any) -> None:
@@ -140,7 +141,7 @@ def _ignore_lost_files(engine: Engine, fit: Fit, kind: Any) -> None:
             if files is not None:
                 self._fs = files
 
-    kind.file_exists = file_exists
+    patches.put(table.LIGHTNING, kind, "file_exists", file_exists)
 
 
 class _NoFiles:

@@ -14,6 +14,7 @@ import functools
 import weakref
 from typing import Any
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import NO_REPEAT, Memory
 from lmres.adapters.spi.fit import Fit
 
@@ -50,11 +51,11 @@ def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
             engine.learned[name] = engine.learned.get(name, 0) + count
         return result
 
-    kind.__init__, kind.save = functools.wraps(create)(patched_create), functools.wraps(save)(patched_save)
+    patches.wrap(table.LIGHTNING, kind, "__init__", lambda _: patched_create)
+    patches.wrap(table.LIGHTNING, kind, "save", lambda _: patched_save)
     if check is not None:
-        kind._check_log_dir_exists = functools.wraps(check)(
-            lambda *args, **kwargs: None if is_there() else check(*args, **kwargs)
-        )
+        unless_there = functools.wraps(check)(lambda *args, **kwargs: None if is_there() else check(*args, **kwargs))
+        patches.put(table.LIGHTNING, kind, "_check_log_dir_exists", unless_there)
 
 
 def _count_name(writer: Any) -> str:
@@ -64,8 +65,8 @@ def _count_name(writer: Any) -> str:
 def _continue_table(engine: Memory, writer: Any) -> None:
     """Give the writer the columns of its table, and remove the rows that it will write again."""
     files, path, name = writer._fs, writer.metrics_file_path, _count_name(writer)
-    with files.open(path, "r", newline="") as table:
-        columns, *rows = csv.reader(table)
+    with files.open(path, "r", newline="") as file:
+        columns, *rows = csv.reader(file)
     writer.metrics_keys = columns  # perhaps with columns of lost steps
     written, kept = engine.learned.get(name, len(rows)), len(rows)
     # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
@@ -73,8 +74,8 @@ def _continue_table(engine: Memory, writer: Any) -> None:
         first = writer.metrics[0]
         kept = next((at for at in range(written, len(rows)) if _repeats(first, columns, rows[at])), kept)
     if kept < len(rows):
-        with files.open(f"{path}.new", "w", newline="") as table:  # a failure now must not damage the table
-            csv.writer(table).writerows([columns, *rows[:kept]])
+        with files.open(f"{path}.new", "w", newline="") as file:  # a failure now must not damage the table
+            csv.writer(file).writerows([columns, *rows[:kept]])
         files.mv(f"{path}.new", path)
     engine.learned[name] = max(written, kept)
 

@@ -18,6 +18,7 @@ from typing import Any, ClassVar
 
 import torch
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit
 from lmres.adapters.spi.framework import Counters, Framework, Running
@@ -39,12 +40,12 @@ class Megatron(Framework):
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         self.after_import(engine, "megatron.core", leave_out)
-        patches: dict[str, Callable[[Engine, Any], None]] = {
+        changes: dict[str, Callable[[Engine, Any], None]] = {
             "tensor_parallel.random": self._keep_state,
             "optimizer.optimizer": lambda engine, module: _count_overflows(engine, self.fit, module),
             "distributed.fsdp.mcore_fsdp_adapter": _refuse_fsdp,
         }
-        for name, patch in patches.items():
+        for name, patch in changes.items():
             self.after_import(engine, f"megatron.core.{name}", functools.partial(patch, engine))
         names.LEFT_OUT.update(f"megatron.core.{name}" for name in _OF_ONE_PROCESS)
 
@@ -103,7 +104,7 @@ class Megatron(Framework):
             self.keep(engine, "Megatron's losses of the experts", _ExpertLosses(self.fit))
             return original(*args, **kwargs)
 
-        module.initialize_rng_tracker = initialize_rng_tracker
+        patches.put(table.MEGATRON, module, "initialize_rng_tracker", initialize_rng_tracker)
 
 
 class LinearProduct(torch.nn.Module):  # type: ignore[misc]
@@ -119,7 +120,7 @@ class LinearProduct(torch.nn.Module):  # type: ignore[misc]
 
 def _count_overflows(engine: Engine, fit: Fit, module: Any) -> None:
     for kind in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
-        kind.step = _counted(engine, fit, kind.step)
+        patches.put(table.MEGATRON, kind, "step", _counted(engine, fit, kind.step))
 
 
 def _counted(engine: Engine, fit: Fit, original: Any) -> Any:
@@ -145,7 +146,7 @@ def _refuse_fsdp(engine: Engine, module: Any) -> None:
     if not kinds:
         raise AttributeError(f"{module.__name__} has no class FullyShardedDataParallel")
     for kind in kinds:
-        kind.__init__ = _refusing(engine, kind.__init__)
+        patches.put(table.MEGATRON, kind, "__init__", _refusing(engine, kind.__init__))
 
 
 def _refusing(engine: Engine, create: Any) -> Any:

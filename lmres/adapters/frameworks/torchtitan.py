@@ -9,8 +9,9 @@ from __future__ import annotations
 import functools
 from typing import Any, ClassVar
 
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.resume.patches.wrap import shield
-from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Counters, Framework, Running
 
@@ -37,9 +38,7 @@ class TorchTitan(Framework):
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         optimizers = "torchtitan.components.optim.optimizer", "torchtitan.components.optimizer.optimizer"  # 0.4, 0.3
-        self.after_import(
-            engine, optimizers, lambda module: shield(engine, module, "init_optim_state", must_exist=True)
-        )
+        self.after_import(engine, optimizers, lambda module: shield(engine, module, "init_optim_state"))
         loaders = "torchdata.stateful_dataloader.stateful_dataloader"
         when_imported(loaders, _count_batches_once, "a data loader of torchdata may skip batches at its second resume")
 
@@ -48,7 +47,7 @@ def _count_batches_once(module: Any) -> None:
     for name in ("_StatefulSingleProcessDataLoaderIter", "_StatefulMultiProcessingDataLoaderIter"):
         kind: Any = getattr(module, name, None)
         if kind is not None:
-            kind.__init__ = _with_saved_count(kind.__init__)
+            patches.put(table.TORCHDATA, kind, "__init__", _with_saved_count(kind.__init__))
 
 
 def _with_saved_count(create: Any) -> Any:

@@ -31,6 +31,7 @@ import torch
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.autograd import nodes_of
 
 _ALERT = "deterministic"
@@ -77,8 +78,11 @@ def only_comparable() -> Iterator[None]:
     # A thread of autograd would get its own workspace of cuBLAS for our stream, and its warnings would be lost.
     with warnings.catch_warnings(), torch.autograd.set_multithreading_enabled(False):
         warnings.filterwarnings("always", f".*{_ALERT}")
-        warnings.showwarning = note  # type: ignore[assignment]
-        with deterministic(), _Kernels(is_tuned=is_tuned):
+        with (
+            patches.Within(table.REPLAY_WARNINGS, warnings, {"showwarning": note}),
+            deterministic(),
+            _Kernels(is_tuned=is_tuned),
+        ):
             yield
     if alerts:
         raise NotComparable(f"{alerts[0].split()[0]} has no deterministic kernel")

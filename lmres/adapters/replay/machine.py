@@ -10,6 +10,8 @@ from functools import lru_cache
 
 import torch
 
+from lmres.adapters.runtime.interrupts import pass_on
+
 
 def kind() -> str:
     """Return a text that is the same on all ranks whose results are equal bit for bit."""
@@ -21,8 +23,17 @@ def kind() -> str:
     ]
     if torch.cuda.is_initialized():  # torch.cuda.is_available() would open the driver
         device = torch.cuda.get_device_properties(torch.cuda.current_device())
-        names += [device.name, str(torch.version.cuda), str(torch.backends.cudnn.version())]
+        names += [device.name, str(torch.version.cuda), _cudnn()]
     return ", ".join(names)
+
+
+@lru_cache(maxsize=1)
+def _cudnn() -> str:
+    try:
+        return str(torch.backends.cudnn.version())
+    except Exception as error:  # torch refuses a foreign cuDNN, also in a program that never uses it
+        pass_on(error)
+        return "unknown"
 
 
 @lru_cache(maxsize=1)

@@ -39,6 +39,7 @@ from lmres.adapters.resume.pause import CanNotSave, WorkerPause
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import ReleasedState
 from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
@@ -283,7 +284,8 @@ class Checkpointer(ReleasedState):
         is_waiting = self._pending is not None or (is_unsure and self._reserved is None)
         if self._engine.is_protected and self._is_due(step) and not is_waiting:
             self._is_asked = False
-            self._guarded(lambda: self._capture(step, moment))
+            with profiled("lmres::capture"):
+                self._guarded(lambda: self._capture(step, moment))
         if self._engine.is_protected and self._pause.is_asked(step):
             self._guarded(lambda: self._pause.pause(step, lambda: self._save(step, moment)))
 
@@ -309,7 +311,8 @@ class Checkpointer(ReleasedState):
 
     def _replay(self, player: Player, step: int, arguments: Arguments) -> None:
         began = time.perf_counter()
-        self._guarded_replay(lambda: player.at_boundary(step, list(self._engine.objects.roots), arguments))
+        with profiled("lmres::replay"):
+            self._guarded_replay(lambda: player.at_boundary(step, list(self._engine.objects.roots), arguments))
         self._meter.replay_s += time.perf_counter() - began + player.take_device_s()
 
     def _measure(self) -> None:

@@ -29,6 +29,7 @@ from lmres.adapters.resume.registry import ProgramObjects
 from lmres.adapters.resume.route import LoopWatch
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.steps import Rounds
 from lmres.adapters.spi.engine import Phase, Released
 from lmres.errors import ResumeError
@@ -290,7 +291,7 @@ class ResumeEngine(Released):
     # -- whose code runs -----------------------------------------------------------------------------------------------
 
     def guarded(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        with self._limit, self.ours:
+        with self._limit, self.ours, profiled("lmres"):
             return call(*arguments)
 
     def tried(self, problem: str, call: Callable[..., Any], *arguments: Any) -> Any:

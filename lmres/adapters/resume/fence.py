@@ -32,7 +32,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from lmres.adapters.runtime.untraced import untraced
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
@@ -107,8 +108,9 @@ class Fence:
         self._saved: list[str] = []
         self._scratch: tempfile.TemporaryDirectory[str] | None = None
         self._open: Any = builtins.open
-        self._patched: Any = functools.wraps(self._open)(functools.partial(self._opened))
-        builtins.open = io.open = self._patched
+        patched = functools.wraps(self._open)(functools.partial(self._opened))
+        for owner in (builtins, io):
+            patches.put(table.FENCE, owner, "open", patched)
         for traced in (Fence._guarded, Fence._on_audit, Fence._on_profile):
             untraced(traced.__code__)
         self._is_auditing = True
@@ -122,7 +124,7 @@ class Fence:
         self._since_s, self._is_up = dividing_time(), True
         self._threads = {each.ident for each in threading.enumerate()} - {self._main}
         for file in [each for each in self._files if not each.closed and each.seekable()]:
-            if (flags := self._flags(file.fileno())) & os.O_APPEND:
+            if (flags := self._flags(file.fileno())) & os.O_APPEND and os.fstat(file.fileno()).st_nlink:
                 file.flush()
                 scratch = self._open_scratch(os.readlink(f"/proc/self/fd/{file.fileno()}"), flags | os.O_CREAT)  # noqa: PTH115
                 os.dup2(scratch, file.fileno(), inheritable=os.get_inheritable(file.fileno()))
@@ -134,8 +136,7 @@ class Fence:
         if self._is_up:
             sys.setprofile(None)
         self._is_up, self._is_auditing, self._is_of_loop = False, False, lambda _: False
-        if builtins.open is self._patched:
-            builtins.open = io.open = self._open
+        patches.remove(table.FENCE)
         if not keeps_files:
             return
         with self.at_ends():

@@ -31,6 +31,7 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.capture.tensors import bits
 from lmres.adapters.resume import generators, old_loops, old_paths, restore, tuning
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
@@ -329,7 +330,9 @@ class OldWriter(ProgramWriter):
         """Return whether the largest tensor in these variables was captured."""
         mine = max(_tensors([found.get(name) for name in names]), key=torch.numel, default=None)
         stored = map(self._tensor, self._notes["tensors"])
-        return mine is not None and any(each.dtype == mine.dtype and torch.equal(each, mine.cpu()) for each in stored)
+        return mine is not None and any(
+            each.dtype == mine.dtype and torch.equal(bits(each), bits(mine.cpu())) for each in stored
+        )
 
     # -- variables -----------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import contextlib
 import copy
-import ctypes
 import functools
 import gc
 import itertools
@@ -28,12 +27,12 @@ import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture import rng, upgrade
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.loaders.mover import Mover, _overwrite
 from lmres.adapters.resume.loaders.passes import Place, is_stateful, is_stream, pass_of
 from lmres.adapters.resume.old_paths import LIBRARY, read, variable
 from lmres.adapters.resume.source import Loop, function_of
-from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
@@ -122,10 +121,9 @@ class ForLoop:
         counts = {now[name]: then for name, then in goals.items() if type(then) is type(now.get(name)) is int}
         are_counters = True
         for each in self.parts:
-            if type(each) is enumerate:  # it has no interface for that, and another iterator may hold it
-                index = ctypes.c_ssize_t.from_address(id(each) + object.__basicsize__)
-                if index.value == each.__reduce__()[1][1]:
-                    index.value = counts.get(index.value - 1, index.value - 1 + batches) + 1
+            if type(each) is enumerate:  # another iterator may hold it
+                following = int(each.__reduce__()[1][1])
+                frames.set_count(each, counts.get(following - 1, following - 1 + batches) + 1)
             elif type(each) in (*SEQUENCES, itertools.count):
                 shown = str(next(copy.copy(each), "")) if type(each) is _RANGE else repr(each)[len("count(") : -1]
                 last = int(shown) - 1 if shown.isdigit() else MISSING

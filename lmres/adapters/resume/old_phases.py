@@ -20,13 +20,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NoReturn
 
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume import old_loops
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.old_paths import LIBRARY, variable
 from lmres.adapters.resume.source import Loop, function_of
-from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import same
 from lmres.adapters.variables.scopes import Scope, is_program

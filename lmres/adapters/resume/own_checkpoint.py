@@ -13,10 +13,11 @@ import torch
 
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.program import class_name
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.registry import ProgramObjects
-from lmres.adapters.runtime.import_watch import when_imported
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.variables.compare import Difference
@@ -24,9 +25,9 @@ from lmres.adapters.variables.scopes import scopes
 from lmres.errors import CaptureError
 
 _FUNCTIONS = {
-    "torch": (("load",), ("save",)),
-    "torch.distributed.checkpoint": (("load",), ("save", "async_save")),
-    "safetensors.torch": (("load_file", "load_model"), ("save_file",)),
+    "torch.distributed.checkpoint.state_dict_loader": ("load",),
+    "torch.distributed.checkpoint.state_dict_saver": ("save", "async_save"),
+    "safetensors.torch": ("load_file", "load_model", "save_file"),
 }
 
 
@@ -37,26 +38,26 @@ class OwnCheckpoints:
         self.before_load: set[tuple[str, Any]] | None = None
         self.on_save: Callable[[], None] = lambda: None
         self._engine = engine
-        for module, (loads, saves) in _FUNCTIONS.items():
-            patch = functools.partial(
-                self._patch, dict.fromkeys(loads, self._loading) | dict.fromkeys(saves, self._saving)
+        for name in ("_open_zipfile_writer", "_open_file_like"):
+            patches.wrap(table.FILES, torch.serialization, name, self._noticing)
+        for module, names in _FUNCTIONS.items():
+            when_imported(
+                module, functools.partial(self._patch, names), "the program's own checkpoints are not noticed"
             )
-            when_imported(module, patch, "the program's own checkpoints are not noticed")
 
-    @staticmethod
-    def _patch(calls: dict[str, Callable[[], None]], module: Any) -> None:
-        def noticing(original: Any, notice: Callable[[], None]) -> Any:
-            @functools.wraps(original)
-            def call(*args: Any, **kwargs: Any) -> Any:
-                if not any(issubclass(type(each), io.BytesIO) for each in args):  # else it pickles a tensor
-                    notice()
-                return original(*args, **kwargs)
+    def _patch(self, names: Iterable[str], module: Any) -> None:
+        package = sys.modules.get(module.__name__.rpartition(".")[0])
+        for name in filter(functools.partial(hasattr, module), names):
+            patches.wrap(table.OTHER_FILES, module, name, self._noticing, package)
 
-            return call
+    def _noticing(self, original: Any) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if not any(issubclass(type(each), io.BytesIO) for each in args):  # else it pickles a tensor
+                loads = "load" in original.__name__ or any(type(each) is str and each == "rb" for each in args[1:])
+                self._loading() if loads else self._saving()
+            return original(*args, **kwargs)
 
-        for name, notice in calls.items():
-            if hasattr(module, name):
-                setattr(module, name, noticing(getattr(module, name), notice))
+        return call
 
     def _loading(self) -> None:
         if self._engine.phase == "setup" and self.before_load is None:

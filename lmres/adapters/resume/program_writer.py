@@ -23,7 +23,6 @@ from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.outputs import bars, places
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.verdict import Verdict, sentence
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables import compare, frames, views
 from lmres.adapters.variables.baseline import leaves
@@ -34,6 +33,7 @@ from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes, sta
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import Rules, Writer, hides
 from lmres.adapters.variables.write_tensors import TensorWriter
+from lmres.system.log_output import say
 
 MAX_ITEMS_A_STEP = 256
 """A loop that cannot be seen into gives up after so many items for each step of the run."""

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from lmres.adapters.interpose.tracing import OnEvent, Tracing
 from lmres.adapters.resume.source import Loop, Text, function_of
-from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import NUMBERS
@@ -137,11 +137,9 @@ class LoopWatch:
         self._homes: dict[Site, Running] = {}
         self._stepped: dict[Site, Mapping[str, Any]] = {}
         self._known: set[int] = set()
-        self._on_head: Callable[[FrameType], None] | None = None
+        self._on_head: Callable[[FrameType], None] = lambda frame: None
         self._heads: dict[int, set[int]] = {}
-        self._before: Any = None
-        for traced in (LoopWatch._on_call, LoopWatch._on_line):
-            untraced(traced.__code__, all_below=True)
+        self._tracing = Tracing()
 
     def place(self, frame: FrameType) -> Place:
         key: list[int] = []
@@ -193,51 +191,28 @@ class LoopWatch:
 
     def stop_at_head(self, on_head: Callable[[FrameType], None]) -> None:
         """Call ``on_head`` once, when the body of a loop that makes steps begins."""
-        if self._on_head is None:
-            self._before = sys.gettrace()
         self._on_head, self._heads = on_head, {}
         for home in self._homes.values():
             self._heads.setdefault(id(home.code), set()).add(home.loop.head)
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None:
-            self._on_call(frame, "call", None)
-            frame = frame.f_back
-        sys.settrace(self._on_call)
+        self._tracing.start(self._choose, self._choose)
 
     def stop_tracing(self) -> None:
-        if self._on_head is None:
-            return
-        self._on_head = None
-        if sys.gettrace() == self._on_call:  # else a debugger has taken over
-            sys.settrace(self._before)
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None:
-            if frame.f_trace == self._on_line:
-                frame.f_trace, frame.f_trace_opcodes = None, False
-            frame = frame.f_back
+        self._tracing.stop()
 
-    def _on_call(self, frame: FrameType, event: str, _: Any) -> Any:
+    def _choose(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
         heads = self._heads.get(id(frame.f_code))
         if heads is None:
             return None
         flow = flow_of(frame.f_code)
-        frame.f_trace = self._on_line
-        frame.f_trace_opcodes = any(flow.lines[at] == flow.lines[at - 1] for at in map(flow.index, heads))
-        return self._on_line
+        return self._on_event, any(flow.lines[at] == flow.lines[at - 1] for at in map(flow.index, heads))
 
-    def _on_line(self, frame: FrameType, event: str, _: Any) -> Any:
-        on_head = self._on_head
-        if (
-            on_head is not None
-            and event in ("line", "opcode")
-            and frame.f_lasti in self._heads.get(id(frame.f_code), ())
-        ):
+    def _on_event(self, frame: FrameType, event: str) -> None:
+        if event in ("line", "opcode") and frame.f_lasti in self._heads.get(id(frame.f_code), ()):
             place = self.place(frame)
             here = [each for each in place.loops if each.loop.head == frame.f_lasti and not each.depth]
             if here and here[-1] is place.loops[-1] and here[-1].site in self._homes and not place.problem:
                 self.stop_tracing()
-                on_head(frame)
-        return self._on_line if self._on_head is not None else None
+                self._on_head(frame)
 
 
 def _left_by_loops(frame: FrameType) -> dict[str, Any]:

@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import Any, Protocol
 
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.route import Route, Site, calls_to
 from lmres.adapters.resume.source import Loop, Text, function_of
-from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import is_program, module_of
 

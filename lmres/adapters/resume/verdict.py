@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.evidence import STEPS, Evidence, Number, Subject, awaited
 from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import NotExact, ResumeError
+from lmres.system.log_output import say
 
 MAX_SHOWN = 6
 MAX_BATCHES = 16

@@ -37,13 +37,13 @@ from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import NO_REPEAT
 from lmres.adapters.spi.registry import misfits
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
 from lmres.system.file_times import dividing_time
+from lmres.system.log_output import say
 from lmres.system.torch_names import describe
 
 Failure = ResumeError | StateError

@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import functools
 import time
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+
+from lmres.adapters.interpose import patches, table
 
 LIMIT_S = 2.0
 _PAUSE_S = 0.001
@@ -29,14 +30,15 @@ _RUNNABLE = b"(pt_gloo_runloop) R"
 def install() -> None:
     if not dist.is_available():
         return
-    original = dist.destroy_process_group
 
-    @functools.wraps(original)
-    def destroy_process_group(*args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs)
-        wait_until_idle()
+    def waiting(original: Any) -> Any:
+        def destroy_process_group(*args: Any, **kwargs: Any) -> None:
+            original(*args, **kwargs)
+            wait_until_idle()
 
-    dist.destroy_process_group = dist.distributed_c10d.destroy_process_group = destroy_process_group
+        return destroy_process_group
+
+    patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", waiting, dist.distributed_c10d)
     atexit.register(wait_until_idle)
 
 

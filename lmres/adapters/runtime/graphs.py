@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import functools
 
+from lmres.adapters.interpose import patches, table
+
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import ModuleType
     from typing import Any
-
-MODULE = "torch.cuda.graphs"
 
 before: list[Callable[[], object]] = []
 after: list[Callable[[], object]] = []
@@ -78,4 +78,5 @@ def install(module: ModuleType) -> None:
             call()
         return result
 
-    kind.capture_begin, kind.capture_end, kind.replay = capture_begin, capture_end, replayed
+    for name, function in {"capture_begin": capture_begin, "capture_end": capture_end, "replay": replayed}.items():
+        patches.put(table.GRAPHS, kind, name, function)

@@ -16,7 +16,7 @@ import re
 import site
 import sys
 
-from lmres.adapters.runtime.log_output import say
+from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:

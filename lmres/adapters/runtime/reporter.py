@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.log_output import say
+from lmres.system.log_output import say
 
 CAPTURED_EVERY_S = 1.0
 CAPTURED_AT_ONCE = 3

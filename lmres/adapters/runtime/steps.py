@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import time
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.open_files import LastingFiles
@@ -29,8 +30,24 @@ def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounte
 
     counter = StepCounter(session, each_step)
     register_optimizer_step_post_hook(counter.hook())
-    graphs.install(torch.cuda.graphs)
+    torch.cuda._lazy_call(lambda: graphs.install(torch.cuda.graphs))
     return counter
+
+
+def around_steps(make: Callable[[Any], Any]) -> None:
+    """Put ``make(step)`` in the place of each optimizer's ``step``, inside the hooks that torch adds to it."""
+    from torch.optim import Optimizer
+
+    hooked = Optimizer.profile_hook_step
+    with_ours = patches.layer(hooked, lambda step: hooked(patches.layer(step, make(step))))
+    patches.put(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(with_ours))
+    kinds = Optimizer.__subclasses__()
+    for kind in kinds:  # the list grows. An import for a warm start may have used one already
+        kinds += [each for each in kind.__subclasses__() if each not in kinds]
+        if getattr(vars(kind).get("step"), "hooked", False):
+            step = with_ours(kind.step.__wrapped__)
+            step.hooked = True
+            patches.put(table.INHERITED_STEPS, kind, "step", step)
 
 
 class Rounds:

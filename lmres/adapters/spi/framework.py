@@ -51,7 +51,7 @@ from importlib import metadata
 from types import ModuleType
 from typing import Any, ClassVar
 
-from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi import copies
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import COSTS, Cost, Fit

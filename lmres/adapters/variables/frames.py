@@ -1,5 +1,5 @@
-"""Read and write what CPython has no interface for: the variables and the value stack of a frame, and the position of
-a text file whose lines are being read.
+"""Read and write what CPython has no interface for: the variables and the value stack of a frame, the count of an
+``enumerate``, and the position of a text file whose lines are being read. No other module touches CPython's insides.
 
 A ``for`` loop keeps its iterator on the value stack. CPython stores variables and stack in one array of pointers, and
 the bytecode tells which of them are in use (``bytecode``). A probe confirms the place of that array before any pointer
@@ -142,6 +142,17 @@ def _header_bytes() -> int | None:
         if [_word(record + offset + at * _WORD) & ~_BORROWED for at in range(3)] == [id(marker), id(None), id(marker)]:
             return offset
     return None
+
+
+def set_count(counter: enumerate[Any], following: int) -> None:
+    """Set the number that an ``enumerate`` gives next. It stays as it is unless a probe has found where it lies."""
+
+    def count_of(each: enumerate[Any]) -> ctypes.c_ssize_t:
+        return ctypes.c_ssize_t.from_address(id(each) + object.__basicsize__)
+
+    probe = enumerate([0], _WORD << 20)
+    if sys.implementation.name == "cpython" and count_of(probe).value == _WORD << 20:
+        count_of(counter).value = following
 
 
 def next_line_at(file: io.TextIOWrapper) -> int | None:

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.runtime.page import OP_BYTES, SHAPE_BYTES
-from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.watch.marks import (
     BACKWARD,
     COLLECTIVE,

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 import torch
 from torch.compiler import is_compiling
 
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PACE, PACE_AT
-from lmres.adapters.runtime.untraced import untraced
 from lmres.adapters.watch.stream_times import WAITING, StreamTimes
 from lmres.adapters.watch.timeline import MARK, DeviceTimeline, Span
 from lmres.scout.hangs.report import PHASES, WORK_PHASES
@@ -68,7 +69,7 @@ class DevicePacer:
             return result
 
         untraced(wait_event.__code__, all_below=True)
-        torch.cuda.Stream.wait_event = functools.wraps(original)(wait_event)
+        patches.put(table.STREAMS, torch.cuda.Stream, "wait_event", functools.wraps(original)(wait_event))
 
     def _completed(self, span: Span) -> None:
         times = self._times

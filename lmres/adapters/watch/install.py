@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import importlib
 import json
 import os
 import threading
@@ -37,16 +38,14 @@ def build(session: WorkerSession, *, stacks_signal: int = SIGNAL) -> WorkerWatch
 
 def _watch_exit(watch: WorkerWatch) -> None:
     """Record the end of the main module, and the end of the last exit handler."""
-    join_threads = vars(threading)["_shutdown"]  # the interpreter calls it first when it exits
 
-    def shutdown() -> None:
+    def returned() -> None:
         watch.returned()
-        try:
-            join_threads()
-        finally:
-            watch.returned()  # a thread may have trained until now
+        atexit.register(watch.returned)  # it runs first, when the threads have ended; one may train until then
 
-    vars(threading)["_shutdown"] = shutdown
+    # These calls are made when the main module has ended, the newest first. That of thread pools waits for their work.
+    importlib.import_module("concurrent.futures.thread")
+    vars(threading)["_register_atexit"](returned)
     atexit.register(_AfterExitHandlers(watch))
 
 

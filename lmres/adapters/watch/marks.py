@@ -20,7 +20,7 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -237,8 +237,24 @@ class WorkerWatch:
         """Record whether the main thread waits for one of the first batches of an iterator."""
         NOTE.pack_into(self._page, FIRST_BATCH_AT, waits)
 
-    def saving(self, change: int) -> None:
-        """Record that a call that saves a checkpoint begins (1) or ends (-1), in any thread."""
+    @contextlib.contextmanager
+    def accessing_files(self, *, saves: bool) -> Iterator[None]:
+        """Record a phase of the main thread. A save is counted in any thread."""
+        depth, counts = len(self.codes), saves and self.on
+        is_phase = self.on and self.codes[-1] != CHECKPOINT_IO and threading.get_ident() == self.main
+        if counts:
+            self._count_saves(1)
+        try:
+            if is_phase:
+                self._enter(CHECKPOINT_IO)
+            yield
+        finally:
+            if counts:
+                self._count_saves(-1)
+            if is_phase:
+                self._leave(depth, 0)
+
+    def _count_saves(self, change: int) -> None:
         with self._lock:
             self._saves += change
             if change < 0:

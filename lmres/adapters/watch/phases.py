@@ -6,9 +6,10 @@ below the wrappers of ``adapters.resume``; neither depends on the other.
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import io
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from functools import partial
 from threading import get_ident
 from typing import Any
@@ -16,60 +17,44 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.runtime.import_watch import when_imported
-from lmres.adapters.runtime.untraced import untraced
-from lmres.adapters.watch.marks import BACKWARD, CHECKPOINT_IO, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.runtime.steps import around_steps
+from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
 
 _SAVERS = ("save", "async_save", "save_state_dict")
 _LOADERS = ("load", "load_state_dict")
 _IO = {
-    "torch": ("save", "load"),
-    "torch.serialization": ("save", "load"),
     "torch.distributed.checkpoint.state_dict_saver": _SAVERS,
     "torch.distributed.checkpoint.state_dict_loader": _LOADERS,
-    "torch.distributed.checkpoint": (*_SAVERS, *_LOADERS),
     "safetensors.torch": ("save_file", "save_model", "load_file", "load_model"),
 }
-"""Functions that access files. Some have several names."""
-_SAVING_METHODS = {"transformers.modeling_utils": ("PreTrainedModel", "save_pretrained")}
-"""These write several files, and may work for a long time between them."""
-_WAITING = (
-    "init_process_group",
-    "new_group",
-    "destroy_process_group",
-    "_broadcast_coalesced",
-    "_verify_params_across_processes",
-)
-"""These wait for other ranks in C++ or at the store. All other collectives wait in ``Work.wait``."""
+"""Functions that access files. Their packages import them afterwards."""
+_UNSEEN = "its checkpoint phases are not recorded"
 
 
 def install(watch: WorkerWatch) -> None:
     untraced(WorkerWatch.within.__code__)
+
+    def phase(code: int, *inside: int) -> Callable[[Any], Any]:
+        return partial(_phase, watch, code=code, inside=inside)
+
     # The modules inside a forward are no phases of their own.
-    torch.nn.Module.__call__ = _phase(watch, torch.nn.Module.__call__, FORWARD, inside=(FORWARD, BACKWARD))
-    for owner, name in ((torch.Tensor, "backward"), (torch.autograd, "backward"), (torch.autograd, "grad")):
-        setattr(owner, name, _phase(watch, getattr(owner, name), BACKWARD))
-    _optimizers(watch)
+    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", phase(FORWARD, FORWARD, BACKWARD))
+    patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", phase(BACKWARD))
+    around_steps(phase(OPTIMIZER))
+    # Some programs call nothing else.
+    torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", phase(FORWARD)))
     _loaders(watch)
-    wrappers: dict[int, Any] = {}
-    for name, functions in _IO.items():
-        wrap = partial(_functions, watch, names=functions, code=CHECKPOINT_IO, wrappers=wrappers)
-        when_imported(name, wrap, "its checkpoint phases are not recorded")
-    for name, (kind, method) in _SAVING_METHODS.items():
-        when_imported(name, partial(_saving_method, watch, kind, method), "its checkpoint phases are not recorded")
+    _files(watch)
     if torch.distributed.is_available():
-        from torch.distributed import distributed_c10d
-
-        for owner in (torch.distributed, distributed_c10d):
-            _functions(watch, owner, names=_WAITING, code=COLLECTIVE, wrappers=wrappers)
-        _waits(watch)
-
-
-def _layer(original: Any, call: Any) -> Any:
-    """Return ``call`` as the wrapper of ``original``. A compiler skips it, but not the functions that it calls."""
-    layer = functools.wraps(original)(call)
-    untraced(call.__code__)
-    return layer
+        dist = torch.distributed
+        for name in ("init_process_group", "new_group", "_verify_params_across_processes"):
+            patches.wrap(table.NEW_GROUPS, dist, name, phase(COLLECTIVE), dist.distributed_c10d)
+        patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", phase(COLLECTIVE), dist.distributed_c10d)
+        patches.wrap(table.WAITS, dist, "_broadcast_coalesced", phase(COLLECTIVE))
+        patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
 
 
 def _phase(watch: WorkerWatch, original: Any, code: int, *, inside: tuple[int, ...] = ()) -> Any:
@@ -81,37 +66,7 @@ def _phase(watch: WorkerWatch, original: Any, code: int, *, inside: tuple[int, .
             return original(*args, **kwargs)
         return watch.within(code, original, args, kwargs)
 
-    return _layer(original, call)
-
-
-def _functions(watch: WorkerWatch, owner: Any, *, names: tuple[str, ...], code: int, wrappers: dict[int, Any]) -> None:
-    """Wrap the named functions of ``owner``. A function with several names gets one wrapper."""
-    for name in names:
-        original = getattr(owner, name, None)
-        if original is None or getattr(original, "__lmres_watch__", False):
-            continue
-        if id(original) not in wrappers:
-            layer = _phase(watch, original, code)
-            if "save" in name:
-                layer = _saving(watch, layer)
-            layer.__lmres_watch__ = True
-            wrappers[id(original)] = layer
-        setattr(owner, name, wrappers[id(original)])
-
-
-# -- forwards, steps --------------------------------------------------------------------------------------------------
-
-
-def _optimizers(watch: WorkerWatch) -> None:
-    """Wrap the hooks that torch puts around the ``step`` of each optimizer class when it is first used."""
-    base = torch.optim.Optimizer
-    hooked = base.profile_hook_step
-
-    def profile_hook_step(func: Any) -> Any:
-        return _phase(watch, hooked(func), OPTIMIZER)
-
-    base.profile_hook_step = staticmethod(functools.wraps(hooked)(profile_hook_step))
-    torch.cuda.CUDAGraph.replay = _phase(watch, torch.cuda.CUDAGraph.replay, FORWARD)  # some programs call nothing else
+    return call
 
 
 # -- input, files -----------------------------------------------------------------------------------------------------
@@ -120,9 +75,8 @@ def _optimizers(watch: WorkerWatch) -> None:
 def _loaders(watch: WorkerWatch) -> None:
     from torch.utils.data import dataloader
 
-    base = dataloader._BaseDataLoaderIter
-    base.__next__ = _loading(watch, base.__next__, _is_fresh)
-    dataloader.DataLoader.__iter__ = _loading(watch, dataloader.DataLoader.__iter__, lambda _: True)
+    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", partial(_loading, watch, _is_fresh))
+    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch, lambda _: True))
 
 
 def _is_fresh(iterator: Any) -> bool:
@@ -130,7 +84,7 @@ def _is_fresh(iterator: Any) -> bool:
     return bool(getattr(iterator, "_num_yielded", 0) <= getattr(iterator, "_num_workers", 0))
 
 
-def _loading(watch: WorkerWatch, original: Any, is_first: Callable[[Any], bool]) -> Any:
+def _loading(watch: WorkerWatch, is_first: Callable[[Any], bool], original: Any) -> Any:
     codes, main = watch.codes, watch.main
 
     def call(self: Any) -> Any:
@@ -144,34 +98,48 @@ def _loading(watch: WorkerWatch, original: Any, is_first: Callable[[Any], bool])
         finally:
             watch.first_batch(waits=False)
 
-    return _layer(original, call)
+    return call
 
 
-def _saving(watch: WorkerWatch, original: Any) -> Any:
-    """Return ``original`` so that its calls are counted, in any thread. Not those in memory: they pickle a tensor."""
+def _files(watch: WorkerWatch) -> None:
+    def wrap(names: tuple[str, ...], owner: Any) -> None:
+        package = sys.modules.get(owner.__name__.rpartition(".")[0])
+        for name in filter(partial(hasattr, owner), names):
+            patches.wrap(table.OTHER_FILES, owner, name, partial(_accessing, watch, saves="save" in name), package)
 
+    for name in ("_open_zipfile_writer", "_open_file_like"):
+        patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
+    for module, names in _IO.items():
+        when_imported(module, partial(wrap, names), _UNSEEN)
+    # It writes several files, and may work for a long time between them.
+    when_imported(
+        "transformers.modeling_utils", lambda found: wrap(("save_pretrained",), found.PreTrainedModel), _UNSEEN
+    )
+
+
+def _accessing(watch: WorkerWatch, original: Any, *, saves: bool) -> Any:
     def call(*args: Any, **kwargs: Any) -> Any:
-        if is_compiling() or not watch.on or any(issubclass(type(a), io.BytesIO) for a in (*args, *kwargs.values())):
+        if is_compiling():
             return original(*args, **kwargs)
-        watch.saving(1)
-        try:
+        with watch.accessing_files(saves=saves):
             return original(*args, **kwargs)
-        finally:
-            watch.saving(-1)
 
-    return _layer(original, call)
+    return call
 
 
-def _saving_method(watch: WorkerWatch, kind: str, method: str, module: Any) -> None:
-    _functions(watch, getattr(module, kind, None), names=(method,), code=CHECKPOINT_IO, wrappers={})
+def _opening(watch: WorkerWatch, original: Any) -> Any:
+    """Wrap a context manager around the work of ``torch.save`` or ``torch.load``. A save in memory pickles a tensor."""
+
+    @contextlib.contextmanager
+    def opened(target: Any, *mode: str) -> Iterator[Any]:
+        saves = mode != ("rb",) and not issubclass(type(target), io.BytesIO)
+        with watch.accessing_files(saves=saves), original(target, *mode) as file:
+            yield file
+
+    return lambda *args, **kwargs: opened(*args, *kwargs.values())
 
 
 # -- waiting ----------------------------------------------------------------------------------------------------------
-
-
-def _waits(watch: WorkerWatch) -> None:
-    for kind in (torch.distributed.Work, torch.futures.Future):
-        kind.wait = _wait(watch, kind.wait)
 
 
 def _wait(watch: WorkerWatch, original: Any) -> Any:
@@ -191,4 +159,4 @@ def _wait(watch: WorkerWatch, original: Any) -> Any:
             watch.over(*sync)
         return result
 
-    return _layer(original, wait)
+    return wait

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from lmres.cli.command import Command, CommandOutput, between
-from lmres.cli.doctor import etcd, frameworks, health, host, launch, scheduler, trials
+from lmres.cli.doctor import etcd, frameworks, health, host, launch, patches, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.doctor.run import check_run, store_answers
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
@@ -63,6 +63,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
         help="as given to torchrun",
     )
     parser.add_argument("--policy", metavar="FILE", help="policy file to check")
+    parser.add_argument("--patches", action="store_true", help="check nothing; list what lmres replaces in a worker")
     parser.add_argument(
         "--trial-limit",
         metavar="SECONDS",
@@ -87,6 +88,9 @@ def _trials(policy_file: str | None, limit_s: float) -> CheckResult | dict[str, 
 
 
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    if arguments.patches:
+        output.emit(patches.as_json(), patches.as_text())
+        return 0
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
     run = select_run(arguments) if endpoint and given_run_id(arguments, os.environ) else None
     store = run

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lmres.policy.schema import Policy
+from lmres.scout.failures import traits_of
 
 EVENTS = frozenset({"fault_detected", "plan_committed", "protection_armed", "protection_off", "run_finished"})
 FAULT_HELD_S = 30.0
@@ -22,7 +23,6 @@ STANDBY_AGAIN_S = 600.0
 """A new standby that is lost too leaves the same agents behind."""
 PROTECTION_AGAIN_S = 3600.0
 """Every rank reports a missing protection, after each restart."""
-_OF_ONE_NODE = ("straggler", "node_unhealthy", "silent_corruption")
 _ACTIONS = {
     "restart": "the workers restart",
     "replace": "a standby takes over",
@@ -110,7 +110,8 @@ class MessageRules:
             title = "store_lost, the agents that cannot reach the store end with exit code 75"
             self._end((), title, f"{self.node_id}: {event['detail']}", event)
         elif generation > self._explained.get((token, replica), -1):
-            nodes = sorted({suspect["node_id"] for suspect in event["suspects"]}) if kind in _OF_ONE_NODE else []
+            suspects = event["suspects"] if traits_of(kind).fault_of == "node" else []
+            nodes = sorted({suspect["node_id"] for suspect in suspects})
             key = ("fault", token, replica, generation, kind, *nodes)
             message = Message(
                 key=key, title=_title(kind, replica, "no recovery so far"), detail=event["detail"], event=event

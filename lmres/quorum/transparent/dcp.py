@@ -17,7 +17,8 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
 from lmres.quorum.collectives.program_group import ProgramGroup
 
 _PACKAGE = "torch.distributed.checkpoint"
@@ -55,9 +56,10 @@ def _save_together(saver: Any) -> None:
             return saved
 
     for name in ("gather_object", "scatter_object"):  # Megatron calls these without ``save``
-        setattr(saver._DistWrapper, name, _needing_all(getattr(saver._DistWrapper, name)))
-    saver._save_state_dict = save
-    saver._ThreadBasedAsyncCheckpointExecutor = saver._ProcessBasedAsyncCheckpointExecutor = BlockingExecutor
+        patches.put(table.ELASTIC_FILES, saver._DistWrapper, name, _needing_all(getattr(saver._DistWrapper, name)))
+    patches.put(table.ELASTIC_FILES, saver, "_save_state_dict", save)
+    for name in ("_ThreadBasedAsyncCheckpointExecutor", "_ProcessBasedAsyncCheckpointExecutor"):
+        patches.put(table.ELASTIC_FILES, saver, name, BlockingExecutor)
 
 
 def _needing_all(collective: Callable[..., Any]) -> Callable[..., Any]:
@@ -79,4 +81,4 @@ def _load_alone(loader: Any) -> None:
             ranks.use_dist, ranks.is_coordinator = False, True  # its rank stays: files may be named by it
         return ranks
 
-    loader._DistWrapper = without_collectives
+    patches.put(table.ELASTIC_FILES, loader, "_DistWrapper", without_collectives)

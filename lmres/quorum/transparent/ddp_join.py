@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup
@@ -87,6 +88,7 @@ def install(engine: ResumeEngine, replicas: Replicas) -> None:
         # The reducer can not read the result of a work that is written in Python.
         return torch._C._distributed_c10d._create_work_from_future(work.get_future())
 
-    Join.__enter__, _DDPJoinHook.main_hook = begin, answer_others
-    DistributedDataParallel._find_common_rank = find_living
-    Join.notify_join_context = staticmethod(count_training)
+    patches.put(table.ELASTIC_DDP, Join, "__enter__", begin)
+    patches.put(table.ELASTIC_DDP, Join, "notify_join_context", staticmethod(count_training))
+    patches.put(table.ELASTIC_DDP, _DDPJoinHook, "main_hook", answer_others)
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_find_common_rank", find_living)

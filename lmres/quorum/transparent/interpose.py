@@ -16,9 +16,10 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.runtime.import_watch import when_imported
-from lmres.adapters.runtime.untraced import untraced
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -39,7 +40,7 @@ def _allow_copies() -> None:
         if not isinstance(self.process_group, GradientGroup) or self.process_group.size() != dist.get_world_size():
             check(self)
 
-    DistributedDataParallel._check_default_group = check_ranks
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_check_default_group", check_ranks)
 
 
 def _replace_builtin_hooks() -> None:
@@ -52,7 +53,7 @@ def _replace_builtin_hooks() -> None:
         hook = default_hooks.fp16_compress_hook if compresses else default_hooks.allreduce_hook
         self.register_comm_hook(self.process_group, hook)
 
-    DistributedDataParallel._register_builtin_comm_hook = register
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_register_builtin_comm_hook", register)
 
 
 def _hide_from_compiler() -> None:
@@ -76,7 +77,7 @@ def _warn_of_pipelines(module: Any) -> None:
                 self.group_size,
             )
 
-    module._PipelineStageBase.__init__ = create_and_warn
+    patches.put(table.PIPELINES, module._PipelineStageBase, "__init__", create_and_warn)
 
 
 def _use_store(store: dist.Store, rank: int, size: int) -> None:
@@ -88,8 +89,8 @@ def _use_store(store: dist.Store, rank: int, size: int) -> None:
         is_for_all = parts.scheme == "env" or parse_qs(parts.query).get("world_size") == [str(size)]
         return iter([(store, rank, size)]) if is_for_all else original(url, **settings)
 
-    for scheme in ("env", "tcp", "file"):
-        handlers[scheme] = functools.partial(connect, handlers[scheme])
+    led = {scheme: functools.partial(connect, handlers[scheme]) for scheme in ("env", "tcp", "file")}
+    patches.put(table.ELASTIC_GROUPS, rendezvous, "_rendezvous_handlers", handlers | led)
 
 
 def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any, *args: Any, **settings: Any) -> Any:
@@ -106,13 +107,9 @@ def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any,
 @contextlib.contextmanager
 def _as_backends(kind: type[ProgramGroup]) -> Iterator[None]:
     """Let torch create this class in place of its backends. The program may have replaced those since ``install``."""
-    ordinary = {name: getattr(distributed_c10d, name, None) for name in _BACKENDS}
-    ProgramGroup.Options = getattr(ordinary["ProcessGroupNCCL"], "Options", None)
-    vars(distributed_c10d).update(dict.fromkeys(_BACKENDS, kind))
-    try:
+    ProgramGroup.Options = getattr(getattr(distributed_c10d, "ProcessGroupNCCL", None), "Options", None)
+    with patches.Within(table.BACKENDS, distributed_c10d, dict.fromkeys(_BACKENDS, kind)):
         yield
-    finally:
-        vars(distributed_c10d).update(ordinary)
 
 
 def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> None:
@@ -160,9 +157,10 @@ def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> No
                 del mesh.get_group
         group.serve(self)
 
-    distributed_c10d._new_process_group_helper = create_fitting
-    DistributedDataParallel.__init__ = create_elastic
-    distributed_c10d._tensor_to_object = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
+    patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_new_process_group_helper", create_fitting)
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "__init__", create_elastic)
+    unpickle = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
+    patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_tensor_to_object", unpickle)
     _allow_copies()
     _replace_builtin_hooks()
     _hide_from_compiler()

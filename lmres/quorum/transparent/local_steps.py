@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from lmres.adapters.capture.tensors import bits
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
@@ -99,7 +100,8 @@ class LocalSteps:
     def _is_common(self, model: torch.nn.Module) -> bool:
         """Return whether this model is still what all replicas have in common."""
         return all(
-            p in self._outer and torch.equal(self._outer[p][0].to(p.device), local_part(p)) for p in model.parameters()
+            p in self._outer and torch.equal(bits(self._outer[p][0].to(p.device)), bits(local_part(p).detach()))
+            for p in model.parameters()
         )
 
     def _reduce(

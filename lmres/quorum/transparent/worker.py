@@ -23,7 +23,6 @@ from lmres.adapters.resume.pace import FIRST_OF_REPLICA
 from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.adapters.resume.way_back import Failure, WayBack
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import LmresError, StateError
@@ -51,6 +50,7 @@ from lmres.rendezvous.protocol.records import Keys
 from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.address import StoreAddress
 from lmres.store.open import open_store
+from lmres.system.log_output import say
 
 WITHOUT_VAULT = ResumeSettings(
     vault="",

@@ -32,6 +32,7 @@ from lmres.rendezvous.protocol.records import Saved, VaultSummary
 from lmres.rendezvous.protocol.rounds import Freeze, Order, Save, Thaw
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
 from lmres.scout.consensus import ranks
+from lmres.scout.failures import traits_of
 
 log = logging.getLogger("lmres")
 
@@ -214,7 +215,7 @@ class VaultController:
             adapter=self._context.policy.adapter,
             exact_only=resume == "exact",
             direct=plan.fallback.direct,
-            distrusts_log=plan.failure_class == "silent_corruption" or plan.repeats_abandoned_steps,
+            distrusts_log=traits_of(plan.failure_class).voids_state or plan.repeats_abandoned_steps,
             is_new_job=plan.is_new_job,
             failures=plan.fallback.failures,
             is_managed=self._context.is_replica and self._context.policy.quorum.world == "dynamic",

@@ -28,7 +28,7 @@ from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait
-from lmres.rendezvous.protocol.planner.hang_reports import HUNG, wanted_since
+from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
 from lmres.rendezvous.protocol.planner.preemption import Phase, told_to_leave
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
@@ -77,6 +77,7 @@ from lmres.rendezvous.protocol.rounds import (
 from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache, StoreReset
 from lmres.rendezvous.protocol.timing import Timing, wants_freeze
 from lmres.rendezvous.protocol.view import View
+from lmres.scout.failures import traits_of
 from lmres.store.api import Txn, TxnResult
 
 READY_POLL_MS = 100
@@ -635,7 +636,7 @@ class Agent:
         is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:
             part = self.own.head()  # other replicas wait as long as a hung one lives
-            holds_up = part is not None and part.group is not None and part.failure_class in HUNG
+            holds_up = part is not None and part.group is not None and traits_of(part.failure_class).workers == "stuck"
             return (
                 StopWorkers(generation=inputs.workers_generation, at_once=is_replaced or (holds_up and not self.end)),
             )

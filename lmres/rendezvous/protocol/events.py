@@ -21,11 +21,9 @@ from lmres.rendezvous.protocol.planner.hang_reports import (
 from lmres.rendezvous.protocol.records import Done, Epoch, GrowthDeclined
 from lmres.rendezvous.protocol.rounds import Note
 from lmres.rendezvous.protocol.view import View
+from lmres.scout.failures import traits_of
 from lmres.scout.hangs.localize import Localized
 from lmres.scout.hangs.report import HangReport
-
-WHOLE_NODE = frozenset({"node_lost", "drain", "node_unhealthy"})
-"""Causes that are reported together with their plan. Any other cause has evidence, which is reported by itself."""
 
 MAX_REASON = 2000
 """Characters of a text that another host wrote."""
@@ -217,7 +215,9 @@ class EventDeriver:
         """Report the lost or drained node that led to the plan, unless there is evidence of it, which is reported by
         itself."""
         cause = plan.cause
-        if cause is None or cause.rank is not None or not cause.incarnation or cause.failure_class not in WHOLE_NODE:
+        if cause is None or cause.rank is not None or not cause.incarnation:
+            return
+        if traits_of(cause.failure_class).scope != "node":  # it has evidence, which is reported by itself
             return
         if all(e.cause != cause for e in view.evidence(plan.from_generation)):
             note = fault_note(cause, "primary", "", plan.from_generation)

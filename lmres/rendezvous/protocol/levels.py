@@ -20,10 +20,24 @@ from typing import Any, Protocol, TypeVar
 
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 
-LEVELS = ("exact", "state", "own_checkpoint", "start")
+
+@dataclass(frozen=True, slots=True)
+class Level:
+    """``is_restored``: it counts as "recovered". ``continues_from``, ``done``: its words in the log."""
+
+    is_restored: bool
+    continues_from: str
+    done: str
+
+
+LEVELS = {
+    "exact": Level(True, "the state of step {}", "recovered in"),
+    "state": Level(True, "the state of step {}, but not exactly,", "recovered, but not exactly, in"),
+    "own_checkpoint": Level(False, "its own checkpoint (step {})", "restarted from the program's own checkpoint in"),
+    "start": Level(False, "its beginning", "restarted from the beginning in"),
+}
 """The best comes first."""
-RESTORED = LEVELS[:2]
-"""The levels that are called "recovered"."""
+RESTORED = tuple(name for name, level in LEVELS.items() if level.is_restored)
 VERIFIED = ("weights", "batches", "none")
 """What the workers have compared with the run before the failure. The strongest evidence comes first."""
 MAX_REASON = 2000
@@ -51,7 +65,7 @@ T = TypeVar("T", bound=HasLevel)
 
 def depth(level: str) -> int:
     """Return how far a level is below ``exact``. A level that is not known counts as worse than ``exact`` only."""
-    return 2 * LEVELS.index(level) if level in LEVELS else 1
+    return 2 * list(LEVELS).index(level) if level in LEVELS else 1
 
 
 def lowest(reports: Iterable[T]) -> T | None:
@@ -98,7 +112,7 @@ class Attempt:
         reason = plain_text(str(message.get("reason") or "")[:MAX_REASON])
         if kind == "first_step":
             self.stepped.add(rank)
-        elif kind == "returned" and level in LEVELS:
+        elif kind == "returned" and type(level) is str and level in LEVELS:
             self._lower(level, step, reason)
             if message.get("verified") in VERIFIED:  # the ranks have agreed on it, so the newest message counts
                 self._verified = message["verified"]

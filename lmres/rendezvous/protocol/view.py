@@ -35,6 +35,7 @@ from lmres.rendezvous.protocol.records import (
     RunConfig,
     StopRequest,
 )
+from lmres.scout.failures import FailureClass
 from lmres.store.api import StoreEntry
 
 T = TypeVar("T")
@@ -244,7 +245,7 @@ class View:
             return None
         return gone
 
-    def cause(self, node: ActiveNode | Gone, failure_class: str, detail: str, **more: Any) -> Cause:
+    def cause(self, node: ActiveNode | Gone, failure_class: FailureClass, detail: str, **more: Any) -> Cause:
         """Return a failure of this node as a cause. ``more``: further fields of ``Cause``."""
         member = self.member(node.node_id)
         return Cause(
@@ -258,7 +259,7 @@ class View:
 
     def gone_cause(self, gone: Gone) -> Cause:
         """Return the loss or the planned end of a node as a cause."""
-        failure_class = "drain" if gone.planned else "node_lost"
+        failure_class: FailureClass = "drain" if gone.planned else "node_lost"
         return self.cause(gone, failure_class, gone.reason, step=gone.step, detect_ms=gone.quiet_ms)
 
     def is_live(self, node_id: str, incarnation: str) -> bool:

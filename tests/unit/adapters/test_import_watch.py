@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.runtime.import_watch import ImportWatch, when_imported
+from lmres.adapters.interpose.imports import ImportWatch, when_imported
 
 NAME = "watched_module"
 
@@ -89,7 +89,8 @@ def test_an_import_is_reported_once(
         "rigid": Asks(Rigid),
         "one loader": OneLoader(module),
     }
-    watch = ImportWatch(NAME, calls.append, "it is not seen")
+    watch = ImportWatch()
+    watch.waiting[NAME] = [(calls.append, "it is not seen")]
     sys.meta_path[:0] = [others[other], watch] if is_first else [watch, others[other]]
     for _ in range(3):
         importlib.util.find_spec(NAME)
@@ -101,12 +102,13 @@ def test_an_import_is_reported_once(
     assert capsys.readouterr().err == ""
 
 
-def test_two_watches_both_report_it(module: Path) -> None:
+def test_one_finder_serves_all(module: Path) -> None:
     calls: list[str] = []
     for name in ("one", "two"):
-        sys.meta_path.insert(0, ImportWatch(NAME, lambda _, name=name: calls.append(name), ""))  # type: ignore[misc]
+        when_imported(NAME, lambda _, name=name: calls.append(name), "")  # type: ignore[misc]
     importlib.import_module(NAME)
-    assert sorted(calls) == ["one", "two"]
+    assert calls == ["one", "two"]
+    assert sum(isinstance(finder, ImportWatch) for finder in sys.meta_path) == 1
 
 
 @pytest.mark.parametrize("fails_first", [False, True])

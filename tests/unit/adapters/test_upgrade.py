@@ -22,7 +22,7 @@ from lmres.errors import CaptureError
 from tests.stored import kit
 from tests.stored.make import HERE, STEP
 
-OLD = [name for name in kit.NAMES if name != kit.PRESENT]
+OLD = kit.WITHOUT_LOOPS
 
 
 def captured(name, folder):

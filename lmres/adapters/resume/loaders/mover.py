@@ -37,12 +37,12 @@ from lmres.adapters.resume.loaders.passes import (
     sampled,
 )
 from lmres.adapters.resume.loaders.workers import Note
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.variables import write
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import classes, thaw
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import Graph, Node
+from lmres.system.log_output import say
 
 PROGRESS_EVERY_S = 5.0
 

@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import dataloader
 
 from lmres.adapters.capture import rng
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.resume.loaders import streams
 from lmres.adapters.resume.loaders.workers import Answer, Note, Task
 from lmres.adapters.runtime.interrupts import pass_on
@@ -180,9 +181,8 @@ class Passes:
         self._iterators: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         base = dataloader._BaseDataLoaderIter
         views.SPECIAL[base] = _view
-        for name in ("__init__", "_reset", "_next_index", "__next__"):
-            original = getattr(base, name)
-            setattr(base, name, functools.wraps(original)(getattr(self, f"_{name.strip('_')}")(original)))
+        for name, make in {"__init__": self._init, "_next_index": self._next_index, "__next__": self._next}.items():
+            patches.wrap(table.LOADERS, base, name, make)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(list(self._iterators.values()))
@@ -206,6 +206,8 @@ class Passes:
             # fastai makes these iterators for an object of its own. They count as any that cannot be seen into.
             if self._engine.is_protected and isinstance(loader, dataloader.DataLoader) and "sampler" in vars(loader):
                 self._begin(iterator, loader, rng.pack(rng.get_rng()))
+                if loader.persistent_workers and not patches.is_installed(table.KEPT_WORKERS):
+                    patches.wrap(table.KEPT_WORKERS, dataloader._BaseDataLoaderIter, "_reset", self._reset)
             original(iterator, loader, *args, **kwargs)
 
         return call

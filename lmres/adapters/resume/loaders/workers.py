@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture import rng
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.resume.loaders import streams
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
@@ -159,6 +160,5 @@ def _patch_worker() -> None:
 
         return fetch_batch
 
-    kind: Any
     for kind in (fetch._MapDatasetFetcher, fetch._IterableDatasetFetcher):
-        kind.fetch = answering(kind.fetch)
+        patches.wrap(table.FETCHERS, kind, "fetch", answering)

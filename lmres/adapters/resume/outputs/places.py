@@ -29,11 +29,11 @@ from pathlib import Path
 from typing import Any
 
 from lmres.adapters.resume.outputs import copying, tensorboard
-from lmres.adapters.runtime.log_output import say
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.nodes import Graph
 from lmres.adapters.variables.scopes import is_program, stack
 from lmres.system.file_times import dividing_time
+from lmres.system.log_output import say
 
 LOOP_BEGAN = "time at which the loop first began"
 SET_UPS = "times of the later set-ups"

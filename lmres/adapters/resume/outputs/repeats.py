@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Memory
 
 MAX_LOST_S = 600.0
@@ -55,7 +56,7 @@ def allow(engine: Memory) -> None:
                     (shutil.rmtree if Path(path).is_dir() and not Path(path).is_symlink() else os.unlink)(path)
                     original(*args, **kwargs)
 
-        setattr(owner, name, call)
+        patches.put(table.REPEATS, owner, name, call)
 
     for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")):
         patch(owner, name, 0, is_removed)

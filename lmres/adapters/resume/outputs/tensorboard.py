@@ -20,7 +20,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.engine import NO_REPEAT, Memory
 
@@ -88,7 +89,7 @@ def _purge_lost_steps(engine: Memory, module: Any) -> None:
         engine.learned[name] = step, [*events, event.SerializeToString().hex()] if is_kept else None
         return None
 
-    module.FileWriter.add_event = add_event
+    patches.put(table.TENSORBOARD, module.FileWriter, "add_event", add_event)
 
 
 def _is_alone(module: Any, folder: str, step: int, writers: dict[str, int]) -> bool:

@@ -11,11 +11,16 @@ import torch
 from torch.compiler import is_compiling
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.resume.boundaries import ForwardUse
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.patches.steps import InnerStep
-from lmres.adapters.resume.patches.wrap import layer, shield
-from lmres.adapters.runtime.import_watch import when_imported
+from lmres.adapters.resume.patches.wrap import shield
+from lmres.adapters.variables.scopes import module_of
+
+_CREATES_GRAPH = 3
+"""The place of ``create_graph`` among the arguments of a backward."""
 
 
 def install(engine: ResumeEngine, inner_step: InnerStep) -> ForwardPatch:
@@ -50,7 +55,7 @@ class ForwardPatch:
             self.end(module, result)
             return result
 
-        base.__call__ = layer(original, __call__)
+        patches.put(table.FORWARDS, base, "__call__", patches.layer(original, __call__))
 
     def begin(self, module: Any, args: Any, kwargs: Any) -> None:
         """Tell the engine that a forward begins."""
@@ -97,7 +102,7 @@ def _tensors(output: Any) -> Iterator[Any]:
 
 
 def _backwards(engine: ResumeEngine, inner_step: InnerStep) -> None:
-    """Patch the functions that run a backward.
+    """Patch the function that runs each backward.
 
     Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without optimizers
     changes its parameters itself, so each backward counts as a step, except one that creates a graph.
@@ -110,6 +115,8 @@ def _backwards(engine: ResumeEngine, inner_step: InnerStep) -> None:
             if is_compiling() or engine.inside or threading.get_ident() != main:
                 return original(*args, **kwargs)
             caller = sys._getframe(1)
+            while caller.f_back is not None and module_of(caller).startswith(("torch.", "lmres.")):
+                caller = caller.f_back
             site = id(caller.f_code), caller.f_lasti
             if site in stepping:
                 engine.before_step()
@@ -119,12 +126,11 @@ def _backwards(engine: ResumeEngine, inner_step: InnerStep) -> None:
             stepped, inner_step.optimizer = inner_step.optimizer, None
             if stepped is not None:
                 stepping.add(site)
-            if stepped is not None or not (engine.objects.optimizers or kwargs.get("create_graph")):
+            if stepped is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
                 engine.before_step()
                 engine.attempted(stepped)
             return result
 
-        return layer(original, call)
+        return call
 
-    for owner, name in ((torch.Tensor, "backward"), (torch.autograd, "backward"), (torch.autograd, "grad")):
-        setattr(owner, name, backwards(getattr(owner, name)))
+    patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", backwards)

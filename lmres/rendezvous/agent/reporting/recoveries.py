@@ -23,6 +23,7 @@ from lmres.rendezvous.phases import Marks
 from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, depth, lowest
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Participation, Recovered, Stepped
+from lmres.scout.failures import CLASSES, traits_of
 
 log = logging.getLogger("lmres")
 
@@ -32,20 +33,6 @@ REMEDY = (
     "To lose no steps, set workers.resume: env and start the loop at LMRES_RESUME_STEP, or let the program save its own"
     " checkpoints; register further state with lmres.session().add_state(name, object)"
 )
-_WHERE = {
-    "state": "the state of step {}, but not exactly,",
-    "own_checkpoint": "its own checkpoint (step {})",
-    "start": "its beginning",
-}
-_MAY_GO_ON = frozenset({"straggler", "silent_corruption"})
-"""Faults that may be only reported. The recovery from a later failure does not begin with them."""
-_DONE = {
-    "exact": "recovered in",
-    "state": "recovered, but not exactly, in",
-    "own_checkpoint": "restarted from the program's own checkpoint in",
-    "start": "restarted from the beginning in",
-    "": "restarted in",
-}
 
 
 class Recoveries:
@@ -82,7 +69,9 @@ class Recoveries:
         newest = max((r.generation for r in earlier), default=0)
         last = lowest(r for r in earlier if r.generation == newest)
         blamed = cause.node_id if cause is not None and plan.verdict == "attributed" else ""
-        unrelated = _MAY_GO_ON - {cause.failure_class if cause is not None else plan.failure_class}
+        kind = cause.failure_class if cause is not None else plan.failure_class
+        # A fault that was only reported does not begin the recovery from a later one.
+        unrelated = {each for each in CLASSES if traits_of(each).workers == "running"} - {kind}
         first_ms = {
             node_id: at_ms
             for (generation, node_id, failure_class), at_ms in reversed(self._noticed.copy().items())
@@ -178,7 +167,7 @@ class Recoveries:
         self._before = self._reported = now.level
         fields = {"from": before, "to": now.level, "reason": now.reason, "steps_lost": now.steps_lost, "step": now.step}
         self._context.events.emit("resume_degraded", plan.generation, **fields)
-        where = _WHERE[now.level].format(now.step)
+        where = LEVELS[now.level].continues_from.format(now.step)
         remedy = f". {REMEDY}" if plan.fallback.failures and now.level not in RESTORED else ""
         log.warning(
             "the program continues from %s and repeats %d steps: %s%s", where, now.steps_lost, now.reason, remedy
@@ -205,7 +194,8 @@ class Recoveries:
         if marks.first_step_ms is None and self._context.attach:
             log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
         elif phases["total_s"] is not None:
-            what = "this replica trains again after" if self._context.is_replica else _DONE[now.level]
+            done = LEVELS[now.level].done if now.level else "restarted in"
+            what = "this replica trains again after" if self._context.is_replica else done
             log.info("%s %.2f s (generation %d)", what, phases["total_s"], generation)
 
 

@@ -23,13 +23,12 @@ from lmres.rendezvous.protocol.records import Evidence, Gone, Member
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.device_errors import Origin, origin_of
 from lmres.scout.evidence import WEIGHT_ORDER
+from lmres.scout.failures import traits_of
 
 SOON_MS = 120_000
 """A failure this soon after the start of its generation may count as "the same" even if its step is not known."""
 NEAR_STEPS = 1000
 """A failure that first comes more steps than this after a restore is the program's own."""
-_STRIKING = frozenset({"process_crash", "out_of_memory", "hang"})
-_LOCALIZED = frozenset({"hang", "collective_desync", "silent_corruption"})
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|[0-9]+")
 _STEP = " | step "
 _ON_DEVICE = "an error on the device"
@@ -202,6 +201,7 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
     not of the generation.
     """
     cause = first.cause
+    traits = traits_of(cause.failure_class)
     if cause.failure_class == "out_of_memory" and cause.step and not restored:
         return ""  # a leak ends every generation after the same number of steps
     if device_origin(cause) in ("program", "unclear"):
@@ -215,7 +215,7 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
         if cause.exit_status < 0 and not cause.step:
             return ""
         what = f"rank {cause.rank} {cause.detail}"
-    elif cause.failure_class in _LOCALIZED and cause.step:
+    elif (traits.workers == "stuck" or traits.voids_state) and cause.step:
         what = f"rank {cause.rank}"
     elif cause.failure_class == "node_lost" and cause.step:
         what = f"slot {first.slot}"
@@ -255,7 +255,7 @@ def _is_striking(cause: Cause, head: Plan, streak: Streak) -> bool:
     origin, before = device_origin(cause), head.cause
     if origin == "unclear" and before is not None and device_origin(before) == "unclear":
         return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in head.active)
-    return origin != "memory" and cause.failure_class in _STRIKING
+    return origin != "memory" and traits_of(cause.failure_class).fault_of == "unclear"
 
 
 def follows_the_step(cause: Cause, head: Plan, streak: Streak) -> bool:

@@ -30,6 +30,7 @@ from dataclasses import dataclass, replace
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
 from lmres.rendezvous.protocol.planner.blame import device_origin
+from lmres.scout.failures import traits_of
 
 NO_WAY_BACK = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state in this attempt."""
@@ -51,7 +52,6 @@ MAX_FAILURES = 3
 OUTSIDE_FACTOR = 5
 """The limit for equal failures is this many times higher for failures from outside. They still count, because the
 kernel may kill a program that needs too much memory, and this can not always be detected."""
-_FROM_OUTSIDE = frozenset({"node_lost", "node_unhealthy", "drain", "straggler", "silent_corruption", "store_lost"})
 _SIGNALS_FROM_OUTSIDE = frozenset({-signal.SIGKILL, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
 
 
@@ -225,4 +225,5 @@ def is_from_outside(cause: Cause) -> bool:
         return False
     if device_origin(cause) == "hardware":
         return True
-    return cause.failure_class in _FROM_OUTSIDE or cause.exit_status in _SIGNALS_FROM_OUTSIDE
+    is_foreign = traits_of(cause.failure_class).fault_of in ("node", "outside")
+    return is_foreign or cause.exit_status in _SIGNALS_FROM_OUTSIDE

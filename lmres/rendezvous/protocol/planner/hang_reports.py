@@ -21,7 +21,6 @@ from lmres.scout.hangs.localize import Localized, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport, WorkerObservation
 
 LOOK_MS = 2_000
-HUNG = ("hang", "collective_desync")
 ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
 
 

@@ -27,6 +27,7 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
 from lmres.rendezvous.protocol.records import Formed, Member, PreemptionNotice, RunConfig
 from lmres.rendezvous.protocol.view import View
+from lmres.scout.failures import traits_of
 
 TELL_MS = 10_000
 """How long a member that sends heartbeats may take to report what it holds."""
@@ -184,7 +185,7 @@ def newest_trusted(view: View, head: Plan) -> tuple[int, int] | None:
 
 def _is_corrupt(view: View, head: Plan) -> bool:
     found = view.evidence(head.generation)
-    return any(e.reaction == "recover" and e.cause.failure_class == "silent_corruption" for e in found)
+    return any(e.reaction == "recover" and traits_of(e.cause.failure_class).voids_state for e in found)
 
 
 def doubts_of(head: Plan | None, trusted: tuple[int, int] | None) -> tuple[Doubt, ...]:

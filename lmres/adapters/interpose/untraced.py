@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
+if TYPE_CHECKING:
+    from typing import Any
 
 
 def untraced(code: Any, *, all_below: bool = False) -> None:

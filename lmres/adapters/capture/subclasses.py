@@ -1,0 +1,106 @@
+"""Take a tensor subclass apart and put it together again, by torch's protocol ``__tensor_flatten__``.
+
+Its first inner tensor stands in its place among the items. The note of that item has the *wrapper*:
+
+| key | holds |
+| --- | --- |
+| ``class``, ``shape``, ``stride`` | of the outer tensor |
+| ``inner`` | pairs of an attribute and its item; None for the first, which is this item |
+| ``context`` | a list with what the class needs to be made again; empty if that is no plain value |
+| ``is_packed`` | the first inner tensor alone may not hold the outer one's values, as with quantization |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.tensors import dtensor_class, local
+from lmres.adapters.capture.values import decode, encode
+from lmres.errors import CaptureError
+
+
+def wrapper_in(tensor: Any) -> Any:
+    """Return the tensor of such a subclass that this is, or that is its shard. None if there is none."""
+    kind = type(tensor)
+    if not hasattr(kind, "__tensor_flatten__") or kind.__name__ == "AsyncCollectiveTensor":
+        return None
+    return wrapper_in(tensor._local_tensor) if issubclass(kind, dtensor_class() or ()) else tensor
+
+
+def inner_of(wrapper: Any) -> dict[str, Any]:
+    return {name: getattr(wrapper, name) for name in wrapper.__tensor_flatten__()[0]}
+
+
+def first_part(tensor: Any, where: str) -> torch.Tensor:
+    """Return ``local(tensor)``, or the plain tensor that stands for a subclass. Raises CaptureError."""
+    wrapper = wrapper_in(tensor)
+    inner = inner_of(wrapper) if wrapper is not None else {}
+    first = next(iter(inner.values()), tensor)
+    if inner and wrapper_in(first) is not None:
+        raise CaptureError(
+            f"{where} is a {_label(type(wrapper))} around another tensor subclass, which is not captured"
+        )
+    return local(first, where)
+
+
+def describe(wrapper: Any, put: Callable[[str, torch.Tensor], str]) -> dict[str, Any]:
+    """Return the note. ``put`` stores a further inner tensor, and returns its item."""
+    (first, _), *others = inner_of(wrapper).items()
+    return {
+        "class": _label(type(wrapper)),
+        "shape": list(wrapper.shape),
+        "stride": list(wrapper.stride()),
+        "inner": [[first, None], *([name, put(name, each)] for name, each in others)],
+        "context": _context(wrapper),
+        "is_packed": _is_packed(wrapper),
+    }
+
+
+def _context(wrapper: Any) -> list[Any]:
+    def refuse(*_: Any) -> str:
+        raise CaptureError("a tensor")
+
+    try:
+        return [encode(wrapper.__tensor_flatten__()[1], (), refuse)]
+    except CaptureError:  # it is needed only where the program has no such tensor yet
+        return []
+
+
+def _is_packed(wrapper: Any) -> bool:
+    first, *others = inner_of(wrapper).values()
+    return bool(others or first.shape != wrapper.shape or first.dtype != wrapper.dtype)
+
+
+def misfit(note: Mapping[str, Any] | None, tensor: Any) -> str:
+    """Return why the item with this note cannot be copied into a tensor; empty if it can."""
+    wrapper = wrapper_in(tensor)
+    then, now = note["class"] if note else "plain tensor", "plain tensor" if wrapper is None else _label(type(wrapper))
+    if then != now:
+        is_packed = (note is not None and note["is_packed"]) or (wrapper is not None and _is_packed(wrapper))
+        return f"was captured as a {then}, but here it is a {now}" if is_packed else ""
+    if note is not None and note["context"] != (context := _context(wrapper)):
+        return f"was captured with the settings {note['context']}, but here it has {context}"
+    return ""
+
+
+def made_of(note: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torch.Tensor | None:
+    """Return a new tensor. None if that is not possible: nothing is imported for it."""
+    kind = next((each for each in _subclasses(torch.Tensor) if _label(each) == note["class"]), None)
+    if kind is None or not note["context"]:
+        return None
+    context = decode(note["context"][0], lambda *_: torch.empty(0))
+    made: torch.Tensor = kind.__tensor_unflatten__(inner, context, torch.Size(note["shape"]), tuple(note["stride"]))
+    return made
+
+
+def _label(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _subclasses(kind: Any) -> Iterator[Any]:
+    for each in kind.__subclasses__():
+        yield each
+        yield from _subclasses(each)

@@ -1,0 +1,74 @@
+"""Install and remove patches. Each one names its row of ``table``."""
+
+from __future__ import annotations
+
+from lmres.adapters.interpose.table import SET_UP, Patch
+from lmres.adapters.interpose.untraced import untraced
+
+TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+_ABSENT = object()
+_installed: list[tuple[Patch, Any, str, Any, Any]] = []
+"""Row, owner, name, what the owner had, and what it has got."""
+
+
+def put(row: Patch, owner: Any, name: str, value: Any) -> None:
+    """Set an attribute of a module or a class. Raises LookupError if the row has no such target."""
+    if not any(target.endswith(f".{name}") for target in row.targets):
+        raise LookupError(f"{name} is not among the targets of this patch: add it to interpose/table.py")
+    _installed.append((row, owner, name, vars(owner).get(name, _ABSENT), value))
+    setattr(owner, name, value)
+
+
+def wrap(row: Patch, owner: Any, name: str, make: Callable[[Any], Any], *also: Any) -> None:
+    """Replace a function by ``make(original)``. Raises AttributeError.
+
+    ``also``: other modules that have the function. They get the same wrapper, or it could not be pickled."""
+    original = getattr(owner, name)
+    wrapper = layer(original, make(original))
+    for each in (owner, *(other for other in also if getattr(other, name, None) is original)):
+        put(row, each, name, wrapper)
+
+
+def layer(original: Any, call: Any) -> Any:
+    """Return ``call``, made to look like ``original``. A compiler skips it, but not the functions that it calls."""
+    import functools
+
+    untraced(call.__code__)
+    return functools.wraps(original)(call)
+
+
+def is_installed(row: Patch) -> bool:
+    return any(each[0] is row for each in _installed)
+
+
+def remove(row: Patch) -> None:
+    """Put the originals back. Where the program has replaced our patch, its own stays."""
+    for entry in [each for each in reversed(_installed) if each[0] is row]:
+        _, owner, name, before, value = entry
+        if vars(owner).get(name) is value:
+            delattr(owner, name) if before is _ABSENT else setattr(owner, name, before)
+    _installed[:] = [each for each in _installed if each[0] is not row]
+
+
+def end_set_up() -> None:
+    """Remove what is needed only until the first step."""
+    for row in {each[0] for each in _installed if each[0].when == SET_UP}:
+        remove(row)
+
+
+class Within:
+    """Sets attributes for the time of a ``with`` block."""
+
+    def __init__(self, row: Patch, owner: Any, values: dict[str, Any]) -> None:
+        self._row, self._owner, self._values = row, owner, values
+
+    def __enter__(self) -> None:
+        for name, value in self._values.items():
+            put(self._row, self._owner, name, value)
+
+    def __exit__(self, *error: object) -> None:
+        remove(self._row)

@@ -1,0 +1,16 @@
+"""Show our work under its own name in ``torch.profiler``."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from torch.autograd import profiler
+
+_NOTHING = nullcontext()
+
+
+def profiled(name: str) -> AbstractContextManager[Any]:
+    """Return a block with this name. Without a profiler it costs one test."""
+    block: AbstractContextManager[Any] = profiler.record_function(name) if profiler._is_profiler_enabled else _NOTHING
+    return block

@@ -1,0 +1,26 @@
+"""The two most used trainers under real agents. ``test_frameworks`` has their variants, and the other frameworks."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.running import running
+from tests.e2e.test_frameworks import BEFORE_IMPORTS, COLD, PYTHON
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.mark.parametrize("program", ["with_transformers.py", "with_lightning.py"])
+def test_a_trainer_continues_bitwise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str) -> None:
+    for each in BEFORE_IMPORTS:
+        monkeypatch.setenv(*each.split("="))
+    settings = {"python": str(PYTHON), "preload": False, "policy": f"checkpoint: {{interval_steps: 1}}\n{COLD}"}
+    with running(tmp_path, program, "FOLDER", nnodes="1:1", env={"HOLD_AT": "7"}, **settings) as run:
+        (agent,) = run.cluster.form("a")
+        run.wait_held()
+        run.kill_worker(random.Random(0))
+        run.assert_bitwise()
+        assert [each["level"] for each in agent.events("recovery_completed")] == ["exact"]
