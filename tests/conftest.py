@@ -3,13 +3,17 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from tests import leaks, parts
+from tests import journal, leaks, parts
 from tests.device.needs import why_skipped
+
+JOURNAL = pytest.StashKey[str]()
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -19,10 +23,20 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "gpus(count): a case of the simulated device that also runs on so many real GPUs"
     )
+    # The processes of pytest get the journal. Those that a test starts do not.
+    given = getattr(config, "workerinput", None)
+    if path := given.get("journal") if given is not None else os.environ.pop(journal.VARIABLE, None):
+        config.stash[JOURNAL] = path
+        config.pluginmanager.register(journal.Journal(Path(path), writes=given is None))
     leaks.mark_descendants()
     # A shell makes its background jobs ignore SIGINT, and all programs that they start.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node) -> None:
+    node.workerinput["journal"] = node.config.stash.get(JOURNAL, "")
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
@@ -30,7 +44,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         test = f"{item.path.relative_to(parts.TESTS).as_posix()}::{item.name.partition('[')[0]}"
         seed = item.callspec.params.get("seed", 0) if hasattr(item, "callspec") else 0
-        item.add_marker(parts.part_of(test, seed))
+        item.add_marker(part := parts.part_of(test, seed))
+        item.user_properties.append(("part", part))
         if test.startswith("e2e/"):
             item.add_marker("e2e")
         if parts.runs_alone(test):

@@ -4,16 +4,17 @@
 #
 #   bash tests/run.sh --quick                  the part quick: unit, golden and property tests, 100 seeds
 #   bash tests/run.sh                          the parts quick, contracts and guarantees
-#   bash tests/run.sh --all                    every part
+#   bash tests/run.sh --all                    every part. After an interruption or a failure the same command goes on
+#                                              with what has not passed, as long as no file has changed
 #   bash tests/run.sh --all slurm browser      these parts; formatting, lint and so on belong to quick
 #   bash tests/run.sh --parts                  lists the parts (tests/parts.py)
 #   bash tests/run.sh tests/unit -k policy     formatting, lint and so on, then pytest with just these arguments
 #
 # JOBS is the number of tests that run at a time (default 2); give each a core. Tests of detection run last, one at a
-# time. The last line counts all tests. A test whose program is missing is skipped and names the package; as root,
-# .ci/run takes the same arguments and installs these first. The parts frameworks, modes and corpus install other
-# training frameworks into the environment; the parts matrix and current_frameworks build further environments in it
-# (tests/environments.py). REPORTS names a folder that gets the results as JUnit files.
+# time. At the end stand a table of the parts, and a line that counts all tests. A test whose program is missing is
+# skipped and names the package; as root, .ci/run takes the same arguments and installs these first. Other training
+# frameworks get environments of their own inside the first one (tests/environments.py has those of the parts matrix and
+# current_frameworks). REPORTS names a folder that gets the results as JUnit files.
 # PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting and lint.
 set -uo pipefail
 trap 'exit 130' INT
@@ -45,9 +46,10 @@ check() { # NAME COMMAND...
 }
 
 # shellcheck disable=SC2317 # check calls it
-install_on_top() { # NAME BELOW: an environment for tests/NAME.txt and tests/NAME_alone.txt, which sees the one below
+install_on_top() { # NAME BELOW: an environment for tests/NAME.txt and any NAME_alone.txt, which sees the one below
     local folder=$VENV/$1 purelib
-    local lists=("$ROOT/tests/$1.txt" "$ROOT/tests/$1_alone.txt")
+    local lists=("$ROOT/tests/$1.txt")
+    [[ ! -e $ROOT/tests/$1_alone.txt ]] || lists+=("$ROOT/tests/$1_alone.txt")
     cat "${lists[@]}" | cmp -s - "$folder/installed.txt" && return
     "$VENV/bin/python" -m venv --clear --without-pip "$folder" || return 1
     purelib='import sysconfig; print(sysconfig.get_path("purelib"))'
@@ -55,8 +57,9 @@ install_on_top() { # NAME BELOW: an environment for tests/NAME.txt and tests/NAM
         >"$("$folder/bin/python" -c "$purelib")/first.pth"
     local install=("$VENV/bin/python" -m pip --python "$folder/bin/python" install -qq --no-input --no-cache-dir
         --no-compile --disable-pip-version-check)
-    "${install[@]}" -c "$ROOT/constraints.txt" -r "${lists[0]}" && "${install[@]}" --no-deps -r "${lists[1]}" &&
-        cat "${lists[@]}" >"$folder/installed.txt"
+    "${install[@]}" -c "$ROOT/constraints.txt" -r "${lists[0]}" || return 1
+    ((${#lists[@]} == 1)) || "${install[@]}" --no-deps -r "${lists[1]}" || return 1
+    cat "${lists[@]}" >"$folder/installed.txt"
 }
 
 has() { # PART: whether it is to be run
@@ -74,8 +77,8 @@ check_source() {
 run_tests() { # MARKERS PROCESSES: those tests of the parts that have these markers; there may be none
     local any=${parts[*]} status
     # An idle process takes over tests from the others, so all end at about the same time.
-    "${pytest[@]}" -m "(${any// / or }) and $1" -n "$2" --dist worksteal -o "python_files=test_*.py every_mode.py" \
-        --durations=10 --junitxml="$reports/${1// /-}.xml"
+    LMRES_TESTS_JOURNAL=$journal "${pytest[@]}" -m "(${any// / or }) and $1" -n "$2" --dist worksteal \
+        -o "python_files=test_*.py every_mode.py" --durations=10 --junitxml="$reports/${1// /-}.xml"
     status=$?
     return $((status == 5 ? 0 : status))
 }
@@ -125,11 +128,21 @@ esac
 
 reports=$(mktemp -d "${TMPDIR:-/tmp}/lmres-tests-XXXXXX") || exit 1
 trap 'rm -rf "$reports"' EXIT
+journal=$reports/journal
+if [[ ${1:-} == --all ]]; then
+    tree=$(find lmres tests examples docs benchmarks ./*.* -type f -not -path '*/__pycache__/*' -print0 | sort -z |
+        xargs -0 cat | cksum)
+    journal=$VENV/journal-${tree%% *}-$(cksum <<<"${parts[*]}" | cut -d ' ' -f 1)
+    [[ ! -e $journal ]] || printf 'Going on with an earlier check. To begin anew, remove %s\n' "$journal"
+fi
 if has quick; then
     check_source
 fi
-if has frameworks || has modes || has corpus; then
+if has guarantees || has frameworks || has modes || has corpus; then
     check "frameworks" install_on_top frameworks "$VENV"
+fi
+if has guarantees; then
+    check "torchao" install_on_top torchao "$VENV"
 fi
 if has corpus; then
     check "libraries" install_on_top libraries "$VENV/frameworks"
@@ -147,18 +160,7 @@ if [[ -n ${REPORTS:-} ]]; then
     mkdir -p "$REPORTS" && cp "$reports"/*.xml "$REPORTS"
 fi
 tell_failed
-# All closing lines in one, in words that a machine can read too.
 printf '\n'
-"$VENV/bin/python" - "$reports" <<'PYTHON'
-import sys
-import xml.etree.ElementTree as ElementTree
-from pathlib import Path
-
-suites = [suite for path in Path(sys.argv[1]).glob("*.xml") for suite in ElementTree.parse(path).iter("testsuite")]
-total, failures, errors, skipped = (
-    sum(int(suite.get(name)) for suite in suites) for name in ("tests", "failures", "errors", "skipped")
-)
-failed = failures + errors
-print(f"total: {total - failed - skipped} passed, {failed} failed, {skipped} skipped")
-PYTHON
+"$VENV/bin/python" -m tests.journal "$journal"
+((${#failed[@]})) || rm -f "$journal"
 exit $((${#failed[@]} > 0))
