@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import sys
 from collections.abc import Callable
 from types import FrameType
@@ -21,6 +22,7 @@ class Tracing:
         self.is_on = False
         self._choose: Choose = lambda frame: None
         self._before: Any = None
+        atexit.register(self.stop)  # a loop may end while it is traced, and later this module's names are gone
 
     def start(self, running: Choose, called: Choose = lambda frame: None) -> None:
         """``running`` is asked for the frames that run now, and ``called`` for those that begin later."""
