@@ -47,7 +47,7 @@ def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: i
     return each(group, program, variants, way="killed", **usual | columns)
 
 
-PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_edited odd_environment odd_file odd_library
+PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_environment odd_file odd_library
     odd_once odd_pending odd_rows odd_setting"""
 
 # fmt: off
@@ -129,6 +129,7 @@ SMALL = [
     *hops("workers.py", ", --persistent"),
     *hops("stream.py", ", --workers"),
     *hops("odd_rank.py", ranks=2),
+    *hops("odd_edited.py", old="state"),  # other code, and no later step to compare it by
     *hops("odd_hole.py", old="continues"),
     *hops("odd_shown.py", old="continues"),
     *hops("odd_thread.py", old="state", expected="state"),
