@@ -37,8 +37,8 @@ _NAME = "manager"
 
 
 class KeptState:
-    """``state``: returns the program's state. ``max_of_ranks``: see ``Replicas``. If the vault fails, that is reported,
-    and training continues."""
+    """``state``: returns the program's state. ``max_of_ranks``: ``OwnRanks.max_of``. If the vault fails, that is
+    reported, and training continues."""
 
     def __init__(
         self, session: WorkerSession, state: Callable[[], object], max_of_ranks: Callable[[int], list[int]]

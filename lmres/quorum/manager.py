@@ -22,12 +22,12 @@ import torch.distributed as dist
 from lmres.adapters.runtime import agent_link as attached
 from lmres.errors import ConfigError, ProgramError
 from lmres.quorum.checkpointing import CheckpointTransport
+from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
-from lmres.quorum.collectives.replicas import NOT_FIT
 from lmres.quorum.endpoint import RankPlace, connect_replica, leave
 from lmres.quorum.epoch import Holds, MemberProgress
 from lmres.quorum.kept_state import KeptState
@@ -64,15 +64,24 @@ class Assigner(Protocol):
 class Manager:
     """This process among the replicas.
 
-    ``load_state_dict`` and ``state_dict`` set and return the program's state, for new replicas and the agent's vault.
-    ``min_replica_size``: without so many replicas training waits. ``replica_id``: the digits at its end are the
-    replica's slot; without any, it gets a free one. ``timeout``: how long a replica may be silent before the others
-    continue without it. ``rank`` and ``world_size``: the place of this process within its replica, by default from the
-    environment. ``init_sync``: all replicas start with the state of the first. The other parameters are accepted for
-    torchft's programs. They have no effect on the results: there is no server to connect to, and nothing fails that
-    could be tried again.
+    Parameters that are not named here are accepted for torchft's programs. They have no effect on the results: there is
+    no server to connect to, and nothing fails that could be tried again.
 
-    Raises ConfigError if LMRES_QUORUM_ENDPOINT is not set, or if a parameter asks for what quorum mode does not have.
+    Args:
+        pg: Says which backend joins the replicas; gloo by default.
+        load_state_dict: Sets the program's state, which comes from another replica or the agent's vault.
+        state_dict: Returns that state.
+        min_replica_size: Without so many replicas, training waits.
+        timeout: How long a replica may be silent before the others continue without it.
+        rank: The place of this process within its replica; ``RANK`` by default.
+        world_size: The number of processes in a replica; ``WORLD_SIZE`` by default.
+        store_addr: The host of the store that these share; ``MASTER_ADDR`` by default.
+        store_port: Its port; ``MASTER_PORT`` by default.
+        replica_id: The digits at its end are the replica's slot. Without any, it gets a free one.
+        init_sync: All replicas start with the state of the first.
+
+    Raises:
+        ConfigError: ``LMRES_QUORUM_ENDPOINT`` is not set, or a parameter asks for what quorum mode does not have.
     """
 
     first: object = None
@@ -126,7 +135,7 @@ class Manager:
             RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, local_store=local_store),
             timeout_s=timeout.total_seconds(),
         )
-        self.replicas.state = self._give
+        self.replicas.hand_over.state = self._give
         self._kept: KeptState | None = None
         self.replicas.nccl = NcclUse() if isinstance(pg, ProcessGroupNCCL) else None
         self._units = self.replicas.new_group()
@@ -142,7 +151,16 @@ class Manager:
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Add a part to the state that new replicas get."""
+        """Add a part to the state that new replicas get.
+
+        Args:
+            key: The same on all replicas.
+            load_state_dict: Sets the part.
+            state_dict: Returns it.
+
+        Raises:
+            ValueError: The key is in use.
+        """
         if key in self._functions:
             raise ValueError(f"the state {key!r} is registered already")
         self._functions[key] = load_state_dict, state_dict
@@ -193,7 +211,10 @@ class Manager:
     ) -> None:
         """Begin a step with all living replicas. New ones receive the state here, and wait for that.
 
-        Raises ConfigError if new replicas shall not join in this step, because they always may."""
+        Raises:
+            ConfigError: ``allow_heal`` or ``shrink_only`` keeps new replicas out, but they always may join.
+            RuntimeError: An error was reported, or this manager was shut down.
+        """
         if shrink_only or not allow_heal:
             raise ConfigError(
                 "start_quorum does not support shrink_only=True and allow_heal=False: replicas always join"
@@ -216,7 +237,7 @@ class Manager:
         """Take part with the state of those that train. If none does, with the newest that a member has."""
         own, holds, worker = self._step, self._initial, attached.current()
         if worker is not None and worker.managed is not None and self._functions:
-            self._kept = KeptState(worker, self._state, self.replicas.max_of_ranks)
+            self._kept = KeptState(worker, self._state, self.replicas.ranks.max_of)
             if self._kept.load(own, self._load):
                 holds = Holds.ALIKE  # with STORED it would train on alone after the others have finished
         self._has_joined = True
@@ -239,10 +260,20 @@ class Manager:
     def allreduce(
         self, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: Any = dist.ReduceOp.AVG
     ) -> LaterWork:
-        """Start to reduce a tensor over all replicas, by default to its mean. The result is there after ``wait``, and
-        after the backward in which this is called.
+        """Start to reduce a tensor over all replicas, in place.
 
-        ``should_quantize`` has no effect: the tensor is sent as it is."""
+        Args:
+            tensor: Of the same shape on all replicas.
+            should_quantize: Has no effect: the tensor is sent as it is.
+            reduce_op: The mean over the living replicas by default.
+
+        Returns:
+            The work. The result is there after its ``wait``, and after the backward in which this is called.
+
+        Raises:
+            ValueError: The mean of integers is asked for.
+            RuntimeError: No step has begun, or an error was reported.
+        """
         self._raise_reported()
         self.wait_quorum()
         is_mean = reduce_op == dist.ReduceOp.AVG
@@ -262,8 +293,14 @@ class Manager:
         )
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
-        """End the step. Return whether the optimizer may step (see ``is_complete``). Raises RuntimeError after
-        ``report_error``."""
+        """End the step.
+
+        Returns:
+            Whether the optimizer may step (see ``is_complete``).
+
+        Raises:
+            RuntimeError: No step has begun, or an error was reported.
+        """
         if self.assigner is not None:
             self.assigner.check_counted()
         if not self.is_complete():
@@ -288,7 +325,7 @@ class Manager:
             return True
         changes = self.replicas.contributors.changes
         digest = zlib.crc32(repr(changes).encode())
-        bounds = self.replicas.max_of_ranks(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
+        bounds = self.replicas.ranks.max_of(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
         return bounds[0] <= -bounds[1]
 
     def report_error(self, e: Exception) -> None:

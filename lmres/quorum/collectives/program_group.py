@@ -253,7 +253,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def _in_replica(self, collective: str, *args: Any) -> None:
         """Run a collective of the ranks of this replica, if the group has them."""
         if self._local is not None:
-            self.replicas.run_within(collective, args, group=self._local)
+            self.replicas.ranks.run(collective, args, group=self._local)
 
     def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
         """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all

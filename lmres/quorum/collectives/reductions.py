@@ -115,6 +115,6 @@ class Reductions:
             self._units.finish(attempt)
         if self._within is not None:  # last, see ``program_group.py``
             calls = (([each.tensor], each.options) for each in reductions)
-            self._replicas.run_within("allreduce", *calls, group=self._within)
+            self._replicas.ranks.run("allreduce", *calls, group=self._within)
         for each in reductions:
             each.answer.future.set_result(each.value)

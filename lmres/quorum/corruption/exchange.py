@@ -45,7 +45,7 @@ class LaneExchange:
     def start(self, row: Sequence[int]) -> Gathering:
         gathering, mine = Gathering(), torch.tensor(row, dtype=torch.int64, device="cpu")
         gather = functools.partial(self._gather, self._replicas.current, mine, gathering)
-        self._replicas.start_thread(gather, "lmres-compare")
+        self._replicas.threads.start(gather, "lmres-compare")
         return gathering
 
     def _gather(self, now: Reconfiguration, mine: torch.Tensor, gathering: Gathering) -> None:
@@ -75,4 +75,4 @@ class LaneExchange:
         group, self._group = self._group, None
         if group is not None:
             group.leave()
-            self._replicas.start_thread(group.free, "lmres-free")
+            self._replicas.threads.start(group.free, "lmres-free")

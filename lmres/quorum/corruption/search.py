@@ -325,7 +325,7 @@ class CorruptionSearch:
                 self._report.compared("the state is compared with that of the other replicas", armed=True)
         if subject in self._removals and check.step >= self._removals[subject].step:
             del self._removals[subject]
-            self._replicas.start_thread(self._store_removals, "lmres-note")
+            self._replicas.threads.start(self._store_removals, "lmres-note")
 
     def _give_up(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, is_accused: bool) -> None:
         """Leave the training, and let no later process restore what this one has captured since it last agreed."""

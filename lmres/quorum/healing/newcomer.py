@@ -44,8 +44,9 @@ from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import Restored
+from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.gradients import ddp_modules
-from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
+from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.epoch import StateLost
 from lmres.quorum.healing import buckets
 from lmres.quorum.healing.donor import Donor, EarlierLife, Taken, Unchanged
@@ -267,7 +268,7 @@ class Newcomer:
                 return
             took_s, step, rounds = time.perf_counter() - began_s, captured.step, rounds + 1
             is_fast = took_s < FAST_S or took_s > before_s * SHRINKS or rounds >= MAX_ROUNDS
-            is_ready, before_s = is_ready or replicas.for_all_ranks(is_fast)[0], took_s
+            is_ready, before_s = is_ready or replicas.ranks.for_all(is_fast)[0], took_s
             self._answer = self._receiver.next(answer, snapshot, is_ready=is_ready)
 
     def _restore_own(self, frame: FrameType, arguments: Arguments | None, loop: Loop | None, taken: Taken) -> int:

@@ -32,8 +32,9 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.memory import host_room
 from lmres.gemini.populate import forget
 from lmres.quorum.collectives import transport
+from lmres.quorum.collectives.connector import POLL_S
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.replicas import POLL_S, Replicas
+from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.epoch import PreCopy
 from lmres.quorum.healing.digests import digests, large_tensors
 from lmres.quorum.healing.records import ForNewcomer
@@ -102,7 +103,7 @@ class PreCopySender:
         with self.guarded():
             size = largest_update(engine.objects.optimizers)
             self._patience_s = max(PATIENCE_S, repeatable_bytes(engine.objects.optimizers) / PATIENCE_BYTES_PER_S)
-        replicas.start_thread(lambda: self._run(size), "lmres-precopy")
+        replicas.threads.start(lambda: self._run(size), "lmres-precopy")
 
     def _run(self, size: int) -> None:
         """Send until the link is closed."""
@@ -119,10 +120,10 @@ class PreCopySender:
             self.is_over, memory, self._memory = True, self._memory, None
             _release(memory)
             self._is_free.set()
-            self._replicas.end_link(self._link)
+            self._replicas.hand_over.end_link(self._link)
 
     def _send(self, message: object) -> None:
-        transport.send(self._link, 1 - self._link.rank, message, self._replicas.secret)
+        transport.send(self._link, 1 - self._link.rank, message, self._replicas.hand_over.secret)
         if isinstance(message, transport.Packed) or (not self._updated_steps and self._waiting.empty()):
             self._is_free.set()
 
@@ -208,23 +209,23 @@ class PreCopyReceiver:
             self._has_decided = True
             size = last.update_bytes
             is_small = replicas.trains_alone or last.repeatable_bytes < LEAST_STATE_BYTES
-            are_small, have_room = replicas.for_all_ranks(is_small, _has_room(size))
+            are_small, have_room = replicas.ranks.for_all(is_small, _has_room(size))
             if not are_small and have_room:
-                replicas.precopy, self._memory = PreCopy.READY, transport.allocate(size)
+                replicas.hand_over.precopy, self._memory = PreCopy.READY, transport.allocate(size)
             elif not are_small:
                 log.warning("too little memory is free to receive the state beside the training, so the others wait")
-        elif replicas.precopy is PreCopy.RECEIVED:
+        elif replicas.hand_over.precopy is PreCopy.RECEIVED:
             self.tensors = large_tensors(snapshot())
-            replicas.digests = digests(self.tensors)
+            replicas.hand_over.digests = digests(self.tensors)
 
     def after_reconfiguration(self, *, has_state: bool) -> None:
         """Follow the link that the reconfiguration has made, if all ranks have one."""
         replicas = self._replicas
-        if has_state or replicas.precopy is not PreCopy.READY:
+        if has_state or replicas.hand_over.precopy is not PreCopy.READY:
             self._end(PreCopy.NONE)
             return
-        self._link, self._target = replicas.link, UpdateTarget(self._engine.objects.optimizers)
-        all_have, none_has = replicas.for_all_ranks(self.is_running, not self.is_running)
+        self._link, self._target = replicas.hand_over.link, UpdateTarget(self._engine.objects.optimizers)
+        all_have, none_has = replicas.ranks.for_all(self.is_running, not self.is_running)
         if not all_have and not none_has:
             self._end(PreCopy.NONE)
 
@@ -235,7 +236,7 @@ class PreCopyReceiver:
         found = self._receive(self._target)
         is_expected = self._replicas.expected_after is not None
         # The ranks follow the same steps. A rank that must meet does not wait here.
-        all_go_on, are_complete = self._replicas.for_all_ranks(found is not None, bool(found and found.is_complete))
+        all_go_on, are_complete = self._replicas.ranks.for_all(found is not None, bool(found and found.is_complete))
         if found is None or not all_go_on:
             if self._has_gradients and is_expected:
                 self._target.show_gradients()
@@ -251,7 +252,7 @@ class PreCopyReceiver:
         assert link is not None
         try:
             while True:
-                incoming = transport.IncomingObject(link, 1 - link.rank, self._replicas.secret, self._memory)
+                incoming = transport.IncomingObject(link, 1 - link.rank, self._replicas.hand_over.secret, self._memory)
                 message, after = incoming.content(), self._replicas.expected_after
                 if isinstance(message, Update):
                     target.apply(message, incoming.wait)
@@ -271,6 +272,6 @@ class PreCopyReceiver:
 
     def _end(self, wish: PreCopy) -> None:
         if self._link is not None:
-            self._replicas.end_link(self._link)
+            self._replicas.hand_over.end_link(self._link)
         self._link = self._target = self._memory = None
-        self._replicas.precopy, self._replicas.digests, self.tensors = wish, {}, {}
+        self._replicas.hand_over.precopy, self._replicas.hand_over.digests, self.tensors = wish, {}, {}

@@ -17,7 +17,8 @@ import torch
 
 from lmres.adapters.capture.state import ProgramSnapshot
 from lmres.gemini.client.mapped import Restored
-from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
+from lmres.quorum.collectives.connector import NOT_FIT
+from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.transport import allocate
 from lmres.quorum.epoch import Holds, PreCopy, StateLost
 from lmres.quorum.healing.precopy import PreCopyReceiver
@@ -81,12 +82,13 @@ class HealReceiver:
         """Return the answer after ``last``. ``is_ready``: the others would not wait long for this program's loaders.
         ``snapshot`` returns its state."""
         replicas, precopy, step = self._replicas, self._precopy, last.step
-        if replicas.precopy is PreCopy.READY and not precopy.is_running:
+        if replicas.hand_over.precopy is PreCopy.READY and not precopy.is_running:
             time.sleep(BUSY_S)
         while precopy.is_running and (over := precopy.next_step()) is not None:
             step = over.step
         if is_ready:
-            replicas.memory = self._allocate(last.state_bytes) if replicas.memory is None else replicas.memory
+            if replicas.hand_over.memory is None:
+                replicas.hand_over.memory = self._allocate(last.state_bytes)
             precopy.before_reconfiguration(last, snapshot)
         received = self._asked(functools.partial(replicas.catch_up, step, is_far=not is_ready))
         assert received is not None
@@ -97,7 +99,7 @@ class HealReceiver:
     def take_part(self) -> None:
         """Use the groups of the others from now on. Their state is in place."""
         replicas = self._replicas
-        self.equal, self._stored, replicas.memory, replicas.can_give = {}, None, None, False
+        self.equal, self._stored, replicas.hand_over.memory, replicas.can_give = {}, None, None, False
         if replicas.is_in_loop:
             replicas.take_part()
 
@@ -106,14 +108,14 @@ class HealReceiver:
 
     def _enter(self, holds: Holds, *, least: int) -> ForNewcomer | None:
         """Join the others with the stored state. ``holds``: what this process has without one."""
-        replicas, stored, state = self._replicas, self._stored, self._replicas.state
+        replicas, stored, state = self._replicas, self._stored, self._replicas.hand_over.state
         if stored is not None:
             holds, replicas.step = Holds.STORED, stored.step
-            replicas.state = functools.partial(stored_state, stored)
+            replicas.hand_over.state = functools.partial(stored_state, stored)
         try:
             received: ForNewcomer | None = replicas.enter(self._membership.join().number, holds, least=least)
         finally:
-            replicas.state = state
+            replicas.hand_over.state = state
         return received
 
     def _asked(self, ask: Callable[[], ForNewcomer | None]) -> ForNewcomer | None:

@@ -45,7 +45,7 @@ def give(
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
     sender = HealSender(engine, replicas, snapshot, route, before)
     engine.follow_with(sender)
-    replicas.state, replicas.on_link = sender.state, sender.begin_precopy
+    replicas.hand_over.state, replicas.hand_over.on_link = sender.state, sender.begin_precopy
     replicas.on_reconfiguration = sender.at_reconfiguration
 
 
@@ -102,7 +102,7 @@ class HealSender:
         key = tuple(running), tuple(ended)
         if is_asked or key not in self._told:  # two loops may take turns
             self._told.add(key)
-            self._replicas.start_thread(functools.partial(self._write_route, Route(running, ended)), "lmres-route")
+            self._replicas.threads.start(functools.partial(self._write_route, Route(running, ended)), "lmres-route")
 
     def _write_route(self, route: Route) -> None:
         try:

@@ -93,7 +93,7 @@ class LocalSteps:
         notes = [[age in models, age in models and self._is_common(models[age])] for age in range(MAX_MODELS)]
         agreed = torch.tensor(notes, dtype=torch.int32, device="cpu")
         self._reduce([agreed], reducing(dist.ReduceOp.MIN))
-        denied = self._replicas.max_of_ranks(*(not note for note in agreed.flatten().tolist()))
+        denied = self._replicas.ranks.max_of(*(not note for note in agreed.flatten().tolist()))
         is_dropped, has_changed = denied[::2], denied[1::2]
         return {age: model for age, model in models.items() if has_changed[age] and not is_dropped[age]}
 
@@ -127,7 +127,7 @@ class LocalSteps:
             copies = [part for model in models for part in model.modules() if isinstance(part, DistributedDataParallel)]
             parameters = _tensors("parameters", dict(enumerate(copies))).values()
             options = dist.BroadcastOptions()  # from rank 0
-            self._replicas.run_within("broadcast", *(([local_part(each)], options) for each in parameters))
+            self._replicas.ranks.run("broadcast", *(([local_part(each)], options) for each in parameters))
             equalize_copies(each for model in models for each in model.parameters())
 
     def _move(self, parameters: Iterable[torch.Tensor]) -> None:

@@ -28,11 +28,12 @@ from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives import gloo
+from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.desync import DesyncWatch
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
+from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.search import CorruptionSearch, SearchSettings
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave

@@ -14,8 +14,7 @@ from pathlib import Path
 
 import torch
 
-from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives import replicas as replicas_module
+from lmres.quorum.collectives import connector, gloo
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import Holds
@@ -57,7 +56,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
 
 
 def main(folder: Path, hosts: list[str]) -> None:
-    gloo._LINK_S = replicas_module.CONNECT_S = 2.0
+    gloo._LINK_S = connector.CONNECT_S = 2.0
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     pids = []
     for slot, host in enumerate(hosts):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import threading
 import time
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any, TypeVar
 import torch
 
 from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.own_ranks import OwnRanks
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, Presence, Units
@@ -53,9 +53,7 @@ def replicas_in(lane: Any, local: GlooGroup | None = None) -> Any:
         connected=lambda units: lane,
     )
     replicas.new_group = lambda: Units(replicas, 0)
-    replicas.max_of_ranks = functools.partial(Replicas.max_of_ranks, replicas)
-    if local is not None:
-        replicas.run_within = lambda name, *calls, group=None: local.wait([local.start(name, *each) for each in calls])
+    replicas.ranks = OwnRanks(local, replicas.presence, lambda: None)
     return replicas
 
 

@@ -15,8 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from lmres.drill.cluster import free_port, wait_until
-from lmres.quorum.collectives import gloo, torch_store, transport
-from lmres.quorum.collectives import replicas as replicas_module
+from lmres.quorum.collectives import connector, gloo, torch_store, transport
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import Holds
@@ -34,7 +33,7 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     members, here = join_replicas(place, store, Keys(run="test"), HOST, size=2, timeout_s=LIMIT_S)
     keys = RunStore(store.clone(), f"{ROOT}keys/")
-    replicas_module.CONNECT_S = transport.PART_S = LIMIT_S
+    connector.CONNECT_S = transport.PART_S = LIMIT_S
     torch_store._REQUEST_MS = round(LIMIT_S * 1000)
     if slot == 0:
         here.enter(members.join().number, Holds.ALIKE, least=1)

@@ -41,7 +41,7 @@ class Training:
         membership, replicas = self._members.create(slot)
         units, model = replicas.new_group(), torch.nn.Linear(4, 4, bias=False)
         torch.nn.init.ones_(model.weight)
-        replicas.state = lambda newcomer, far: model.weight.detach().clone()
+        replicas.hand_over.state = lambda newcomer, far: model.weight.detach().clone()
         replicas.enter(membership.join().number, Holds.ALIKE, least=self._size)
         replicas.least = 1
 

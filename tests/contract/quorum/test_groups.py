@@ -27,8 +27,7 @@ import torch.distributed as dist
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
-from lmres.quorum.collectives import gloo, transport
-from lmres.quorum.collectives import replicas as replicas_module
+from lmres.quorum.collectives import connector, gloo, transport
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
@@ -392,7 +391,7 @@ class Frozen(RunStore):
 
 def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python ends a process with SIGABRT if a thread comes back from C++ at that time."""
-    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.3)
+    monkeypatch.setattr(connector, "CONNECT_S", 0.3)
     store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
 
     def freeze() -> None:

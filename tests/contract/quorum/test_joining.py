@@ -17,8 +17,8 @@ import torch
 import torch.distributed as dist
 
 from lmres.drill.cluster import wait_until
+from lmres.quorum.collectives import connector, transport
 from lmres.quorum.collectives import replicas as replicas_module
-from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.entry import Entry
 from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -91,7 +91,7 @@ def test_a_newcomer_that_does_not_get_the_state_is_removed(
 
 def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example because a firewall lets only some ports through. After a death the others would wait for it."""
-    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.5)
+    monkeypatch.setattr(connector, "CONNECT_S", 0.5)
     with Members() as both:
         (members, here), (others, _) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
@@ -109,11 +109,11 @@ def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_e
                 has_ended.wait()
             super().agree()
 
-    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.5)
+    monkeypatch.setattr(connector, "CONNECT_S", 0.5)
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
-        monkeypatch.setattr(replicas_module, "Entry", Hanging)
+        monkeypatch.setattr(connector, "Entry", Hanging)
         join(others, newcomer)
         assert has_ended.wait(30)
         wait_until("the others go on without it", lambda: members.next(0).slots == (0,))
@@ -155,7 +155,7 @@ def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
 
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.state = lambda newcomer, far: "variables" if far else "state"
+        here.hand_over.state = lambda newcomer, far: "variables" if far else "state"
         training = threading.Thread(target=train, daemon=True)
         training.start()
         wait_until("steps", lambda: here.step)
@@ -176,14 +176,14 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
 
     def train(here: Replicas) -> None:
         for step in itertools.count(1):
-            here.run_within("allreduce", ([torch.ones(1)],))
+            here.ranks.run("allreduce", ([torch.ones(1)],))
             here.at_boundary(step)
             if is_back.wait(0.01):
                 return
 
     def work(slot: int, rank: int) -> int:
         members, here = both.create(slot, rank)
-        here.state = lambda newcomer, far: ("variables" if far else "state", here.step)
+        here.hand_over.state = lambda newcomer, far: ("variables" if far else "state", here.step)
         if slot == 0:
             here.enter(members.join().number, Holds.ALIKE, least=1)
             trained[rank] = here
@@ -262,12 +262,12 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
             may_agree.wait()
             super().agree()
 
-    monkeypatch.setattr(replicas_module, "Entry", SlowEntry)
+    monkeypatch.setattr(connector, "Entry", SlowEntry)
     found, reached = dict[int, Replicas](), [0, 0]
 
     def work(slot: int, rank: int) -> int:
         members, here = both.create(slot, rank)
-        here.state = lambda newcomer, far: here.step
+        here.hand_over.state = lambda newcomer, far: here.step
         group, is_late = ProgramGroup(None, 2 * slot + rank, 4, replicas=here), False
         if slot == 0:
             found[rank] = here
@@ -307,7 +307,7 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
 
     def work(slot: int, rank: int) -> tuple[int, int]:
         members, here = both.create(slot, rank)
-        here.state = lambda newcomer, far: here.step
+        here.hand_over.state = lambda newcomer, far: here.step
         group = ProgramGroup(None, 2 * slot + rank, 4, replicas=here)
         if slot == 0:
             here.enter(members.join().number, Holds.ALIKE, least=1)

@@ -16,11 +16,12 @@ import torch.distributed as dist
 
 from lmres.drill.cluster import wait_until
 from lmres.quorum import manager
-from lmres.quorum.collectives import replicas as replicas_module
+from lmres.quorum.collectives import connector
+from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
-from lmres.quorum.collectives.replicas import NOT_FIT, Replicas
+from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.endpoint import leave
@@ -136,7 +137,7 @@ def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: p
 
 def test_gradients_are_not_mixed_if_the_members_meet_before_all_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """A thread meets the others during a long backward, or a collective within the backward does (SyncBatchNorm)."""
-    monkeypatch.setattr(replicas_module, "GROUP_S", 2.0)  # the end waits for connections that were given up
+    monkeypatch.setattr(connector, "GROUP_S", 2.0)  # the end waits for connections that were given up
 
     def work(slot: int, rank: int) -> list[float]:
         members, here = both.create(slot, rank)

@@ -107,10 +107,10 @@ def test_a_rank_that_must_meet_does_not_wait_for_the_vote_of_the_others() -> Non
     def work(slot: int, rank: int) -> list[bool]:
         _, here = both.create(slot, rank)
         assert rank == 0 or slot == 1 or has_voted.wait(20)
-        votes = here.for_all_ranks(rank == 1 or slot == 1, False)
+        votes = here.ranks.for_all(rank == 1 or slot == 1, False)
         if slot == 0:
             has_voted.set()
-        return votes + here.for_all_ranks(True)
+        return votes + here.ranks.for_all(True)
 
     with Members(ranks=2) as both:
         votes = both.run(work)

@@ -1,0 +1,253 @@
+"""Follow the committed epochs, and connect each beside the training."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import NoReturn, Protocol
+
+import torch.distributed as dist
+
+from lmres.quorum.collectives import gloo
+from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.reconfigure import Reconfiguration
+from lmres.quorum.collectives.threads import Threads
+from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.epoch import Holds, has_lost, newcomers
+from lmres.quorum.membership.heartbeat import is_alive
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
+from lmres.system.time_limit import TimeLimit
+
+log = logging.getLogger("lmres")
+
+CONNECT_S = 30.0
+GROUP_S = CONNECT_S
+"""How long a group of the program may take to connect."""
+POLL_S = 0.02
+RETRY_S = 0.5
+NOT_FIT = 75
+"""Exit code of a process that must not continue, because its state may differ from that of the others."""
+LEFT_OUT_S = 1.5
+"""The agents get so long to name a frozen rank, before the exit of a healthy one looks like the cause."""
+
+
+class EpochSource(Protocol):
+    """Where this process learns of epochs. Any thread may call it. ``is_new``: this replica does not take part yet."""
+
+    is_new: bool
+
+    def next(self, after: int) -> Epoch:
+        """Wait for an epoch newer than ``after``, and return the newest."""
+
+    def renew(self, number: int) -> None:
+        """Ask for a new epoch with the same members, unless there is one already."""
+
+    def remove(self, replica: EpochMember, reason: str) -> None:
+        """Ask for a new epoch without this member."""
+
+    def leave(self, *, has_finished: bool) -> None:
+        """End this replica's part. It learns of no more epochs."""
+
+
+class Member(Protocol):
+    """What the threads here ask of this process, and tell it (see ``Replicas``)."""
+
+    least: int
+    enters_every: int
+    holds: Holds
+    local: GlooGroup | None
+
+    @property
+    def is_finishing(self) -> bool: ...
+
+    def training_step(self) -> int | None: ...
+
+    def on_epoch(self, epoch: Epoch) -> None: ...
+
+    def on_connected(self, met: Reconfiguration) -> None: ...
+
+
+class Connector:
+    """Has three epochs: ``now``, whose groups the program uses; ``met``, which this process has entered last; and
+    ``newest``, which is connected. At first all are an epoch of this process alone."""
+
+    def __init__(
+        self,
+        member: Member,
+        me: EpochMember,
+        rank: int,
+        *,
+        epochs: EpochSource,
+        open_store: Callable[[str], RunStore],
+        threads: Threads,
+    ) -> None:
+        self._member, self._me, self._rank = member, me, rank
+        self._epochs, self._open_store, self._threads = epochs, open_store, threads
+        self._stores: list[RunStore] = []
+        alone, place = Epoch(number=0, members=(me,)), dist.HashStore()
+        self.now = self.met = self.newest = Reconfiguration(
+            alone, place, GlooGroup(place, 0, 1), (0,), takes_part=False
+        )
+        self.seen = 0
+        """The number of the newest committed epoch."""
+        self.is_last = False
+        self.has_left = False
+        """Whether another rank of this replica has ended the program, and the replica is no member any more."""
+
+    @property
+    def slot(self) -> int:
+        index = self.now.epoch.index(self._me.life)
+        assert index is not None
+        return self.now.epoch.slots[index]
+
+    def start(self, after: int) -> None:
+        """Follow the epochs that are newer than ``after``."""
+        self.seen = after
+        threading.Thread(target=self._follow, name="lmres-enter", daemon=True).start()
+
+    def stop(self, within_s: float) -> None:
+        """End the threads, and wait for them this long after the time that a connection may take."""
+        gloo.stop_connecting(self._threads.leave())
+        for store in self._stores:
+            store.close()
+        self._threads.join(TimeLimit(CONNECT_S + within_s))
+
+    def connect(
+        self, now: Reconfiguration, name: str, create: Callable[..., GlooGroup], rank: int, size: int
+    ) -> GlooGroup:
+        """Connect in a thread, because it blocks if a member dies meanwhile."""
+        made: list[GlooGroup | Exception] = []
+
+        def work() -> None:
+            try:
+                result: GlooGroup | Exception = create(dist.PrefixStore(name, now.store), rank, size, GROUP_S)
+            except RuntimeError as error:
+                result = error
+            with self._threads.changed:
+                made.append(result)
+                self._threads.changed.notify_all()
+
+        def wait() -> None:  # a member comes only when its program needs the group
+            while not made and not self.is_over(now):
+                with self._threads.changed:
+                    self._threads.changed.wait_for(lambda: made, POLL_S)
+                if gloo.on_wait is not None:
+                    gloo.on_wait()
+
+        self._threads.start(work, "lmres-connect")
+        gloo.as_wait(wait)
+        if not made:
+            raise GroupBroken("a member was lost while the group was connected")
+        if isinstance(made[0], Exception):
+            raise GroupBroken(str(made[0]))
+        return made[0]
+
+    def is_over(self, reconfiguration: Reconfiguration) -> bool:
+        """Return whether a member has left this epoch."""
+        return reconfiguration.control.is_broken or has_lost(reconfiguration.epoch, self.newest.epoch)
+
+    def leave(self, reconfiguration: Reconfiguration) -> None:
+        reconfiguration.leave()
+        self._threads.start(reconfiguration.free, "lmres-free")
+
+    def _follow(self) -> None:
+        while True:
+            epoch = self._epochs.next(self.seen)
+            with self._threads.changed:
+                self.seen, self.is_last = epoch.number, epoch.is_last
+                self._threads.changed.notify_all()
+            self._member.on_epoch(epoch)
+            if self._threads.leaving.is_set() or (epoch.is_last and self._member.is_finishing):
+                return
+            if epoch.index(self._me.life) is None:
+                self.has_left = self.slot in epoch.finished
+                if self.has_left:  # this rank may still save its results, which needs no other replica
+                    self.met.cut()
+                    return
+                self.end_unfit()
+            if len(epoch.members) >= self._member.least or epoch.is_last:
+                self._threads.start(functools.partial(self._prepare, epoch), "lmres-prepare")
+
+    def end_unfit(self) -> NoReturn:
+        log.error("the other replicas continue without this one (slot %d), so this process ends", self.slot)
+        if self._member.local is not None:
+            time.sleep(LEFT_OUT_S)
+        os._exit(NOT_FIT)
+
+    def _prepare(self, epoch: Epoch) -> None:
+        """Connect an epoch beside the training. If a member was lost, end the collectives that wait for it."""
+        index = epoch.index(self._me.life)
+        assert index is not None
+        with self._threads.changed:
+            if self._threads.leaving.is_set():
+                return
+            store, entries = (self._open_store(f"{epoch.number}/{name}/") for name in (self._rank, "entry"))
+            self._stores = [*(each for each in self._stores if not each.is_closed), store, entries]
+        store.set_timeout(timedelta(seconds=CONNECT_S))
+        entries.set_timeout(timedelta(seconds=2 * CONNECT_S))  # the other ranks of a replica may connect later
+        with TimeLimit(math.inf).running() as waiting:
+            try:
+                control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_S)
+            except RuntimeError as error:  # gloo's own timeouts go on while the job is stopped
+                self._try_again(epoch, store, error, was_stopped=waiting.missed_s() > CONNECT_S / 10)
+                store.close()
+                entries.close()
+                return
+        store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
+        ranks = sum(len(member.pulses) for member in epoch.members)
+        entry = Entry(entries, ranks, self._threads.changed, self._member.training_step, self._member.enters_every)
+        reconfiguration = Reconfiguration(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
+        with self._threads.changed:
+            if self.newest.epoch.number > epoch.number:
+                self.leave(reconfiguration)
+                return
+            old, self.newest, met = self.newest, reconfiguration, self.met
+            self._threads.changed.notify_all()
+        if old is not met:  # so the program will never enter it
+            self.leave(old)
+        if has_lost(met.epoch, epoch):
+            met.cut()
+        self._member.on_connected(met)
+        try:
+            entry.agree()
+        except RuntimeError as error:
+            self._try_again(epoch, store, error)
+
+    def _remove_unconnected(self, epoch: Epoch, store: RunStore) -> None:
+        """Go on without the members that do not answer, if an epoch could not be entered. If all do, go on without a
+        newcomer: the others were connected before.
+
+        Of two replicas that do not reach each other, the first that asks here stays. One that reaches few others needs
+        longer for that."""
+        if self._member.holds is not Holds.TRAINED or self.newest.epoch.number > epoch.number:
+            return
+        try:
+            silent = [
+                member
+                for i, member in enumerate(epoch.members)
+                if not (store.check([f"control/0/{i}"]) and is_alive(member.heartbeat(self._rank)))
+            ]
+        except RuntimeError as error:  # nobody is to blame if the store fails
+            log.debug("epoch %d: the store does not tell which members are there: %s", epoch.number, error)
+            return
+        if all(member.life != self._me.life for member in silent):
+            for member in silent or newcomers(epoch, self.met.epoch)[:1]:
+                self._epochs.remove(member, "the others can not connect with it")
+
+    def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False) -> None:
+        """Ask for a new epoch, because this one could not be entered."""
+        if self._threads.leaving.is_set():
+            return
+        if not (was_stopped or isinstance(error, dist.DistNetworkError)):  # else no member is to blame
+            self._remove_unconnected(epoch, store)
+        time.sleep(RETRY_S)
+        if epoch.number == self.seen:
+            log.warning("the replicas can not connect (epoch %d): %s; they try again", epoch.number, error)
+            self._epochs.renew(epoch.number)
