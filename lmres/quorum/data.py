@@ -20,8 +20,6 @@ from lmres.quorum.sampling.sample_assigner import SampleAssigner
 class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[misc]
     """torch's ``DistributedSampler`` over all ranks of all replicas.
 
-    ``replica_rank``: the slot of this replica among ``num_replica_groups``. ``group_rank`` and ``num_replicas``: the
-    place of this process within its replica, by default that in torch's default group, or else that in the environment.
     The samples of a missing replica are not used while it is away.
 
     With ``manager`` each sample is used exactly once in a pass, whichever replicas die or join. The living replicas
@@ -29,6 +27,18 @@ class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[m
     ``num_workers=0``, and one backward of a ``DistributedDataParallel`` for each batch. A new replica runs through the
     passes that are over without any batch. If there is no sample for a replica, it gets a batch whose gradients do not
     count: ``Manager.is_participating()`` is then False.
+
+    Args:
+        dataset: What the loader reads.
+        replica_rank: The slot of this replica.
+        num_replica_groups: The number of slots.
+        group_rank: The rank within the replica; by default that in torch's default group, or else in the environment.
+        num_replicas: The number of ranks in a replica, with the same default.
+        manager: Assigns the samples to the living replicas.
+        **settings: Those of torch's sampler.
+
+    Raises:
+        ConfigError: With ``manager``: a replica has several ranks, or the loader has workers or drops the last batch.
     """
 
     def __init__(

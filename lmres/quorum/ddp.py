@@ -48,7 +48,13 @@ class _Gradients(GradientGroup):
 
 
 class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore[misc]
-    """``torch.nn.parallel.DistributedDataParallel`` over the replicas. Buffers are not synchronized, as in torchft."""
+    """``torch.nn.parallel.DistributedDataParallel`` over the replicas. Buffers are not synchronized, as in torchft.
+
+    Args:
+        manager: This process among the replicas.
+        module: The model.
+        **settings: Those of torch's class, without ``process_group``. ``find_unused_parameters`` is always on.
+    """
 
     def __init__(self, manager: Manager, module: torch.nn.Module, **settings: Any) -> None:
         group = _Gradients(manager)

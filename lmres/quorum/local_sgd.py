@@ -43,7 +43,17 @@ class _AfterStep:
 
 
 class LocalSGD(_AfterStep):
-    """Average the parameters of all replicas after every ``sync_every`` steps of ``optimizer``."""
+    """Average the parameters of all replicas after every ``sync_every`` steps, within a ``with`` block.
+
+    Args:
+        manager: This process among the replicas.
+        model: The module whose parameters are averaged.
+        optimizer: Its steps are counted.
+        sync_every: The number of steps between two averages.
+
+    Raises:
+        ValueError: ``sync_every`` is less than 1.
+    """
 
     def __init__(self, manager: Manager, model: nn.Module, optimizer: torch.optim.Optimizer, sync_every: int) -> None:
         if sync_every < 1:
@@ -182,9 +192,23 @@ class DiLoCo(_AfterStep):
     """Average how far the replicas have moved in ``sync_every`` steps, and step along it with ``outer_optimizer``.
 
     With several fragments they take turns, so that each is averaged once in ``sync_every`` steps (streaming DiLoCo).
-    ``fragment_sync_delay``: the number of steps for which an average may run beside the training.
-    ``fragment_update_alpha``: the share of the local parameters in the result. ``pin_memory`` and ``should_quantize``
-    are accepted for torchft's programs and have no effect. Raises ValueError if the numbers do not fit together.
+
+    Args:
+        manager: This process among the replicas.
+        model_fragments: The parts of the model.
+        inner_optimizer: Makes the local steps.
+        outer_optimizer: One for all fragments, or one for each.
+        sync_every: The number of local steps in which each fragment is averaged once.
+        backup_device: Where the global parameters are kept.
+        pin_memory: Has no effect.
+        use_bucketization: Average several tensors at once.
+        bucket_cap_mb: The size of such a bucket.
+        should_quantize: Has no effect.
+        fragment_sync_delay: The number of steps for which an average may run beside the training.
+        fragment_update_alpha: The share of the local parameters in the result.
+
+    Raises:
+        ValueError: The numbers do not fit together.
     """
 
     def __init__(

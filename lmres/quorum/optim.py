@@ -14,6 +14,10 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
 
     Call ``zero_grad`` before the forward, because a new replica gets its state there. If there are several optimizers,
     only the one that is used first begins and ends steps.
+
+    Args:
+        manager: This process among the replicas.
+        optim: The optimizer that makes the steps.
     """
 
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
@@ -38,6 +42,11 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         self.optim.zero_grad(set_to_none)
 
     def step(self, closure: None = None) -> None:
+        """Step, unless the manager says that the gradients cannot be used.
+
+        Raises:
+            ValueError: There is a closure.
+        """
         if closure is not None:
             raise ValueError("an optimizer with a closure can not be used in quorum mode")
         if self.manager.should_commit() if self.manager.first is self else self.manager.is_complete():
