@@ -17,6 +17,7 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
 from lmres.rendezvous.protocol.planner.decide import Commit, Observed, Wait, decide
 from lmres.rendezvous.protocol.records import Evidence, Gone, HostHealth, Keys, Member, RunConfig
 from lmres.rendezvous.protocol.view import View
+from lmres.scout.failures import FailureClass
 from lmres.store.api import StoreEntry
 
 _NOW_MS = 10**12
@@ -108,7 +109,8 @@ def _fault(kind: str) -> Gone | HostHealth | Evidence:
         return Gone(node_id=_VICTIM, incarnation=_VICTIM, how="lost", reason=kind, by=_OTHER)
     if kind == "node_unhealthy":
         return HostHealth(node_id=_VICTIM, incarnation=_VICTIM, fit=False, reason=kind)
-    cause = Cause(failure_class=kind, node_id=_VICTIM, incarnation=_VICTIM, host=_VICTIM, detail=kind, rank=1)
+    known: FailureClass = "hang" if kind == "hang" else "process_crash"
+    cause = Cause(failure_class=known, node_id=_VICTIM, incarnation=_VICTIM, host=_VICTIM, detail=kind, rank=1)
     return Evidence(
         generation=1, reporter=_VICTIM, incarnation=_VICTIM, weight="primary", cause=cause, boot_id="", at_ms=0
     )

@@ -7,7 +7,7 @@ The type check names a row or a field that is missing, and ``tests/unit/test_doc
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, NoReturn, get_args
+from typing import TYPE_CHECKING, Literal, NoReturn, get_args
 
 FailureClass = Literal[
     "process_crash",
@@ -24,48 +24,73 @@ FailureClass = Literal[
     "unknown",
 ]
 CLASSES: tuple[FailureClass, ...] = get_args(FailureClass)
+if TYPE_CHECKING:
+    Recorded = FailureClass | Literal["none"]
+else:
+    Recorded = str  # a record that a newer release has written may name another class
 
 
 @dataclass(frozen=True, slots=True)
 class Traits:
     """How a class of failures is treated. No field has a default, so each row decides all of them."""
 
-    scope: Literal["rank", "node", "run"]
-    """``node``: it is reported with its plan, since no worker gives evidence of it."""
     fault_of: Literal["program", "unclear", "node", "outside"]
     """``unclear``: it counts as a strike against the node. With ``node`` and ``outside``, a way back that it interrupts
     has not failed. Each ``node`` gets a message of its own."""
     workers: Literal["ended", "stuck", "running"]
     """``stuck``: they are killed at once, since others wait for them. ``running``: the policy may only report it.
     A failure that is ``stuck`` or voids the state repeats if it strikes the same rank."""
+    has_evidence: bool
+    """A witness reports it. Otherwise it is reported with its plan."""
     voids_state: bool
     """The steps since the last verified state cannot be trusted."""
+    builds_up: bool
+    """It may come from what a process gathers in its steps: it never comes from outside, and it repeats by the age of
+    the process, not by the step."""
     sized_as: Literal["node_lost", "node_unhealthy", "process_crash", "hang", ""]
     """The fault that ``lmres simulate`` plays for it; empty if it is none."""
 
 
 def _row(kind: FailureClass) -> Traits:  # noqa: RET503
     match kind:
-        case "process_crash" | "out_of_memory":
-            return Traits("rank", "unclear", "ended", voids_state=False, sized_as="process_crash")
+        case "process_crash":
+            return Traits(
+                "unclear", "ended", has_evidence=True, voids_state=False, builds_up=False, sized_as="process_crash"
+            )
+        case "out_of_memory":
+            return Traits(
+                "unclear", "ended", has_evidence=True, voids_state=False, builds_up=True, sized_as="process_crash"
+            )
         case "user_exception" | "unknown":
-            return Traits("rank", "program", "ended", voids_state=False, sized_as="process_crash")
+            return Traits(
+                "program", "ended", has_evidence=True, voids_state=False, builds_up=False, sized_as="process_crash"
+            )
         case "hang":
-            return Traits("rank", "unclear", "stuck", voids_state=False, sized_as="hang")
+            return Traits("unclear", "stuck", has_evidence=True, voids_state=False, builds_up=False, sized_as="hang")
         case "collective_desync":
-            return Traits("rank", "program", "stuck", voids_state=False, sized_as="hang")
+            return Traits("program", "stuck", has_evidence=True, voids_state=False, builds_up=False, sized_as="hang")
         case "straggler":
-            return Traits("rank", "node", "running", voids_state=False, sized_as="node_unhealthy")
+            return Traits(
+                "node", "running", has_evidence=True, voids_state=False, builds_up=False, sized_as="node_unhealthy"
+            )
         case "silent_corruption":
-            return Traits("rank", "node", "running", voids_state=True, sized_as="node_unhealthy")
+            return Traits(
+                "node", "running", has_evidence=True, voids_state=True, builds_up=False, sized_as="node_unhealthy"
+            )
         case "node_lost":
-            return Traits("node", "outside", "ended", voids_state=False, sized_as="node_lost")
+            return Traits(
+                "outside", "ended", has_evidence=False, voids_state=False, builds_up=False, sized_as="node_lost"
+            )
         case "node_unhealthy":
-            return Traits("node", "node", "ended", voids_state=False, sized_as="node_unhealthy")
+            return Traits(
+                "node", "ended", has_evidence=False, voids_state=False, builds_up=False, sized_as="node_unhealthy"
+            )
         case "drain":
-            return Traits("node", "outside", "ended", voids_state=False, sized_as="")
+            return Traits("outside", "ended", has_evidence=False, voids_state=False, builds_up=False, sized_as="")
         case "store_lost":
-            return Traits("run", "outside", "ended", voids_state=False, sized_as="process_crash")
+            return Traits(
+                "outside", "ended", has_evidence=True, voids_state=False, builds_up=False, sized_as="process_crash"
+            )
         case _:
             _has_no_row(kind)
 

@@ -217,7 +217,7 @@ class EventDeriver:
         cause = plan.cause
         if cause is None or cause.rank is not None or not cause.incarnation:
             return
-        if traits_of(cause.failure_class).scope != "node":  # it has evidence, which is reported by itself
+        if traits_of(cause.failure_class).has_evidence:  # which is reported by itself
             return
         if all(e.cause != cause for e in view.evidence(plan.from_generation)):
             note = fault_note(cause, "primary", "", plan.from_generation)

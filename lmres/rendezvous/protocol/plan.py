@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import Doubt
+from lmres.scout.failures import Recorded
 from lmres.scout.hangs.localize import Suspect
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
@@ -54,7 +55,7 @@ class Cause:
     - ``output``: the last lines that it printed, if torchrun writes them to a file.
     """
 
-    failure_class: str
+    failure_class: Recorded
     node_id: str
     incarnation: str
     host: str
@@ -188,7 +189,7 @@ class Plan:
     generation: int
     from_generation: int
     action: Action
-    failure_class: str
+    failure_class: Recorded
     active: tuple[ActiveNode, ...]
     standby: tuple[str, ...]
     quarantined: tuple[Quarantined, ...]

@@ -202,7 +202,7 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
     """
     cause = first.cause
     traits = traits_of(cause.failure_class)
-    if cause.failure_class == "out_of_memory" and cause.step and not restored:
+    if traits.builds_up and cause.step and not restored:
         return ""  # a leak ends every generation after the same number of steps
     if device_origin(cause) in ("program", "unclear"):
         return f"{_ON_DEVICE}{_STEP}{cause.step}"  # which call, library or thread meets the error first is chance

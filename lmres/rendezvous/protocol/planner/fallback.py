@@ -221,9 +221,9 @@ def _is_ours(cause: Cause) -> bool:
 
 def is_from_outside(cause: Cause) -> bool:
     """Return whether neither the program nor our parts in it caused the failure."""
-    if cause.failure_class == "out_of_memory":
+    traits = traits_of(cause.failure_class)
+    if traits.builds_up:
         return False
     if device_origin(cause) == "hardware":
         return True
-    is_foreign = traits_of(cause.failure_class).fault_of in ("node", "outside")
-    return is_foreign or cause.exit_status in _SIGNALS_FROM_OUTSIDE
+    return traits.fault_of in ("node", "outside") or cause.exit_status in _SIGNALS_FROM_OUTSIDE

@@ -11,6 +11,7 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Stri
 from lmres.rendezvous.protocol.planner import blame, ordering
 from lmres.rendezvous.protocol.records import Member, Ready
 from lmres.rendezvous.protocol.view import View
+from lmres.scout.failures import Recorded
 
 _FAULTS = "process faults"
 
@@ -25,7 +26,7 @@ class Vacancy:
     quarantine: bool = False
     dismissed: bool = False
     since_revision: int = 0
-    failure_class: str = "drain"
+    failure_class: Recorded = "drain"
     cause: Cause | None = None
 
     @property
