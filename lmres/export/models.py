@@ -82,14 +82,15 @@ def _roots(stages: Stages, stage: Stage) -> list[Model]:
     roots = stage.meta["roots"]
     items = [{item for _, item in root["parameters"]} for root in roots]
     kept = [
-        (root, naming)
-        for at, (root, naming) in enumerate(zip(roots, state_dicts(stage.meta), strict=True))
+        (at, naming)
+        for at, naming in enumerate(state_dicts(stage.meta))
         if items[at] and not any(items[at] < other for other in items) and items[at] not in items[:at]
     ]
-    return [_root(stages, stage, str(at), root, naming) for at, (root, naming) in enumerate(kept)]
+    return [_root(stages, stage, str(number), at, naming) for number, (at, naming) in enumerate(kept)]
 
 
-def _root(stages: Stages, stage: Stage, number: str, root: dict[str, Any], naming: dict[str, Any]) -> Model:
+def _root(stages: Stages, stage: Stage, number: str, index: int, naming: dict[str, Any]) -> Model:
+    root = stage.meta["roots"][index]
     wrapped, transient = set(naming["wrapped"]), set(naming["transient"] or ())
     tensors: dict[str, Whole] = {}
     parameters: dict[Held, str] = {}
@@ -101,6 +102,10 @@ def _root(stages: Stages, stage: Stage, number: str, root: dict[str, Any], namin
                 tensors[name] = stages.whole((held,), name, is_compared=is_parameter, shape=naming["shapes"].get(path))
                 if is_parameter:
                     parameters.setdefault(held, name)
+    for at, prefix, value, _ in stage.meta.get("extra_states", ()):
+        if at == index and isinstance(value, dict) and "tensor" in value:
+            name = _unwrapped(f"{prefix}_extra_state", wrapped)
+            tensors[name] = stages.decode(stage, value, name, is_compared=False)
     for paths in naming["aliases"]:
         alias, first = (_unwrapped(path, wrapped) for path in paths)
         tensors |= {alias + name.removeprefix(first): t for name, t in tensors.items() if name.startswith(first)}

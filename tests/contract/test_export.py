@@ -77,6 +77,19 @@ def test_all_types_and_strides(export, tmp_path, form):
     assert found == as_bits(dict(model.state_dict()))
 
 
+def test_extra_state_that_is_a_tensor_comes_along(export, tmp_path):
+    class Scaled(nn.Linear):
+        def get_extra_state(self):
+            return torch.arange(3, dtype=torch.uint8)
+
+        def set_extra_state(self, state):
+            pass
+
+    model = nn.Sequential(Scaled(2, 2))
+    export([State(roots=(model,))])
+    assert kit.of_safetensors(tmp_path / "out") == as_bits(dict(model.state_dict()))
+
+
 def test_what_cannot_be_exported_is_named(export):
     class Scaled(nn.Linear):
         def get_extra_state(self):
