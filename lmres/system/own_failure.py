@@ -17,6 +17,7 @@ import re
 from types import TracebackType
 
 from lmres.errors import ConfigError, InternalError, LmresError, ProgramError
+from lmres.system.classes import subclasses
 from lmres.system.torch_names import is_of_torch, lack_of_torch, unsupported
 
 _NEVER_OURS = (OSError, MemoryError, StopIteration, Warning, ProgramError)
@@ -84,20 +85,9 @@ def _is_wrong_call_of_ours(error: BaseException) -> bool:
     call = _WRONG_CALL.match(str(error)) if type(error) is TypeError else None
     if call is None:
         return False
-    named = [kind for kind in _all_classes() if kind.__name__ == call[1] and call[2] in vars(kind)]
+    named = [kind for kind in subclasses(object) if kind.__name__ == call[1] and call[2] in vars(kind)]
     extends_torch = any(is_of_torch(base.__module__) for kind in named for base in kind.__mro__)
     return extends_torch and all(_is_ours(kind.__module__) for kind in named)
-
-
-def _all_classes() -> list[type]:
-    """Return every class. The error has only the name of one, which a class of the program may have too."""
-    found: dict[int, type] = {}
-    waiting: list[type] = [object]
-    while waiting:
-        if id(kind := waiting.pop()) not in found:
-            found[id(kind)] = kind
-            waiting += type.__subclasses__(kind)
-    return list(found.values())
 
 
 def _is_ours(module: object) -> bool:

@@ -12,7 +12,7 @@ Its first inner tensor stands in its place among the items. The note of that ite
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ import torch
 from lmres.adapters.capture.tensors import dtensor_class, local
 from lmres.adapters.capture.values import decode, encode
 from lmres.errors import CaptureError
+from lmres.system.classes import subclasses
 
 
 def wrapper_in(tensor: Any) -> Any:
@@ -88,7 +89,7 @@ def misfit(note: Mapping[str, Any] | None, tensor: Any) -> str:
 
 def made_of(note: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torch.Tensor | None:
     """Return a new tensor. None if that is not possible: nothing is imported for it."""
-    kind = next((each for each in _subclasses(torch.Tensor) if _label(each) == note["class"]), None)
+    kind: Any = next((each for each in subclasses(torch.Tensor) if _label(each) == note["class"]), None)
     if kind is None or not note["context"]:
         return None
     context = decode(note["context"][0], lambda *_: torch.empty(0))
@@ -98,9 +99,3 @@ def made_of(note: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torch.Te
 
 def _label(kind: type) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
-
-
-def _subclasses(kind: Any) -> Iterator[Any]:
-    for each in kind.__subclasses__():
-        yield each
-        yield from _subclasses(each)

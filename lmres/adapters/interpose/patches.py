@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 _ABSENT = object()
 _installed: list[tuple[Patch, Any, str, Any, Any]] = []
 """Row, owner, name, what the owner had, and what it has got."""
+_of_set_up: set[Patch] = set()
 
 
 def put(row: Patch, owner: Any, name: str, value: Any) -> None:
@@ -20,6 +21,8 @@ def put(row: Patch, owner: Any, name: str, value: Any) -> None:
     if not any(target.endswith(f".{name}") for target in row.targets):
         raise LookupError(f"{name} is not among the targets of this patch: add it to interpose/table.py")
     _installed.append((row, owner, name, vars(owner).get(name, _ABSENT), value))
+    if row.when == SET_UP:
+        _of_set_up.add(row)
     setattr(owner, name, value)
 
 
@@ -56,8 +59,8 @@ def remove(row: Patch) -> None:
 
 def end_set_up() -> None:
     """Remove what is needed only until the first step."""
-    for row in {each[0] for each in _installed if each[0].when == SET_UP}:
-        remove(row)
+    while _of_set_up:
+        remove(_of_set_up.pop())
 
 
 class Within:

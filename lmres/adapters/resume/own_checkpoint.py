@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import io
 import sys
 from collections.abc import Callable, Iterable
@@ -13,8 +12,7 @@ import torch
 
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.program import class_name
-from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.interpose import checkpoints, patches, table
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.registry import ProgramObjects
@@ -24,12 +22,6 @@ from lmres.adapters.variables.compare import Difference
 from lmres.adapters.variables.scopes import scopes
 from lmres.errors import CaptureError
 
-_FUNCTIONS = {
-    "torch.distributed.checkpoint.state_dict_loader": ("load",),
-    "torch.distributed.checkpoint.state_dict_saver": ("save", "async_save"),
-    "safetensors.torch": ("load_file", "load_model", "save_file"),
-}
-
 
 class OwnCheckpoints:
     """``before_load``: the program's plain variables at the first load of its set-up; None if it has made none."""
@@ -38,22 +30,14 @@ class OwnCheckpoints:
         self.before_load: set[tuple[str, Any]] | None = None
         self.on_save: Callable[[], None] = lambda: None
         self._engine = engine
-        for name in ("_open_zipfile_writer", "_open_file_like"):
+        for name in checkpoints.OPENERS:
             patches.wrap(table.FILES, torch.serialization, name, self._noticing)
-        for module, names in _FUNCTIONS.items():
-            when_imported(
-                module, functools.partial(self._patch, names), "the program's own checkpoints are not noticed"
-            )
+        checkpoints.around_each(self._noticing, "the program's own checkpoints are not noticed")
 
-    def _patch(self, names: Iterable[str], module: Any) -> None:
-        package = sys.modules.get(module.__name__.rpartition(".")[0])
-        for name in filter(functools.partial(hasattr, module), names):
-            patches.wrap(table.OTHER_FILES, module, name, self._noticing, package)
-
-    def _noticing(self, original: Any) -> Any:
+    def _noticing(self, original: Any, saves: bool = True) -> Any:
         def call(*args: Any, **kwargs: Any) -> Any:
             if not any(issubclass(type(each), io.BytesIO) for each in args):  # else it pickles a tensor
-                loads = "load" in original.__name__ or any(type(each) is str and each == "rb" for each in args[1:])
+                loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
                 self._loading() if loads else self._saving()
             return original(*args, **kwargs)
 

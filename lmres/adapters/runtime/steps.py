@@ -15,6 +15,7 @@ from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.open_files import LastingFiles
 from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, FIRST, FIRST_AT
+from lmres.system.classes import subclasses
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -41,11 +42,9 @@ def around_steps(make: Callable[[Any], Any]) -> None:
     hooked = Optimizer.profile_hook_step
     with_ours = patches.layer(hooked, lambda step: hooked(patches.layer(step, make(step))))
     patches.put(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(with_ours))
-    kinds = Optimizer.__subclasses__()
-    for kind in kinds:  # the list grows. An import for a warm start may have used one already
-        kinds += [each for each in kind.__subclasses__() if each not in kinds]
+    for kind in subclasses(Optimizer):  # an import for a warm start may have used one already
         if getattr(vars(kind).get("step"), "hooked", False):
-            step = with_ours(kind.step.__wrapped__)
+            step = with_ours(vars(kind)["step"].__wrapped__)
             step.hooked = True
             patches.put(table.INHERITED_STEPS, kind, "step", step)
 

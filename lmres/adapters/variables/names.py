@@ -17,6 +17,7 @@ import torch
 
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import is_own_module, stack
+from lmres.system.classes import subclasses
 
 _OF_PYTHON = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
 _OF_TORCH = ("torch.nn", "torch.optim", "torch.utils.data", "torch.amp", "torch.ao", "torch.distributions")
@@ -74,12 +75,8 @@ def find_class(label: str) -> Any:
 
 @functools.cache
 def _search(label: str) -> Any:
-    seen, waiting, name = {id(object): object}, [object], label.partition(":")[2]
-    while waiting:
-        new = {id(each): each for each in type.__subclasses__(waiting.pop()) if id(each) not in seen}
-        seen |= new
-        waiting += new.values()
-    found = [each for each in seen.values() if each.__qualname__ == name and label_of(each) == label]
+    name = label.partition(":")[2]
+    found = [each for each in subclasses(object) if each.__qualname__ == name and label_of(each) == label]
     return found[0] if len(found) == 1 else MISSING
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from threading import get_ident
@@ -17,21 +16,10 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.interpose import checkpoints, patches, table
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.runtime.steps import around_steps
 from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
-
-_SAVERS = ("save", "async_save", "save_state_dict")
-_LOADERS = ("load", "load_state_dict")
-_IO = {
-    "torch.distributed.checkpoint.state_dict_saver": _SAVERS,
-    "torch.distributed.checkpoint.state_dict_loader": _LOADERS,
-    "safetensors.torch": ("save_file", "save_model", "load_file", "load_model"),
-}
-"""Functions that access files. Their packages import them afterwards."""
-_UNSEEN = "its checkpoint phases are not recorded"
 
 
 def install(watch: WorkerWatch) -> None:
@@ -102,22 +90,12 @@ def _loading(watch: WorkerWatch, is_first: Callable[[Any], bool], original: Any)
 
 
 def _files(watch: WorkerWatch) -> None:
-    def wrap(names: tuple[str, ...], owner: Any) -> None:
-        package = sys.modules.get(owner.__name__.rpartition(".")[0])
-        for name in filter(partial(hasattr, owner), names):
-            patches.wrap(table.OTHER_FILES, owner, name, partial(_accessing, watch, saves="save" in name), package)
-
-    for name in ("_open_zipfile_writer", "_open_file_like"):
+    for name in checkpoints.OPENERS:
         patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
-    for module, names in _IO.items():
-        when_imported(module, partial(wrap, names), _UNSEEN)
-    # It writes several files, and may work for a long time between them.
-    when_imported(
-        "transformers.modeling_utils", lambda found: wrap(("save_pretrained",), found.PreTrainedModel), _UNSEEN
-    )
+    checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
 
 
-def _accessing(watch: WorkerWatch, original: Any, *, saves: bool) -> Any:
+def _accessing(watch: WorkerWatch, original: Any, saves: bool) -> Any:
     def call(*args: Any, **kwargs: Any) -> Any:
         if is_compiling():
             return original(*args, **kwargs)

@@ -1,0 +1,34 @@
+"""The functions of libraries with which a program saves and loads checkpoints of its own."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
+
+_FUNCTIONS = {
+    "torch.distributed.checkpoint.state_dict_saver": ("save", "async_save", "save_state_dict"),
+    "torch.distributed.checkpoint.state_dict_loader": ("load", "load_state_dict"),
+    "safetensors.torch": ("save_file", "save_model", "load_file", "load_model"),
+}
+OPENERS = ("_open_zipfile_writer", "_open_file_like")
+"""Of ``torch.serialization``: context managers around the work of ``torch.save`` and ``torch.load``."""
+
+
+def around_each(make: Callable[[Any, bool], Any], lost: str) -> None:
+    """Put ``make(original, saves)`` in the place of each, once its library is imported. ``lost``: what to say if that
+    fails."""
+
+    def wrap(names: tuple[str, ...], owner: Any) -> None:
+        package = sys.modules.get(owner.__name__.rpartition(".")[0])
+        for name in filter(partial(hasattr, owner), names):
+            patches.wrap(table.OTHER_FILES, owner, name, lambda found: make(found, "save" in name), package)  # noqa: B023
+
+    for module, names in _FUNCTIONS.items():
+        when_imported(module, partial(wrap, names), lost)
+    # It writes several files, and may work for a long time between them.
+    when_imported("transformers.modeling_utils", lambda found: wrap(("save_pretrained",), found.PreTrainedModel), lost)
