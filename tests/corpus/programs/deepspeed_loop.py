@@ -17,6 +17,7 @@ options.add_argument("--save", type=int, default=0)
 options.add_argument("--bf16", type=int, default=0)
 options.add_argument("--opt", default="AdamW")
 args = options.parse_args()
+deepspeed.ops.__compatible_ops__.update(deepspeed_shm_comm=False)  # else it compiles a helper, which takes a minute
 deepspeed.init_distributed("gloo")
 rank = torch.distributed.get_rank()
 torch.manual_seed(1)
