@@ -45,10 +45,10 @@ def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Itera
     report = threading.excepthook
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(threading, "excepthook", lambda error: error.exc_type is SystemExit or report(error))
-        for each in (*replicas, *memberships):
-            with each._changed:
-                each._changed.wait = lambda timeout=None: sys.exit()
-                each._changed.notify_all()
+        for changed in (*(each.threads.changed for each in replicas), *(each._changed for each in memberships)):
+            with changed:
+                changed.wait = lambda timeout=None: sys.exit()
+                changed.notify_all()
         for thread in set(threading.enumerate()) - threads:
             if "enter" in thread.name:
                 thread.join(END_S)

@@ -50,6 +50,7 @@ def replicas_in(lane: Any, local: GlooGroup | None = None) -> Any:
         presence=Presence(),
         first_results=None,
         trains_alone=False,
+        hand_over=SimpleNamespace(),
         connected=lambda units: lane,
     )
     replicas.new_group = lambda: Units(replicas, 0)

@@ -57,10 +57,10 @@ def join(members: Membership, newcomer: Replicas) -> None:
 
 def check_newcomer_is_removed(has_ended: threading.Event, **settings: Any) -> None:
     """Let a replica meet a newcomer, and check that it goes on while the newcomer ends. ``settings``: attributes of the
-    replica."""
+    replica's hand-over."""
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
-        vars(here).update(settings)
+        vars(here.hand_over).update(settings)
         here.enter(members.join().number, Holds.ALIKE, least=1)
         join(others, newcomer)
         steps = itertools.count(1)
@@ -225,7 +225,7 @@ def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
         join(others, newcomer)
-        wait_until("an agreed step", lambda: here._newest.entry and here._newest.entry._promised == 1)
+        wait_until("an agreed step", lambda: here.connector.newest.entry and here.connector.newest.entry._promised == 1)
         steps = itertools.count(10)
         wait_until("the newcomer takes part", lambda: here.at_boundary(next(steps)) or here.slots == (0, 1), 30)
 
@@ -235,18 +235,18 @@ def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
     with Members() as alone:
         members, here = alone.create(0)
         opened: list[RunStore] = []
-        open_store = here._open_store
+        open_store = here.connector._open_store
 
         def note(prefix: str) -> RunStore:
             opened.append(open_store(prefix))
             return opened[-1]
 
-        here._open_store = note
+        here.connector._open_store = note
         here.enter(members.join().number, Holds.ALIKE, least=1)
         for _ in range(10):
-            number = here._newest.epoch.number
+            number = here.connector.newest.epoch.number
             members.renew(number)
-            wait_until("a newer epoch", lambda: here._newest.epoch.number > number)  # noqa: B023
+            wait_until("a newer epoch", lambda: here.connector.newest.epoch.number > number)  # noqa: B023
         wait_until("closed connections", lambda: sum(not each.is_closed for each in opened) <= 3)
 
 
@@ -286,7 +286,7 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
                     is_late = True
                     may_agree.clear()
                     members.renew(found[0].epoch)
-                    wait_until("a newer epoch", lambda: here._newest.epoch.number > found[0].epoch)
+                    wait_until("a newer epoch", lambda: here.connector.newest.epoch.number > found[0].epoch)
             here.at_boundary(step)
             if is_late:
                 may_agree.set()
@@ -336,7 +336,7 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
         asked.append(least)
         sys.exit()
 
-    here: Any = SimpleNamespace(least=2, state=None, enter=enter)
+    here: Any = SimpleNamespace(least=2, hand_over=SimpleNamespace(state=None), enter=enter)
     membership: Any = SimpleNamespace(join=lambda: Epoch(number=1, members=()))
     has_begun: Any = SimpleNamespace(note=print)
     with pytest.raises(SystemExit):
@@ -351,15 +351,17 @@ def test_a_newcomer_does_not_stay_away_from_an_epoch_that_its_program_has_entere
     there twice."""
     with Members() as both:
         _, newcomer = both.create(0)
-        old, newcomer._holds = newcomer._met, Holds.NOTHING
+        old, newcomer.holds = newcomer.connector.met, Holds.NOTHING
         stayed_away: list[bool] = []
         monkeypatch.setattr(newcomer, "_stay_away", lambda: stayed_away.append(True))
 
         def enter(seconds: float) -> bool:
-            newcomer._met = replace(old)
+            newcomer.connector.met = replace(old)
             return False
 
-        monkeypatch.setattr(newcomer, "_leaving", SimpleNamespace(wait=enter, set=lambda: None, is_set=lambda: True))
+        monkeypatch.setattr(
+            newcomer.threads, "leaving", SimpleNamespace(wait=enter, set=lambda: None, is_set=lambda: True)
+        )
         newcomer._stand_in(old)
         assert stayed_away == []
         monkeypatch.undo()

@@ -252,7 +252,7 @@ def test_a_rank_may_still_save_when_the_others_of_its_replica_have_ended(monkeyp
         replicas.enter(membership.join().number, Holds.ALIKE, least=1)
     leave(ranks[0], members[0])
     assert members[1].next(1).finished == (0,)
-    wait_until("rank 1 knows that it is alone", lambda: ranks[1]._has_left)
+    wait_until("rank 1 knows that it is alone", lambda: ranks[1].connector.has_left)
     with pytest.raises(SystemExit) as ended:  # a collective is not possible any more
         ranks[1].meet()
     assert ended.value.code == NOT_FIT
