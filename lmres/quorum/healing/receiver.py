@@ -58,10 +58,10 @@ class HealReceiver:
         """Join the others before the program of any replica has begun. If a vault has a state of an earlier run, all
         continue from the newest one. Return that, unless it is this replica's own."""
         received = self._enter(Holds.ALIKE, least=self._replicas.size)
+        self._begun.note(has_begun=True)
         if self._replicas.is_late:
             log.warning("the other replicas train already, so this worker starts once more, to come back to their step")
             os._exit(NOT_FIT)
-        self._begun.note(has_begun=True)
         self._replicas.can_give = False  # the program has no state yet
         return received
 

@@ -104,6 +104,15 @@ class Membership:
         assert epoch is not None
         return epoch
 
+    def is_deserted(self) -> bool:
+        """Return whether no replica of another slot lives. False if the store does not tell."""
+        try:
+            epoch, _ = self._read()
+        except StoreError:
+            return False
+        others = (each for each in (epoch.members if epoch is not None else ()) if each.slot != self._me.slot)
+        return not any(is_alive(each.heartbeat(self._rank)) for each in others)
+
     def leave(self, *, has_finished: bool) -> None:
         """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
         Else the others continue without it."""

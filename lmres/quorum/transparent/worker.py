@@ -140,6 +140,9 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     )
     program = RunStore(store.clone(), f"{keys.quorum}program/")
     begun = Begun(store.clone(), keys)
+    route = SharedRoute(RunStore(store.clone(), f"{keys.quorum}program/"), place.rank)
+    if begun and route.read() is None and membership.is_deserted():  # all have failed before their first step
+        begun.note(has_begun=False)
     is_new = bool(begun)
     _watch_waits(replicas, RunStore(store.clone(), f"{keys.quorum}groups/"), session)
     reporter = Reporter(session)
@@ -177,7 +180,6 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
             engine, attachment.checkpointer, replicas, program, reporter, settings.search, leave=end, averaged=averaged
         )
         before.append(search.at_boundary)
-    route = SharedRoute(RunStore(store.clone(), f"{keys.quorum}program/"), place.rank)
     give(engine, replicas, attachment.checkpointer.snapshot, route, *before)
     receiver = HealReceiver(replicas, membership, begun, PreCopyReceiver(engine, replicas), stored)
     lead(attachment, replicas, receiver, route, resume, reporter, stored=stored, is_new=is_new, fail=on_failure)
