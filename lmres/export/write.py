@@ -15,6 +15,7 @@ from lmres.export.stages import Stages, Whole
 from lmres.export.steps import first_few
 from lmres.export.target import WEIGHTS, Target
 from lmres.gemini.reading import StepSource
+from lmres.system import linux
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +39,7 @@ class Exported:
 
 def export(source: StepSource, target: Target, wanted: Wanted) -> Exported:
     """Raises ConfigError if the step cannot be exported in this way, and VaultError if reading or writing fails."""
+    linux.give_back_blocks(1 << 20)  # else the gaps between freed tensors add up
     stages = Stages(source, only_rank=wanted.rank)
     with stages.stored.checked():  # a damaged header must not be reported as a layout that cannot be exported
         model = choose_model(stages, wanted.model, wanted.submodule)

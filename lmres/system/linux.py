@@ -18,6 +18,7 @@ F_ADD_SEALS, F_GET_SEALS = 1033, 1034
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_M_MMAP_THRESHOLD = -3
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # calls since Linux 5.1 have one number on all of these processors
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "loongarch64": 279, "ppc64le": 360, "s390x": 350}
 
@@ -43,6 +44,14 @@ def pidfd_send_signal(pidfd: int, signum: int) -> None:
         signal.pidfd_send_signal(pidfd, signum)
     else:
         _call(_PIDFD_SEND_SIGNAL, pidfd, signum, 0, 0)
+
+
+def give_back_blocks(least_bytes: int) -> None:
+    """Make malloc return each freed block of this size to the kernel. glibc otherwise learns to keep up to 32 MiB."""
+    import ctypes
+
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # musl has none, and keeps no large block
+        mallopt(_M_MMAP_THRESHOLD, least_bytes)
 
 
 def _call(number: int, *arguments: int | bytes) -> int:
