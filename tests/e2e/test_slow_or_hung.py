@@ -32,11 +32,12 @@ def test_a_first_batch_that_never_comes_is_a_hang(tmp_path: Path, timeout: str |
 
 
 def test_a_long_way_back_of_one_rank_is_no_hang(tmp_path: Path) -> None:
-    with quick(tmp_path, "back:slow", slow_s=1) as run:
+    with quick(tmp_path, "back:slow", slow_s=0.5) as run:
         run.cluster.form("a", "b")
         wait_held(tmp_path)
         kill_rank(run, 1)
         assert_restored_once(run)
+        assert "read up to its place" in run.cluster.nodes["b"].log
 
 
 @pytest.mark.parametrize(

@@ -11,12 +11,13 @@ import threading
 import time
 from pathlib import Path
 
+import numpy
 import torch
 import torch.distributed as dist
 from common import Rows, finish, net
 from torch.distributed.elastic.multiprocessing.errors import record
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 FOLDER, RANK, GENERATION = Path(sys.argv[1]), int(os.environ["RANK"]), int(os.environ["LMRES_GENERATION"])
 TROUBLE = os.environ.get("TROUBLE", "")
@@ -100,6 +101,19 @@ class SlowRows(Rows):
         return super().__getitem__(index)
 
 
+class Stream(IterableDataset):
+    """The same rows from an iterator that hides its place, so the way back reads them again."""
+
+    def __init__(self, rows, sampler):
+        self.rows, self.sampler = rows, sampler
+
+    def __iter__(self):
+        for index in numpy.nditer(numpy.array(list(self.sampler))):
+            if (GENERATION, RANK) == (2, 1) and not (FOLDER / "is back").exists():
+                wait(SLOW_S)
+            yield self.rows[int(index)]
+
+
 @record
 def main():
     dist.init_process_group("gloo")
@@ -107,6 +121,8 @@ def main():
     data = SlowRows()
     sampler = DistributedSampler(data, seed=3)
     loader = DataLoader(data, batch_size=4, sampler=sampler)
+    if TROUBLE == "back:slow":
+        loader = DataLoader(Stream(data, sampler), batch_size=4)
     model = DistributedDataParallel(net())
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     log = open(FOLDER / f"log-{RANK}.bin", "wb", buffering=0)  # noqa: SIM115
@@ -115,10 +131,12 @@ def main():
         sampler.set_epoch(epoch)
         if epoch == 1 and (TROUBLE == "slow batch" or (TROUBLE == "dead loader" and (GENERATION, RANK) == (1, 1))):
             data.is_cold = True
+        if TROUBLE == "back:hangs" and (GENERATION, RANK) == (2, 1):
+            wait()
         for x, y in loader:
             torch.nn.functional.cross_entropy(model(x), y).backward()
             if TROUBLE.startswith("back:") and (GENERATION, RANK) == (2, 1):
-                on_the_way_back(step)
+                after_the_restore(step)
             optimizer.step()
             optimizer.zero_grad()
             step += 1
@@ -132,11 +150,10 @@ def main():
     finish(model.module, optimizer, step)
 
 
-def on_the_way_back(step):
+def after_the_restore(step):
     restored = int(os.environ["LMRES_RESUME_STEP"])
-    if TROUBLE == "back:slow" and step < restored:
-        wait(SLOW_S)
-    if (TROUBLE, step) in (("back:hangs", 5), ("back:first step hangs", restored)):
+    (FOLDER / "is back").touch()
+    if (TROUBLE, step) == ("back:first step hangs", restored):
         wait()
     if (TROUBLE, step) == ("back:first step raises", restored):
         raise ValueError("planted")
