@@ -57,8 +57,9 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
             if b[0] not in taken or then[a[0]].kind in IMMUTABLE:
                 found[a[0]] = b[0]
                 taken.add(b[0])
-                theirs = now[b[0]].parts()
-                waiting += [(part, theirs.get(place)) for place, part in then[a[0]].parts().items() if is_node(part)]
+                if not then[a[0]].is_record:
+                    theirs, mine = now[b[0]].parts(), then[a[0]].parts()
+                    waiting += [(part, theirs.get(place)) for place, part in mine.items() if is_node(part)]
     return found
 
 
@@ -115,6 +116,8 @@ def differences(
             continue
         if node is not None and node.label == REFERENCE and is_node(b):  # its target may be gone in either process
             continue
+        if node is not None and is_node(b) and node.is_record and _is_equal(node, now[b[0]]):
+            continue
         old = first_of(then, a, first, was) if node is not None else None
         is_settled = is_unchanged(then, a, first, was)
         if node is None or not is_node(b) or not _is_alike(node, now[b[0]]):
@@ -147,6 +150,11 @@ def differences(
             if (count := len(theirs) - len(now[b[0]].names)) > len(node.items) and node.kind is not Kind.SCOPE:
                 is_settled = old is not None and len(old.items) == len(node.items)
                 yield Difference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
+
+
+def _is_equal(record: Node, now: Node) -> bool:
+    has_same_types = list(map(type, record.items)) == list(map(type, now.items))
+    return has_same_types and (record.label, record.keys, record.items) == (now.label, now.keys, now.items)
 
 
 def _is_lost(then: Node, first: Node | None, now: Node) -> bool:

@@ -19,6 +19,7 @@ MAX_TEXT = 1024
 BESIDE = "<"
 """Begins the attributes of the first node that are no scopes, such as the list of the optimizers."""
 _LARGE_INT, _ODD_TEXT = 1, 2
+_RECORDS = ("builtins:dict", "builtins:list")
 
 
 class Kind(enum.IntEnum):
@@ -63,6 +64,12 @@ class Node(msgspec.Struct, array_like=True):
         found: dict[Any, Any] = dict(zip(self.names, self.values, strict=True))
         found.update(zip(self.places(), self.items, strict=True))
         return found
+
+    @property
+    def is_record(self) -> bool:
+        """Whether it is a plain dictionary or list of atoms that the loop has made. A log may have very many."""
+        is_plain = self.first is None and self.label in _RECORDS and self.data is None
+        return is_plain and list not in map(type, self.items) and list not in map(type, self.keys or ())
 
     def places(self) -> Sequence[Any]:
         if self.keys is None:

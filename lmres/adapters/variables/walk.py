@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,6 +33,8 @@ with ``MAX_BYTES`` of tensors, or so many objects of any size."""
 MAX_NODES = 1 << 19
 _LEAST_ID = 1 << 20
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
+_paused: list[bool] = []
+os.register_at_fork(after_in_child=lambda: _paused and gc.enable())  # another thread may fork during a walk
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +80,7 @@ def walk(
             return held
         return [each if type(each) in NUMBERS else part(each) for each in held]
 
-    with quiet():
+    with quiet(), _uncollected():
         graph = [Node(Kind.SCOPE, "", list(roots), parts_of(list(roots.values())))]
         for value in itertools.islice(objects, 1, None):  # the list grows
             first = None if is_first else baseline.index_of(value)
@@ -109,6 +114,21 @@ def walk(
     if is_first:
         baseline.graph = graph
     return Walk(graph=graph, objects=objects, tensors=stored, parts=rows)
+
+
+@contextlib.contextmanager
+def _uncollected() -> Iterator[None]:
+    """A walk makes no garbage, but so many lists that Python would search all of the program's objects for some."""
+    if not gc.isenabled():
+        yield
+        return
+    _paused.append(True)
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+        _paused.pop()
 
 
 def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> Node:

@@ -218,6 +218,8 @@ class Writer:
         index, node = part[0], self._graph[part[0]]
         if index in self._rules.own or not (self._is_deep or node.kind in IMMUTABLE):
             return live
+        if node.is_record and not self._rules.renames:
+            return self._record(index, node)
         first = compare.first_of(self._graph, part, self._first, was.first)
         if node.kind in IMMUTABLE:
             fresh = self._fresh[was.fresh[0]] if is_node(was.fresh) else None
@@ -237,6 +239,14 @@ class Writer:
             if made is MISSING:
                 return MISSING
             self._placed[index] = made
+            self._taken.add(id(made))
+        return self._placed[index]
+
+    def _record(self, index: int, node: Node) -> Any:
+        if index not in self._placed:
+            made = self._placed[index] = self._built.setdefault(index, [] if node.keys is None else {})
+            made.clear()
+            made.extend(node.items) if node.keys is None else made.update(zip(node.keys, node.items, strict=True))
             self._taken.add(id(made))
         return self._placed[index]
 
