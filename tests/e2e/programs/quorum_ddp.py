@@ -1,6 +1,6 @@
 """An ordinary DDP program. It knows nothing of what lies under its process group; each rank notes every step.
 It ends when there is a file ``stop``. A file ``hang RANK``, ``fail RANK`` or ``exit RANK`` does that to a rank. With a
-file ``RANK saves`` a rank is not ready to end. All ranks fail after step ``FAILS_AFTER``. With ``SAVES_EVERY`` it
+file ``RANK saves`` a rank is not ready to end. Ranks fail from step ``FAILS_AFTER`` on. With ``SAVES_EVERY`` it
 writes checkpoints, and continues from the newest one.
 """
 
@@ -62,7 +62,7 @@ for epoch in itertools.count():
         loss.backward()
         optimizer.step()
         step += 1
-        if str(step) == os.environ.get("FAILS_AFTER"):
+        if step >= int(os.environ.get("FAILS_AFTER", step + 1)):
             raise ValueError("all ranks fail")
         mean = loss.detach().clone()
         dist.all_reduce(mean)
