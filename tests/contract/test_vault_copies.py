@@ -64,6 +64,30 @@ def test_an_unchanged_part_outlives_the_snapshot_it_came_with(
         worker.close()
 
 
+def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack, tmp_path: Path) -> None:
+    """The first one's snapshot is dead before it has a copy. That must not keep the other's buffer in use."""
+    group = group_of(stack, tmp_path, 2)
+    group.assign(1)
+    early, late = workers = group.workers(1)
+    for worker in workers:
+        capture(worker, 1, size=SIZE)
+    group.until_safe(1)
+    for step in (2, 3, 4, 5):  # each kills the one before, and three misses make a gate
+        capture(workers[step % 2], step, size=SIZE)
+    gate = until(lambda: early.gate, "a gate")
+    capture(late, gate + 1, size=SIZE)
+    until(lambda: group.nodes[1].told("captured")[-1]["step"] == gate + 1, "the later snapshot")
+    capture(early, gate, size=SIZE)
+    until(lambda: early.gate > gate, "the next gate")
+    for worker in workers:
+        wait_grant(worker)
+    for worker in workers:
+        capture(worker, early.gate, size=SIZE)
+    group.until_safe(early.gate)
+    for worker in workers:
+        worker.close()
+
+
 def group_that_captured(stack: ExitStack, tmp_path: Path) -> Group:
     """Return two vaults with step 1 safe, whose workers are gone."""
     group = group_of(stack, tmp_path, 2)

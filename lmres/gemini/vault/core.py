@@ -516,8 +516,10 @@ class VaultCore:
             open_yet = key is not None and (self.coordinator.safe is None or key >= self.coordinator.safe)
             if key is not None and open_yet and key.origin == self.generation and not rank.unwanted(key):
                 verdict = self.announcer.verdict(rank.rank, key)
-                if verdict is not None:
-                    keys[key] = verdict and rank.table.state(index) is SlotState.SEALED
+                is_whole = bool(verdict) and rank.table.state(index) is SlotState.SEALED
+                # A dead key gets no copies any more. If it kept the floor down, later keys of others would never die.
+                if is_whole or not (verdict is None or self.coordinator.verdict.is_dead(key)):
+                    keys[key] = is_whole
         return rank.last_step, keys
 
     def _on_verdict(self, verdict: GroupVerdict, gate_moved: bool) -> None:
