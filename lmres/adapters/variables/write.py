@@ -197,10 +197,11 @@ class Writer:
 
     def _is_of_first_round(self, node: Node) -> bool:
         """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
-        forward, so it has the buffers and the numbers that the first round makes before that."""
+        forward, so it has the buffers, numbers and generators that the first round makes before that."""
         held = (node, *(self._graph[each[0]] for each in node.items if is_node(each)))
         tensors = [each.data[0] for each in held if each.kind in (Kind.TENSOR, Kind.ARRAY)]
-        if self._rules.is_same_start and (tensors or any(type(each) in (int, float) for each in node.items)):
+        has_numbers = node.kind is Kind.STATE or any(type(each) in (int, float) for each in node.items)
+        if self._rules.is_same_start and (tensors or has_numbers):
             return True
         is_reserved = bool(node.items) and all(each is None for each in node.items)
         return (Holds.STORED in tensors or is_reserved) and not self._rules.is_switched_off

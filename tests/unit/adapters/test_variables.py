@@ -545,3 +545,14 @@ def test_a_small_table_of_pandas_is_restored_unless_it_is_as_the_set_up_made_it(
     assert carry(table, len, lambda: table(5.0))[1].loc["loss", "total"] == 5
     then, now, differences = carry_new(table)
     assert now.equals(then) and not differences
+
+
+def test_a_generator_that_the_first_round_has_made_comes_back() -> None:
+    """The sampler of Accelerate makes its generator when its first pass begins."""
+    then, now, differences = carry(
+        lambda: SimpleNamespace(generator=torch.Generator()),
+        lambda held: torch.rand(1, generator=held.generator),
+        lambda: SimpleNamespace(generator=None),
+        is_same_start=True,
+    )
+    assert differences == [] and torch.equal(now.generator.get_state(), then.generator.get_state())
