@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-FORMAT = 6
+FORMAT = 7
 """Of the image and its notes. Any change of them needs a new number, and a step in ``upgrade``."""
 
 

@@ -15,12 +15,13 @@ import uuid
 from array import array
 from collections.abc import Callable
 from pathlib import PosixPath, PurePosixPath
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.tensors import DTYPES, as_bytes
+from lmres.adapters.capture.values import decode, encode
 from lmres.adapters.variables import names
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Kind, Node
@@ -63,11 +64,22 @@ def viewer(kind: type) -> Callable[[Any], Node] | None:
         return _mapped
     if label.startswith("pandas") and kind.__name__ == "DataFrame":
         return _table
+    if _is_of_grain(kind):
+        return lambda value: Node(Kind.STATE, label, data=json.dumps(encode(value.get_state(), (label,), _no_tensor)))
     generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
     has_state = issubclass(kind, (torch.Generator, random.Random, io.StringIO, *generators)) or label == SHARED
     if has_state and not issubclass(kind, random.SystemRandom):
         return lambda value: Node(Kind.STATE, label, data=_state_of(value))
     return None
+
+
+def _is_of_grain(kind: type) -> bool:
+    """Return whether it is an iterator of Grain. Threads change its parts, so only its own state tells its place."""
+    return any(each.__name__ == "DatasetIterator" and each.__module__.startswith("grain.") for each in kind.__mro__)
+
+
+def _no_tensor(*found: object) -> NoReturn:
+    raise TypeError("the state of an iterator holds a tensor")
 
 
 def _mapped(value: Any) -> Node:
@@ -148,6 +160,8 @@ def with_state(node: Node, live: Any) -> Any:
             live.__setstate__((data[0], live.__getstate__()[1], data[1], None))  # type: ignore[attr-defined, index]
     elif is_table(node) and live is not MISSING:
         _fill_table(live, data)
+    elif _is_of_grain(type(live)):
+        live.set_state(decode(json.loads(data), _no_tensor))
     elif rng.is_generator(live):
         rng.set_state_of(live, json.loads(data))
     elif live is not MISSING:

@@ -356,6 +356,8 @@ class Writer:
 
     def _fill(self, node: Node, target: Any, like: Any, was: _Was) -> None:
         view = _view(like, node)
+        if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 have the parts of Grain's iterators
+            return
         self._fill_attributes(node, target, view, was, is_new=target is not like)
         if isinstance(target, views.CONTAINERS):
             keys, items = self._items(node, view, was)
