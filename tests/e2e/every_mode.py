@@ -81,7 +81,7 @@ def test_framework(nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Pa
     nursery, is_forked = nurseries(IMPORTED[words[0]]), not os.environ.get("LMRES_MODES_IMPORT")
     with with_agents(nursery, tmp_path, words, is_forked=is_forked, nproc=nproc, env=HOLDS) as run:
         # TorchTitan saves after step 4. Right after that, its own checkpoint is newer than the captured state.
-        lose_both(run, program, early=1 if "torchtitan" in program else 2)
+        lose_both(run, program, early=0 if "torchtitan" in program else 2)
 
 
 def test_deepspeed_loads_its_own_checkpoints(nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Path) -> None:
