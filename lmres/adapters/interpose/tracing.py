@@ -41,7 +41,7 @@ class Tracing:
         self.is_on = False
         if sys.gettrace() == self._on_call:  # else a debugger has taken over
             sys.settrace(self._before)
-        frame: FrameType | None = sys._getframe(1)
+        frame: FrameType | None = sys._getframe()  # at the exit there is no caller
         while frame is not None:
             self._leave(frame)
             frame = frame.f_back
