@@ -68,7 +68,7 @@ class Node(msgspec.Struct, array_like=True):
     @property
     def is_record(self) -> bool:
         """Whether it is a plain dictionary or list of atoms that the loop has made. A log may have very many."""
-        is_plain = self.first is None and self.label in _RECORDS and self.data is None
+        is_plain = self.kind is Kind.OBJECT and self.first is None and self.label in _RECORDS and self.data is None
         return is_plain and list not in map(type, self.items) and list not in map(type, self.keys or ())
 
     def places(self) -> Sequence[Any]:

@@ -34,7 +34,7 @@ MAX_NODES = 1 << 19
 _LEAST_ID = 1 << 20
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
 _paused: list[bool] = []
-os.register_at_fork(after_in_child=lambda: _paused and gc.enable())  # another thread may fork during a walk
+os.register_at_fork(after_in_child=lambda: gc.enable() if _paused else None)  # another thread may fork during a walk
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

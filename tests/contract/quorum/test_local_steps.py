@@ -136,7 +136,7 @@ def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
     engine.checkpointer = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
-    replicas: Any = SimpleNamespace(refuse=lambda reason: None)
+    replicas: Any = SimpleNamespace(hand_over=SimpleNamespace(), refuse=lambda reason: None)
     give(engine, replicas, replicas, replicas, averages.append)
     engine.refuse("a communication hook keeps a state")
     model = linear()

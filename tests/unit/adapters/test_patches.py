@@ -1,6 +1,8 @@
 """Only ``interpose`` changes what others own, and the manual lists all of it."""
 
 import ast
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -81,3 +83,9 @@ def test_the_manual_and_the_doctor_show_the_table(capsys):
     assert (ROOT / "docs" / "patches.md").read_text(encoding="utf-8").endswith(as_markdown())
     assert main(["doctor", "--patches"]) == 0
     assert {target for row in table.TABLE for target in row.targets} <= set(capsys.readouterr().out.splitlines())
+
+
+def test_a_program_that_ends_while_it_is_traced_prints_nothing():
+    program = "from lmres.adapters.interpose.tracing import Tracing; Tracing().start(lambda frame: None)"
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")

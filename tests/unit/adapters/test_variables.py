@@ -556,3 +556,12 @@ def test_a_generator_that_the_first_round_has_made_comes_back() -> None:
         is_same_start=True,
     )
     assert differences == [] and torch.equal(now.generator.get_state(), then.generator.get_state())
+
+
+@pytest.mark.parametrize("data", [[1, 2, 3], {0: "a"}], ids=["list", "dict"])
+def test_a_container_that_was_left_out_is_not_emptied(data: Any) -> None:
+    """A sampler holds the data set, which may be a plain list."""
+    sampler = SimpleNamespace(data_source=data, epoch=0)
+    frozen, _ = freeze({"sampler": SimpleNamespace(data_source=data, epoch=3)}, left_out=[data])
+    restored = thaw(frozen, {"sampler": sampler})["sampler"]
+    assert restored.epoch == 3 and restored.data_source is data and data
