@@ -235,7 +235,8 @@ class ProgramWriter:
             return
         with self._contents.shown():
             now = self._contents.walk(self._roots(frame, arguments)).graph
-        found = list(compare.differences(captured.graph, captured.first, now, is_own_module, left=self._rules.own))
+        known = {"left": self._rules.own, "lost": self._writer.lost}
+        found = list(compare.differences(captured.graph, captured.first, now, is_own_module, **known))
         settings = [each for each in found if each.is_settled and changes.sort(each) == "setting"]
         kept = self._rules.replaced
         lost = [

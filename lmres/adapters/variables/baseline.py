@@ -56,10 +56,7 @@ class Baseline:
 
     def add_tensor(self, tensor: torch.Tensor) -> int:
         """Remember a tensor's values, and return a hash of their sample."""
-        try:
-            traced = trace(tensor)
-        except CaptureError:  # then only its counter is compared
-            traced = b""
+        traced = _traced(tensor)
         self._tensors[id(tensor)] = version_of(tensor), traced
         return xxhash.xxh3_64_intdigest(traced)
 
@@ -142,6 +139,17 @@ def digest_of_long(container: Any) -> int:
         elif type(each) is torch.Tensor and each.is_cpu and each.layout is torch.strided:
             hashed.update(trace(each))
     return hashed.intdigest()
+
+
+def digest_of_tensor(tensor: torch.Tensor) -> int:
+    return xxhash.xxh3_64_intdigest(_traced(tensor))
+
+
+def _traced(tensor: torch.Tensor) -> bytes:
+    try:
+        return trace(tensor)
+    except CaptureError:  # then only its counter is compared
+        return b""
 
 
 def digest_of_array(array: Any) -> int:

@@ -91,10 +91,15 @@ def unassigned(node: Node, first: Node | None) -> dict[Any, Any]:
 
 
 def differences(
-    then: Graph, first: Graph, now: Graph, is_own_module: Callable[[str], bool], left: Collection[int] = ()
+    then: Graph,
+    first: Graph,
+    now: Graph,
+    is_own_module: Callable[[str], bool],
+    left: Collection[int] = (),
+    lost: Collection[int] = (),
 ) -> Iterator[Difference]:
     """Yield what is not in ``now`` as it was in ``then``. ``first``: the baseline of ``then``. ``left``: its nodes
-    that are not compared."""
+    that are not compared. ``lost``: those that are known to differ."""
     here, before = now[0].parts(), first[0].parts() if first else {}
     waiting = deque(
         (
@@ -130,7 +135,7 @@ def differences(
         seen.add(a[0])
         module = node.label.partition(":")[0] if ":" in node.label else ""
         is_own = is_own if module in _OF_ANYONE else is_own_module(module)
-        if _is_lost(node, old, now[b[0]]):
+        if a[0] in lost or _is_lost(node, old, now[b[0]]):
             yield Difference(path, _shown(then, a), MISSING, is_settled=False)
         elif node.kind in _WITH_PARTS:
             mine, theirs = _parts(then, node), _parts(now, now[b[0]])

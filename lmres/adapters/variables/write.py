@@ -27,6 +27,7 @@ from lmres.adapters.capture.restore import OUT_OF_MEMORY
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import compare, frames, names, values, views
+from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, same
@@ -95,6 +96,8 @@ class Writer:
     ) -> None:
         self.problems: list[str] = []
         """The errors of the last write."""
+        self.lost: set[int] = set()
+        """The nodes of constants that have other values now. A walk does not show that."""
         self._graph, self._tensors, self._rules = graph, tensors, rules
         self._first, self._fresh = first or [], fresh.graph if fresh is not None else []
         self._pairs = compare.pairs(first, fresh.graph) if first and fresh is not None else {}
@@ -123,6 +126,7 @@ class Writer:
             found = self._write(roots)
             if not self._has_moved and self._round:
                 break
+            roots = {**roots, **{k: v for k, v in found.items() if k[0] != BESIDE and v is not MISSING}}
         return found
 
     def write_states(self, roots: Mapping[str, Any], states: Mapping[Any, Any]) -> None:
@@ -146,6 +150,7 @@ class Writer:
 
     def _write(self, roots: Mapping[str, Any]) -> dict[str, Any]:
         self._placed, self._taken, self._has_moved, self.problems = {}, set(), False, []
+        self.lost = set()
         names.forget_classes()
         first, fresh = (graph[0].parts() if graph else {} for graph in (self._first, self._fresh))
         found, self._is_outermost = {}, self._rules.has_new_length
@@ -439,11 +444,21 @@ class Writer:
             live.requires_grad_(bool(described.grad))
         return live
 
+    def _lacks(self, node: Node, live: Any) -> bool:
+        """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
+        buffer, and what stands in its place now may be another one."""
+        if live is MISSING or id(live) in self._of_set_up:
+            return live is MISSING
+        digest = digest_of_tensor if node.kind is Kind.TENSOR else digest_of_array
+        return bool(digest(live) != Described(*node.data).where)
+
     def _tensor(self, index: int, live: Any, like: Any, was: _Was, is_member: bool) -> Any:
         node = self._graph[index]
         described, is_old = Described(*node.data), was.first is not None and live is not MISSING
-        if described.holds == Holds.CONSTANT and live is MISSING and node.first is not None and self._first:
-            return self._tensors.constant(self._first[node.first])
+        if described.holds == Holds.CONSTANT and node.first is not None and self._first and self._lacks(node, live):
+            if (made := self._tensors.constant(self._first[node.first])) is not MISSING or live is MISSING:
+                return made
+            self.lost.add(index)
         if described.holds == Holds.CONSTANT or (described.holds == Holds.VIEW and is_old):
             return live
         if described.holds == Holds.VIEW:

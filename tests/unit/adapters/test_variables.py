@@ -44,6 +44,16 @@ from tests.messages import mentions
 from tests.unit.adapters.variables_kit import Program, carry, carry_new
 
 
+class Counted:
+    at = 0
+
+    def __iter__(self) -> Any:
+        for row in range(self.at, 3):
+            self.at += 1
+            yield row
+        self.at = 0
+
+
 class Phase(enum.Enum):
     WARM = 1
     COOL = 2
@@ -393,6 +403,15 @@ def test_a_sampler_is_frozen_and_thawed_without_a_baseline() -> None:
     assert list(now) == list(then)
 
 
+def test_a_stream_is_thawed_at_its_last_row() -> None:
+    """A new generator of a stream that has this state would end at once."""
+    then, now = Counted(), Counted()
+    rows = iter(then)
+    assert list(itertools.islice(rows, 3)) == [0, 1, 2]
+    found = thaw(freeze({"data": then, "rows": rows})[0], {"data": now, "rows": iter(now)})
+    assert (now.at, list(found["rows"]), now.at) == (3, [], 0)
+
+
 # -- what cannot be written --------------------------------------------------------------------------------------------
 
 
@@ -509,6 +528,18 @@ def test_buffers_that_the_first_round_has_made_before_its_forward_come_back() ->
     assert (now["one"].tolist(), torch.cat(now["many"]).tolist(), differences) == ([1, 1], [1, 1], [])
     _, now, _ = carry(made, add_one, lambda: {"one": None, "many": []}, is_switched_off=True)
     assert now == {"one": None, "many": []}
+
+
+@pytest.mark.parametrize("size", [2, 1 << 16])
+def test_a_row_that_the_first_round_has_buffered_comes_back_or_is_named(size: int) -> None:
+    earlier = Program({"buffer": [torch.ones(size)]})
+    capture, later = earlier.capture(), Program({"buffer": []})
+    later.held["buffer"].append(torch.zeros(size))  # the stream was started again, and has drawn another row
+    differences = later.restore(capture, is_same_start=True)
+    if size == 2:
+        assert (later.held["buffer"][0].tolist(), differences) == ([1, 1], [])
+    else:
+        assert [(each.path, each.is_settled) for each in differences] == [("held['buffer'][0]", False)]
 
 
 @pytest.mark.parametrize("mode", ["r", "c"])

@@ -36,8 +36,10 @@ class Program:
     def restore(self, capture: Capture, **rules: Any) -> list[compare.Difference]:
         """Write a state. Return what is not as it was captured."""
         graph, first, tensors = capture
-        Writer(graph, TensorWriter(tensors), Rules(**rules), first, self.set_up).write(self.roots)
-        return list(compare.differences(graph, first, walk(self.roots, self.baseline).graph, is_own_module))
+        writer = Writer(graph, TensorWriter(tensors), Rules(**rules), first, self.set_up)
+        writer.write(self.roots)
+        now = walk(self.roots, self.baseline).graph
+        return list(compare.differences(graph, first, now, is_own_module, lost=writer.lost))
 
 
 class Capture(NamedTuple):
