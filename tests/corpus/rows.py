@@ -30,7 +30,7 @@ def hops(program: str, variants: str = "", *, steps: range = range(1, 13), **col
 
 def streams(variants: str, group: str = "small", **columns: Any) -> list[Row]:
     """These make 150 steps. The short passes of some end after 11 to 60 of them."""
-    return each(group, "streams.py", variants, steps=(*range(1, 73), *range(118, 141)), first=(140,), **columns)
+    return each(group, "streams.py", variants, steps=(*range(1, 73), *range(118, 141)), first=(140, 30), **columns)
 
 
 def framework(program: str, variants: str = "", **columns: Any) -> list[Row]:
@@ -110,7 +110,8 @@ SMALL = [
         --saves half, --saves weights"""),
     *small("pretrained.py"),
     *small("stops.py", "one_read_more, one_read_less"),
-    *small("stops.py", "optimizer, counter, entropy, draws, text, tensor, batch, loss_scale, memory", expected="state"),
+    *small("stops.py", "optimizer, counter, entropy, draws, text, tensor, batch, memory", expected="state"),
+    *small("stops.py", "loss_scale", steps=range(5, 11), expected="state"),  # it differs in step 5
     *small("stops.py", "rank", ranks=2, expected="state"),
     *small("stops.py", "later, bad_batch, hidden_now, hidden_later", steps=(8,), expected="continues"),
     *small("stops.py", "shape, shorter", steps=(8,), expected="refused"),
@@ -120,6 +121,7 @@ SMALL = [
     *small("new_names.py", env={"STAMP": "120000"}, again={"STAMP": "120500"}, needs_files=True, varies=["*-120*"],
         expected="bitwise"),
     *small("hidden_position.py", "step-{}/state, step-{}/model/state, state-{}", env={"BEGIN": "0"}),
+    *small("persistent.py", "generated, listed, table"),
     *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
     *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
     *streams("""map 2 999, map 1 16, map 2 30 persistent, stream 0 999, stream 0 11, stream 0 60,

@@ -118,6 +118,9 @@ class Mover:
         notes = {
             int(worker): Note(*note) for worker, note in place.notes.items() if is_same and worker < loader.num_workers
         }
+        # Workers that persist go to the end of a pass that is over, since they carry their state into the next one.
+        runs_out = place.is_over and loader.persistent_workers and state is None and len(notes) == loader.num_workers
+        place = place._replace(is_over=False, indices=0) if runs_out else place
         if state is not None or place.is_over:  # no worker has anything to catch up on
             notes, skipped = {worker: Note(0, note.data) for worker, note in notes.items()}, count
         elif is_same and loader.num_workers:
@@ -127,7 +130,7 @@ class Mover:
         else:
             skipped = 0 if is_stream(iterator) else max(0, count - (0 if is_same else len(held)))
         self._begin(iterator, loader, place, state, notes, skipped)
-        self._fetch(iterator, count - skipped, held if not is_same else [])
+        self._fetch(iterator, count - skipped + runs_out, held if not is_same else [])
         mine = _pass(iterator)
         if mine.problem:
             self.differences.append(
@@ -169,7 +172,7 @@ class Mover:
                 mine.indices = last[0]
 
         def prepare(mine: Pass) -> None:
-            mine.goals, mine.notes, mine.noted_last = notes, dict(notes), set(notes) if place.is_over else set()
+            mine.goals, mine.notes = notes, dict(notes)
             mine.rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
             mine.before_first = skip if place.first or skipped else None
 

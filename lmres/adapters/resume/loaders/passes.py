@@ -21,7 +21,7 @@ from torch.utils.data import dataloader
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.resume.loaders import streams
-from lmres.adapters.resume.loaders.workers import Answer, Note, Task
+from lmres.adapters.resume.loaders.workers import Answer, Note, Restart, Task
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import views
@@ -65,8 +65,6 @@ class Pass:
         self.is_over = self.is_in_thread = False
         self.indices: Any = None
         self.notes: dict[int, Note] = {}
-        self.noted_last: set[int] = set()
-        """The workers whose note is that of their last batch."""
         self.problem = ""
 
         # Only for a pass that is moved.
@@ -98,11 +96,7 @@ class Pass:
 
     def task(self, iterator: Any, indices: Any) -> Task:
         loader = self.loader()
-        is_last = (
-            iterator._persistent_workers
-            and self.asked + self.rounds * self.workers > self.length - self.workers > -self.workers
-        )
-        task = Task(indices, is_last or is_stateful(loader), is_stateful(loader) and is_stream(iterator))
+        task = Task(indices, is_stateful(loader), is_stateful(loader) and is_stream(iterator))
         if self.asked <= self.workers:  # torchdata may begin with any worker
             own = {worker: note for worker, note in self.goals.items() if worker == self.asked - 1}
             task.count, task.notes = self.rounds, self.goals if is_stateful(loader) else own
@@ -110,10 +104,8 @@ class Pass:
 
     def take(self, answer: Answer) -> Any:
         self.problem = self.problem or answer.problem
-        self.noted_last.discard(answer.worker)
         if answer.note is not None:
             self.notes[answer.worker] = answer.note
-            self.noted_last.add(answer.worker)
         return answer.batch
 
 
@@ -218,8 +210,11 @@ class Passes:
             if before is not None and not first_iter:  # workers that persist carry their state into the next pass
                 mine = self._begin(iterator, loader, before.made)
                 mine.first = rng.pack(rng.get_rng())
-                mine.notes = {worker: Note(0, before.notes[worker].data) for worker in before.noted_last}
-                mine.goals = dict(mine.notes) if before.goals and not before.asked else {}
+                if is_stateful(loader):  # each batch has a note. Such a loader saves its seed, so it must stay
+                    mine.notes = {worker: Note(0, note.data) for worker, note in before.notes.items()}
+                    mine.goals = {at: mine.notes[at] for at, goal in before.goals.items() if goal is before.notes[at]}
+                elif not isinstance(loader.dataset, torch.utils.data.IterDataPipe):
+                    iterator._shared_seed = Restart(mine.notes, before.goals)
             original(iterator, loader, first_iter, *args, **kwargs)
 
         return call

@@ -1,7 +1,8 @@
 """Note and load the state of a loader worker: its random generators, its data set, and the place of its stream.
 
 A task takes the place of a batch's indices, and the note travels back with the batch. So a note belongs to a known
-batch however far the workers have fetched ahead, and the program never waits for it.
+batch however far the workers have fetched ahead, and the program never waits for it. Workers that persist also note the
+state with which they begin a later pass.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
+import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -20,6 +22,7 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.resume.loaders import streams
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import freeze, thaw
 from lmres.adapters.variables.walk import walk
 from lmres.adapters.variables.write import hides
@@ -70,6 +73,46 @@ class Answer:
         return self
 
 
+class Restart:
+    """Fills ``notes`` with the state in which workers that persist begin the next pass. ``goals``: the notes that they
+    were to load in the last one.
+
+    It takes the place of the seed in the message with which torch begins a pass. Each worker receives that after its
+    last task, and sends it back before the pass begins. Only a data pipe has such a seed."""
+
+    def __init__(self, notes: dict[int, Note], goals: Mapping[int, Note]) -> None:
+        self.notes, self._goals = notes, goals
+        _restarts[id(self)] = self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _restarted, (id(self), self._goals)
+
+
+_restarts: weakref.WeakValueDictionary[int, Restart] = weakref.WeakValueDictionary()
+
+
+@dataclass(slots=True)
+class _Restarted:
+    key: int
+    worker: int
+    note: Note | None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _take_note, (self.key, self.worker, self.note)
+
+
+def _restarted(key: int, goals: Mapping[int, Note]) -> _Restarted:
+    """Runs in a worker."""
+    worker = torch.utils.data.get_worker_info().id
+    return _Restarted(key, worker, _patch_worker().restart(goals.get(worker)))
+
+
+def _take_note(key: int, worker: int, note: Note | None) -> None:
+    """Runs in the program's process."""
+    if note is not None and (restart := _restarts.get(key)) is not None:
+        restart.notes[worker] = note
+
+
 class _Reader:
     """The one data set of this worker, which may read it in several passes."""
 
@@ -88,7 +131,8 @@ class _Reader:
             with contextlib.suppress(Exception):  # then each note fails too, and the batches are read again
                 walk(_held(fetcher), self._baseline)
         if fetcher is not self._fetcher:
-            self._fetcher, self._count, self._goal = fetcher, task.count, (task.notes or {}).get(answer.worker)
+            self._fetcher, self._count = fetcher, task.count
+            self._goal = (task.notes or {}).get(answer.worker, self._goal)
         goal = self._goal
         self._count += 1
         if goal is not None and self._count <= goal.count:
@@ -106,11 +150,20 @@ class _Reader:
             answer.note = self._note(fetcher, is_bare=task.is_bare)
         return answer
 
-    def _note(self, fetcher: Any, *, is_bare: bool) -> Note | None:
+    def restart(self, goal: Note | None) -> Note | None:
+        """Return the note for the beginning of a pass. That is the goal of the last one if no fetch has loaded it."""
+        goal = self._goal or (goal if self._fetcher is None else None)
+        if goal is not None:
+            self._goal = Note(0, goal.data)
+            return self._goal
+        self._count = 0
+        return self._note(self._fetcher) if self._fetcher is not None else None
+
+    def _note(self, fetcher: Any, *, is_bare: bool = False) -> Note | None:
         """Return None if the worker's state is not known. Its batches are read again then."""
         began_s, data = time.thread_time(), None
         with contextlib.suppress(Exception):
-            held = {} if is_bare else _held(fetcher) | _stream(fetcher)
+            held = {} if is_bare else _held(fetcher) | (_stream(fetcher) if self._count else {})
             frozen, graph = freeze(held, self._baseline)
             if "stream" in held and hides(graph, graph[0].values[-1]):
                 state = streams.state_of(fetcher)
@@ -134,9 +187,13 @@ def _load(fetcher: Any, note: Note) -> Any:
     generators, frozen, ended = nodes.decode(note.data, tuple[bytes, bytes, bool])
     stream = _stream(fetcher) if note.count else {}  # else the note is from the end of the pass before
     found = thaw(frozen, _held(fetcher) | stream)
+    if found.get("stream") is MISSING:
+        raise ValueError("its stream could not be set to its place")
     if stream and "stream" in found:
         fetcher.dataset_iter, fetcher.ended = found["stream"], ended
     rng.set_rng(rng.unpack(generators))
+    if not note.count and "dataset" in found and _stream(fetcher):  # it was made from the data set as that was set up
+        fetcher.dataset_iter = iter(fetcher.dataset)
     return found.get("<state") if note.count else None
 
 
@@ -147,7 +204,7 @@ def _received(*fields: Any) -> Task:
 
 
 @functools.cache
-def _patch_worker() -> None:
+def _patch_worker() -> _Reader:
     from torch.utils.data._utils import fetch
 
     reader = _Reader()
@@ -162,3 +219,4 @@ def _patch_worker() -> None:
 
     for kind in (fetch._MapDatasetFetcher, fetch._IterableDatasetFetcher):
         patches.wrap(table.FETCHERS, kind, "fetch", answering)
+    return reader
