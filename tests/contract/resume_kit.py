@@ -481,7 +481,7 @@ class FileVault:
         self.memories: tuple[memoryview, ...] = ()
         self._turn = 0
         self.round_s = 0.0
-        self.interval = self.replay_interval = 0
+        self.interval = self.replay_interval = self.gate = 0
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)

@@ -52,6 +52,8 @@ MAX_SEALED = 16
 """Sealed steps that a later backward may still show to be not restorable."""
 GROWS_AFTER = 3
 """After so many requests for more memory, a part of the state is assumed to grow with each step."""
+GROWTH_S = 1.0
+"""How long a capture waits for more memory when the state has outgrown what it has."""
 SETTLE_S = 3.0
 """How long a program that has failed waits for its device to finish a capture. The device may hang."""
 _POLL_S = 0.005
@@ -420,7 +422,7 @@ class Checkpointer(ReleasedState):
             if grant is not None:
                 self._vault.discard(grant)
             self._reserve_for(snapshot, layout)
-            return
+            grant = self._await_grant(step) if grant is not None else None
         if grant is None or len(grant.own) < layout.own_bytes:
             return
         if grant.stores_shared and len(grant.shared) < layout.shared_bytes:
@@ -450,6 +452,13 @@ class Checkpointer(ReleasedState):
         )
         if self._copier.blocking:  # the program changes parameters before its optimizer steps
             self._seal_if_done()
+
+    def _await_grant(self, step: int) -> Any:
+        """Return the larger memory if it comes soon. Else the capture is lost, and the next may be an interval away."""
+        end_s = time.monotonic() + GROWTH_S
+        while (grant := self._vault.poll_grant(step)) is None and self._vault.gate <= step and time.monotonic() < end_s:
+            time.sleep(_POLL_S)
+        return grant
 
     def _reserve_for(self, snapshot: ProgramSnapshot, layout: Any) -> None:
         self._copier.prepare_for(snapshot)
