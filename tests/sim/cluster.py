@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 HOSTS = ("n0", "n1", "n2")
 MEMBERS = len(HOSTS)
 KEEP_MS = 20_000
-"""Longer than any agent is stopped, as the shipped time is longer than any outage that agents survive."""
+"""As the shipped time, it is longer than any outage that agents survive. Only a suspended job may exceed it."""
 RENEWALS = 4
 
 
