@@ -59,6 +59,8 @@ class Cluster:
     stopped: set[int] = field(default_factory=set)
     trap: bool = False
     sights: set[str] = field(default_factory=set)
+    has_forgotten_agents: bool = False
+    """The lease has ended while agents were alive."""
     held_up_ms: int = -1_000_000
     _under_way: list[Proposal] = field(default_factory=list)
     _turns: dict[str, int] = field(default_factory=dict)
@@ -193,6 +195,7 @@ class Cluster:
             return
         self._renewed_ms = None
         self.sights.add("lease over")
+        self.has_forgotten_agents |= any(process.alive for process in world.processes)
         world.log("the lease of the run's keys is over")
         world.engine.apply(Txn(success=(DeletePrefix(prefix=world.keys.base),)))
         world.oracle.forgotten()
