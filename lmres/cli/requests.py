@@ -74,13 +74,16 @@ def _configure_stop(parser: argparse.ArgumentParser) -> None:
         type=up_to(MAX_WAIT_S, "seconds"),
         help="wait for the run to end (default: 60 s); exit 1 if it does not",
     )
+    parser.add_argument(
+        "--discard", action="store_true", help="without a durable directory, drop the state instead of setting it aside"
+    )
     _add_options(parser)
 
 
 def _stop(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run, reason = select_run(arguments), reason_or_command(arguments.reason, "stop")
     with Observer(run) as observer:
-        result = stop_run(observer, reason)
+        result = stop_run(observer, reason, discard=arguments.discard)
         if arguments.wait is not None:
             waited_s = wait_for_end(observer, arguments.wait)
             message = f"{result.message}; all agents have left the run after {waited_s:.1f} s"
@@ -149,7 +152,7 @@ ROLLBACK = Command(
 )
 STOP = Command(
     name="stop",
-    help="end a run and all its agents; its state is saved if the policy names a folder (checkpoint.durable.directory)",
+    help="end a run and all its agents; its state goes to checkpoint.durable.directory, or is set aside in files",
     configure=_configure_stop,
     run=_stop,
 )

@@ -63,7 +63,7 @@ class Bench:
         if 0 in self.cluster.active(generation):
             run = RunAddress(self.cluster.endpoint, self.cluster.run_id)
             with contextlib.suppress(LmresError), Observer(run) as observer:
-                stop_run(observer, "the measurement is done")
+                stop_run(observer, "the measurement is done", discard=True)
         with contextlib.suppress(ClusterError):
             wait_until("the agents to end", lambda: not self.cluster.living(), 20)
 

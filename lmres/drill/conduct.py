@@ -184,7 +184,7 @@ class Conductor:
             if not self.campaign.program:
                 raise
             expected = 1
-            stop_run(nodes.observer, "the drill is over")
+            stop_run(nodes.observer, "the drill is over", discard=True)
         wait_until("all agents to end", lambda: not cluster.living(), END_S)
         nodes.watch.read()
         codes = {name: code for name, code in nodes.exit_codes().items() if code != expected}

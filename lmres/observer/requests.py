@@ -193,15 +193,15 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
     }.get(role.name, f"{node_id} {takes}" if takes else f"{node_id} is {now} again")
 
 
-def stop_run(observer: Observer, reason: str) -> StopResult:
-    """Write a stop request, unless there is one already or the run is over."""
+def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopResult:
+    """Write a stop request, unless there is one already or the run is over. ``discard``: see ``StopRequest``."""
     keys = observer.keys
 
     def change(snapshot: RunSnapshot) -> tuple[Put, tuple[Compare, ...]] | None:
         view = snapshot.view
         if run_is_over(view) or view.stop_request() is not None:
             return None
-        put = Put(key=keys.of(StopRequest), value=encode(StopRequest(reason=reason)))
+        put = Put(key=keys.of(StopRequest), value=encode(StopRequest(reason=reason, discard=discard or None)))
         return put, _unchanged(view, keys.of(StopRequest), keys.of(Finished))
 
     snapshot, changed = observer.update(change)

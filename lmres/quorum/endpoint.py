@@ -164,6 +164,8 @@ def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = Fals
     is_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
     has_finished = not has_failed and (error is None or is_exit) and not hasattr(sys, "last_type")
     has_finished = has_finished and not membership.is_new  # it came too late
+    if (session := agent_link.current()) is not None and session.signals is not None:
+        has_finished = has_finished and not session.signals.is_interrupted
     if has_finished:
         replicas.finish()
     membership.leave(has_finished=has_finished)

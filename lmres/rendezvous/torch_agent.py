@@ -33,6 +33,7 @@ from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.preemption import WARNINGS
 from lmres.rendezvous.workers.process import handled_by_torch
 from lmres.rendezvous.workers.warm_fit import Launch
+from lmres.system.linux import JOB_SIGNALS
 
 _TORCHS_HANDLER = "_terminate_process_handler"
 _ask: Callable[[str], bool] | None = None
@@ -163,6 +164,9 @@ def install_signal_handlers(on_signal: Callable[[str], bool]) -> None:
             _ignored.add(number)
         elif not getattr(current, "lmres", False):
             signal.signal(number, _asking_first(current))
+    for number in JOB_SIGNALS:  # the others are for the program; a child would inherit SIG_IGN
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, lambda number, frame: None)
 
 
 def ignore_signals() -> None:
@@ -174,7 +178,7 @@ def ignore_signals() -> None:
 
 @cache  # called at each of torch's polls
 def _handled_signals() -> frozenset[signal.Signals]:
-    return handled_by_torch() | {signal.Signals[name] for name in WARNINGS}
+    return handled_by_torch() | {signal.Signals[name] for name in WARNINGS} | {signal.SIGXCPU}
 
 
 def _asking_first(previous: Any) -> Callable[[int, FrameType | None], None]:

@@ -20,21 +20,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import ModuleType
 
+from lmres.system.linux import JOB_SIGNALS
 from lmres.system.oom_score import set_score
 
 MAX_LOG_LINE = 500
 _MAX_LOG_BYTES = 1 << 20
 _ROOT = str(Path(__file__).resolve().parents[2])
-_END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
-"""Signals that schedulers send to every process of a job."""
 _PATH_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|FSSPEC|SSL)_\w*(FILE|DIR|PATH|BUNDLE|CREDENTIALS)")
 """Variables that tell the clients of object stores where their files are."""
 
 
 @contextlib.contextmanager
 def signals_blocked() -> Iterator[None]:
-    """Block the signals above, so that a process that is started meanwhile does not get one before it ignores them."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _END_SIGNALS)
+    """Block ``JOB_SIGNALS``, so that a process that is started meanwhile does not get one before it ignores them."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
     try:
         yield
     finally:
@@ -98,12 +97,12 @@ def _file_of(library: ModuleType) -> str:
 def begin(listener_fd: int, *, files: int) -> socket.socket:
     """Prepare this process, which ``start_detached`` has started, and return its listening socket.
 
-    The process ignores the signals above, because the agent gets them too and still needs it. SIGKILL always works.
+    The process ignores ``JOB_SIGNALS``, because the agent gets them too and still needs it. SIGKILL always works.
     ``files``: how many files it may have to open.
     """
-    for signum in _END_SIGNALS:
+    for signum in JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _END_SIGNALS)  # inherited: a handler set later would never be called
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)  # inherited: a handler set later would never be called
     with contextlib.suppress(OSError, ValueError):
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft != resource.RLIM_INFINITY and soft < files:

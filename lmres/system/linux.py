@@ -13,6 +13,13 @@ import errno
 import os
 import signal
 
+END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGXCPU)
+"""They tell a job to end."""
+USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+"""They mean what the program's handler makes of them."""
+JOB_SIGNALS = (*END_SIGNALS, *USER_SIGNALS, signal.SIGALRM)
+"""A scheduler may send these to every process of a job. No helper process of lmres ends by them."""
+
 P_PIDFD = 3
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4

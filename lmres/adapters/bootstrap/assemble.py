@@ -14,6 +14,7 @@ from lmres.adapters.interpose import patches
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume.checkpointer import Checkpointer
 from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.resume.ends import TrainingEnd
 from lmres.adapters.resume.engine import ResumeEngine, Return
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.limits import Limits
@@ -25,7 +26,7 @@ from lmres.adapters.resume.pause import PAUSE_ROUNDS
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.resume.way_back import Failure, WayBack
-from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime import agent_link, graphs
 from lmres.adapters.runtime.reporter import Reporter
 
 LIMIT_S = 30.0
@@ -105,10 +106,12 @@ def build(
     steps.install(engine, inner_step)
     tensorboard.install(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
-    saves, evidence = OwnCheckpoints(engine), Evidence(vault.log)
+    saves, evidence = OwnCheckpoints(engine, report, settings.job_began_s), Evidence(vault.log)
     verdict = Verdict(evidence, settings, report, on_failure)
     checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, evidence, verdict)
     engine.protect_with(checkpointer)
+    session = agent_link.current()
+    engine.ending = TrainingEnd(engine, checkpointer, contents, report, session and session.signals)
     attachment = Attachment(engine, checkpointer, contents, saves, evidence, verdict)
     if restored is not None:
         attachment.way_back = WayBack(

@@ -155,14 +155,17 @@ def _hide(env: MutableMapping[str, str]) -> None:
 def _install(
     session: WorkerSession, hook: crash.CrashHook, state: str | None, watch: str | None, replica: str | None
 ) -> None:
-    from lmres.adapters.runtime import gloo_threads
+    from lmres.adapters.runtime import gloo_threads, signals
 
     def each_step() -> None:
         session.may_be_helper = False
         hook.renew()
+        if session.signals is not None:
+            session.signals.at_step()
         patches.end_set_up()
 
     gloo_threads.install()
+    session.signals = signals.install(session)
     _keep_last_words(session)
     counter = steps.install(session, each_step)
     if replica is not None:

@@ -59,6 +59,7 @@ _PR_SET_PDEATHSIG = 1
 
 def stand_by() -> None:
     """Import modules, and fork workers. Returns only in a worker, which then has the environment of a cold one."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, linux.JOB_SIGNALS)  # a fork does not inherit those that wait
     channel = socket.socket(fileno=int(os.environ.pop(FD_VARIABLE)))
     channel.set_inheritable(False)
     mark = os.environ.pop(MARK_VARIABLE)
@@ -84,6 +85,7 @@ def stand_by() -> None:
     except CannotStartWarm as unfit:
         _send(channel, {"kind": "unfit", "name": unfit.name, "reason": unfit.reason})
         os._exit(0)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     _become(message, descriptors[:4], warmed, output, block)
     atexit.register(_thaw, os.getpid())
 

@@ -1,18 +1,24 @@
-"""Transformers: the loop of its ``Trainer`` is sought like a program's own. That needs no adapter."""
+"""Transformers: the loop of its ``Trainer`` is sought like a program's own. That needs no patch."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from lmres.adapters.frameworks.transformers_config import configurations
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Counters, Framework, Running
+from lmres.adapters.variables.scopes import module_of, scope_of, stack
 
 
 class Transformers(Framework):
     name = "transformers"
     packages: ClassVar = {"transformers.trainer": "transformers"}  # its models alone are plain PyTorch
     versions = ("4.57", "5.27")
+
+    def install(self, engine: Engine, forwards: Forwards) -> None:
+        engine.hooks.restored.append(_go_further)
 
     def move_to(self, step: int, running: Running) -> Counters:
         loop = next((each for _, each in running if "update_step" in each and "batch_samples" in each), None)
@@ -37,3 +43,15 @@ class Transformers(Framework):
 
     def model_files(self, root: Any) -> Iterator[tuple[Any, dict[str, str]]]:
         return configurations(root)
+
+
+def _go_further() -> None:
+    """Let a Trainer that had reached its ``max_steps`` go on if it has more now. One that has stopped early stays."""
+    running = (
+        scope_of(each).variables() for each in stack(sys._getframe()) if module_of(each) == "transformers.trainer"
+    )
+    for trainer in [each["self"] for each in running if "self" in each][:1]:
+        waits = [each for each in trainer.callback_handler.callbacks if hasattr(each, "early_stopping_patience")]
+        is_early = any(each.early_stopping_patience_counter >= each.early_stopping_patience for each in waits)
+        if trainer.state.global_step < trainer.state.max_steps and not is_early:
+            trainer.control.should_training_stop = False

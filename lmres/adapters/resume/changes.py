@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -73,6 +73,19 @@ class Changes:
             return "process"
         return "loaded" if self.before_load is not None else "setting"
 
+    def other_data(self, found: Iterable[Difference], job_began_s: float) -> list[Difference]:
+        """Return the differences that show other data: its values, or another path that was there before the job."""
+
+        def is_data(each: Difference) -> bool:
+            if isinstance(each.then, Description) and isinstance(each.now, Description):
+                is_array = each.then.startswith(("a tensor", "an array"))
+                return is_array or (each.is_own and each.then == each.now)
+            if each.path.startswith("the length of"):
+                return self.sort(each) == "setting"
+            return self.sort(each) == "name" and _was_there(each.now, job_began_s)
+
+        return [each for each in found if each.is_settled and is_data(each)]
+
     def _is_of_process(self, found: Difference) -> bool:
         a, b = found.then, found.now
         if b is MISSING:  # the first round of a loop has made it, such as a function
@@ -103,3 +116,10 @@ class Changes:
         if type(now) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
         return not self.is_new_job or then in _AT_A_FRESH_START
+
+
+def _was_there(path: str, since_s: float) -> bool:
+    try:
+        return os.stat(path).st_mtime < since_s  # noqa: PTH116
+    except (OSError, ValueError):
+        return False

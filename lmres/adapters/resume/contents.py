@@ -11,7 +11,7 @@ import socket
 import sys
 import time
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -65,6 +65,8 @@ class ProgramContents:
         """Notes from the end of the set-up."""
         self.hidden = ""
         """What the last state holds that changes and cannot be restored."""
+        self.edit: Callable[[Walk], None] = lambda found: None
+        """Called with each walk that is captured."""
         self._engine = engine
         self._first_graph = b""
         self._first_settings: dict[str, Any] = {}
@@ -126,11 +128,12 @@ class ProgramContents:
         engine, objects = self._engine, self._engine.objects
         route, left = engine.loops.route(frame)
         found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
+        self.edit(found)
         self._note_hidden(found.graph)
         places.note_folders(engine, self._coming_folders)
         numbers = [number for number, _, _ in objects.optimizers.all()]
         extra = {
-            "route": Route(route.running if arguments is None else (), route.ended),
+            "route": route if arguments is None else Route((), route.ended),
             "is_in_loop": bool(route.running),
             "set_up": self.set_up,
             "learned": engine.learned,

@@ -25,6 +25,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries
+from lmres.adapters.resume.ending import Exit
 from lmres.adapters.resume.registry import ProgramObjects
 from lmres.adapters.resume.route import LoopWatch
 from lmres.adapters.runtime import graphs
@@ -77,6 +78,16 @@ class Replica(Protocol):
     def before_change(self, optimizer: Any) -> None: ...
 
 
+class Ending(Protocol):
+    """What the engine tells ``ends.TrainingEnd``, which documents the methods."""
+
+    refusal: Callable[[], None] | None
+
+    def at_forward(self, frame: FrameType) -> None: ...
+
+    def left_loop(self, frame: FrameType, found: Exit) -> None: ...
+
+
 class _Ours:
     """Marks code of the main thread as not the program's own while entered."""
 
@@ -116,7 +127,7 @@ class ResumeEngine(Released):
         self.evaluation_counts = False
         """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
         self.objects = ProgramObjects()
-        self.loops = LoopWatch()
+        self.loops = LoopWatch(self._left_loop)
         self.boundaries = Boundaries()
         self.learned: dict[str, Any] = {}
         self.lost_times: Sequence[tuple[float, float]] = []
@@ -124,6 +135,8 @@ class ResumeEngine(Released):
         self.checkpointer: Protection | None = None
         self.way_back: Return | None = None
         self.replica: Replica | None = None
+        self.ending: Ending | None = None
+        self.has_left_loop = False
         self.refused: str | None = None
         """Why protection ends as soon as the program is live."""
         self._limit: AbstractContextManager[None] = limit if limit is not None else nullcontext()
@@ -181,6 +194,8 @@ class ResumeEngine(Released):
         self.rounds, self._stepped_by, self._has_forward = Rounds(step, stepped), None, False
         if not is_judged:
             self._give_up_if_refused()
+        elif self.checkpointer is not None:
+            self.loops.watch_end()
 
     def _give_up_if_refused(self) -> None:
         if self.refused is not None and self.checkpointer is not None:
@@ -196,6 +211,8 @@ class ResumeEngine(Released):
             self.step_aside()
             self._on_aside()
             return
+        if self.ending is not None:
+            self.ending.at_forward(sys._getframe(1))
         roots = self.objects.roots
         is_new = module not in roots and not roots.contain(module)
         if is_new or module in roots:
@@ -238,6 +255,11 @@ class ResumeEngine(Released):
         else:
             self.checkpointer.at_boundary(self.steps, (frame, arguments) if is_fit else None)
 
+    def _left_loop(self, frame: FrameType, found: Exit) -> None:
+        self.has_left_loop = True
+        if self.ending is not None and self.is_protected:
+            self.ending.left_loop(frame, found)
+
     def _tell_replica(self, frame: FrameType, arguments: Arguments | None) -> None:
         if self.replica is not None:
             with self.ours:
@@ -250,7 +272,8 @@ class ResumeEngine(Released):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
         self.attempts += 1
-        is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1))
+        self.has_left_loop, watches = False, self.is_protected and self.way_back is None
+        is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1), watches)
         if self.way_back is not None:
             if is_in_loop:
                 self.way_back.stepped_in_loop()
@@ -318,6 +341,7 @@ class ResumeEngine(Released):
     def step_aside(self) -> None:
         """Switch all patches off for the rest of this process."""
         self.inside, self.checkpointer, self.way_back = ASIDE, None, None
+        self.loops.end.stop()
         self.loops.stop_tracing()
 
     def step_aside_at_forward(self, then: Callable[[], None]) -> None:
@@ -327,6 +351,7 @@ class ResumeEngine(Released):
     def ended(self) -> None:
         """Handle the end of the program."""
         self.objects.roots.on_drop = self.objects.optimizers.on_drop = None  # from now on Python drops everything
+        self.loops.end.stop()
         self.loops.stop_tracing()
         if self.way_back is not None:
             self.way_back.ended()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
 import sys
 from collections.abc import Callable, Iterable
+from pathlib import PurePath
 from typing import Any
 
 import torch
@@ -16,6 +18,7 @@ from lmres.adapters.interpose import checkpoints, patches, table
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.registry import ProgramObjects
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.variables.compare import Difference
@@ -24,12 +27,15 @@ from lmres.errors import CaptureError
 
 
 class OwnCheckpoints:
-    """``before_load``: the program's plain variables at the first load of its set-up; None if it has made none."""
+    """``before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
 
-    def __init__(self, engine: Position) -> None:
+    The agent learns the paths, for ``rendezvous.workers.torn`` and to know what a start without our state would cost.
+    """
+
+    def __init__(self, engine: Position, report: Reporter, job_began_s: float) -> None:
         self.before_load: set[tuple[str, Any]] | None = None
         self.on_save: Callable[[], None] = lambda: None
-        self._engine = engine
+        self._engine, self._report, self._job_began_s = engine, report, job_began_s
         for name in checkpoints.OPENERS:
             patches.wrap(table.FILES, torch.serialization, name, self._noticing)
         checkpoints.around_each(self._noticing, "the program's own checkpoints are not noticed")
@@ -39,9 +45,22 @@ class OwnCheckpoints:
             if not any(issubclass(type(each), io.BytesIO) for each in args):  # else it pickles a tensor
                 loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
                 self._loading() if loads else self._saving()
+                self._tell((*args, *kwargs.values()), loads=loads)
             return original(*args, **kwargs)
 
         return call
+
+    def _tell(self, arguments: Iterable[Any], *, loads: bool) -> None:
+        if (loads and self._engine.phase != "setup") or not (path := next(filter(None, map(_path_of, arguments)), "")):
+            return
+        if not loads:
+            self._report.saves(path)
+            return
+        try:
+            is_new = os.stat(path).st_mtime >= self._job_began_s  # noqa: PTH116
+        except (OSError, ValueError):  # the program's own call says that
+            is_new = False
+        self._report.loads(path, is_new=is_new)
 
     def _loading(self) -> None:
         if self._engine.phase == "setup" and self.before_load is None:
@@ -55,6 +74,16 @@ class OwnCheckpoints:
     def _saving(self) -> None:
         if self._engine.phase == "live" and self._engine.outside():
             self.on_save()
+
+
+def _path_of(argument: Any) -> str:
+    """Return the path in an argument: a path, an open file, or a reader or writer of torch's. Empty if it is none."""
+    if issubclass(type(argument), (io.BufferedReader, io.BufferedWriter)):
+        argument = argument.name
+    elif type(argument).__module__.startswith("torch.distributed.checkpoint"):
+        argument = getattr(argument, "path", None)
+    is_path = issubclass(type(argument), (str, PurePath)) and "://" not in str(argument)
+    return os.path.abspath(argument) if is_path else ""  # noqa: PTH100
 
 
 def step_of(

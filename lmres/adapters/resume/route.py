@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
-from lmres.adapters.resume.source import Loop, Text, function_of
+from lmres.adapters.resume.ending import Exit, LoopEnd
+from lmres.adapters.resume.source import Loop, Statement, Text, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import NUMBERS
@@ -42,14 +43,18 @@ class Site(NamedTuple):
 
 
 class Route(NamedTuple):
-    """``running``: outermost first; the last one is at its head."""
+    """``running``: outermost first; the last one is at its head, or at the statement ``exit`` (``ending``)."""
 
     running: Sequence[Site]
     ended: Sequence[Site]
+    exit: Text | None = None
 
     @staticmethod
     def read(stored: Any) -> Route:
-        return Route(*([Site(tuple(Text(*c) for c in calls), Text(*loop)) for calls, loop in each] for each in stored))
+        running, ended = (
+            [Site(tuple(Text(*c) for c in calls), Text(*loop)) for calls, loop in each] for each in stored[:2]
+        )
+        return Route(running, ended, Text(*stored[2]) if any(stored[2:]) else None)
 
 
 class Running(NamedTuple):
@@ -127,11 +132,16 @@ def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
 
 
 class LoopWatch:
-    """Learns the loops from the stacks of forwards and steps."""
+    """Learns the loops from the stacks of forwards and steps. ``on_left``: called when the outermost one ends."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None) -> None:
         self.problem = ""
         """Why the last step has no head."""
+        self.depth = 0
+        """In how many loops the last step was."""
+        self.end = LoopEnd(self._left)
+        self._on_left = on_left
+        self._exit: Statement | None = None
         self._places: dict[tuple[int, ...], Place] = {}
         self._with_forwards: set[Site] = set()
         self._homes: dict[Site, Running] = {}
@@ -162,7 +172,7 @@ class LoopWatch:
             self._with_forwards.update(each.site for each in place.loops)
         return bool(place.loops)
 
-    def at_step(self, frame: FrameType) -> bool:
+    def at_step(self, frame: FrameType, watches_end: bool = False) -> bool:
         """Note an optimizer step. Return whether it is in a loop with training forwards."""
         place = self.place(frame)
         training = [each for each in place.loops if each.site in self._with_forwards]
@@ -177,13 +187,34 @@ class LoopWatch:
                 frame = frame.f_back  # type: ignore[assignment]
             depth, left = each.depth, left if each.code is inner else _left_by_loops(frame)
             self._stepped[each.site], inner = left, each.code
+        self.depth = len(training)
+        if training and watches_end and not self.problem:
+            self.end.watch(frame, training[0].loop)
         return bool(training)
+
+    def watch_end(self) -> None:
+        """Watch the loop in which a new process has just arrived. It may end before its next step."""
+        for frame in stack(sys._getframe()):
+            if loops := [loop for loop in function_of(frame).loops if loop.has(frame.f_lineno or 0)]:
+                self.end.watch(frame, loops[0], has_arrived=frame is stack(sys._getframe())[-1])
+                return
+
+    def _left(self, frame: FrameType, found: Exit) -> None:
+        self.stop_tracing()
+        self._exit = found.statement
+        try:
+            self._on_left(frame, found)
+        finally:
+            self._exit = None
 
     def route(self, frame: FrameType) -> tuple[Route, list[Mapping[str, Any]]]:
         """Return the route to this head, and what each ended loop had assigned at its last step."""
         running = [each.site for each in self.place(frame).loops]
+        if (leaving := self._exit) is not None:
+            calls = tuple(statement.text for _, statement in calls_to(frame))
+            running = [Site(calls, loop.statement.text) for loop in function_of(frame).loops if loop.has(leaving.first)]
         ended = [site for site in self._stepped if site not in running]
-        return Route(running, ended), [self._stepped[site] for site in ended]
+        return Route(running, ended, leaving and leaving.text), [self._stepped[site] for site in ended]
 
     def recall(self, ended: Sequence[Site], left: Sequence[Mapping[str, Any]]) -> None:
         """Take over the ended loops of the earlier process."""
@@ -198,6 +229,7 @@ class LoopWatch:
 
     def stop_tracing(self) -> None:
         self._tracing.stop()
+        self.end.renew()
 
     def _choose(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
         heads = self._heads.get(id(frame.f_code))

@@ -15,6 +15,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.resume import ending
 from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.route import Route, Site, calls_to
 from lmres.adapters.resume.source import Loop, Text, function_of
@@ -181,16 +182,21 @@ class _Follower:
                 return
 
     def _follow_heads(self, frame: FrameType) -> None:
-        seeker = self._seeker
+        seeker, route = self._seeker, self._seeker._route
         for loop, site in list(self._inside.items()):
-            if (
-                loop.head == frame.f_lasti
-                and loop not in self._begun
-                and site in seeker._route.running
-                and seeker._is_on
-            ):
+            if loop in self._begun or site is None or site not in route.running or not seeker._is_on:
+                continue
+            is_last = site == route.running[-1]
+            if is_last and route.exit == route.running[-1].loop:
+                if loop.target is None or frame.f_lasti in loop.gates:
+                    with ending.at_header(frame, loop):
+                        seeker._stops.at_head(frame, loop, is_last=True)
+            elif loop.head == frame.f_lasti:
                 self._begun.add(loop)
-                seeker._stops.at_head(frame, loop, is_last=site == seeker._route.running[-1])
+                if is_last and route.exit and not ending.jump_to(frame, loop, function_of(frame).find(route.exit)):
+                    seeker._stops.is_lost(site)
+                else:
+                    seeker._stops.at_head(frame, loop, is_last=is_last)
 
 
 def _is_loop(site: Site, frame: FrameType, loop: Loop) -> bool:

@@ -27,6 +27,7 @@ class ResumeSettings:
     ``is_new_job``: this job found the state in files, and has not made a step yet. ``failures``: how often the
     way back has failed in a row; after a failure it finds a loop whatever calls lead to it. ``is_managed``: the
     program's ``lmres.quorum.Manager`` captures and restores the state, so the engine is not installed.
+    ``is_finished``: an earlier job has ended well with this state. ``job_began_s``: in Unix seconds.
     """
 
     vault: str
@@ -46,6 +47,8 @@ class ResumeSettings:
     direct: bool = False
     distrusts_log: bool = False
     is_new_job: bool = False
+    is_finished: bool = False
+    job_began_s: float = 0.0
     failures: int = 0
     is_managed: bool = False
 

@@ -156,6 +156,11 @@ def _definition(code: CodeType) -> Any:
     return None
 
 
+def blocks(node: Any) -> list[list[Any]]:
+    """Return the blocks of a statement that run in its frame."""
+    return [] if isinstance(node, _DEFINITIONS) else _blocks(node)
+
+
 def _blocks(node: Any) -> list[list[Any]]:
     found = [getattr(node, name, ()) for name in ("body", "orelse", "finalbody")]
     found += [each.body for each in (*getattr(node, "handlers", ()), *getattr(node, "cases", ()))]
@@ -164,7 +169,7 @@ def _blocks(node: Any) -> list[list[Any]]:
 
 def _statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Statement]:
     for node, after in zip(block, [*(each.lineno for each in block[1:]), 0], strict=True):
-        inner = [] if isinstance(node, _DEFINITIONS) else _blocks(node)
+        inner = blocks(node)
         last = max(node.lineno, inner[0][0].lineno - 1) if inner else node.end_lineno
         yield Statement(node, node.lineno, last, branches, after)
         for each in inner:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
@@ -40,6 +41,7 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import NO_REPEAT
 from lmres.adapters.spi.registry import misfits
+from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
 from lmres.system.file_times import dividing_time
@@ -96,7 +98,7 @@ class WayBack:
         with self._part("the notes of the state"):
             self._recall()
         is_sought = not settings.direct and not self.starts_by_itself and bool(captured.route.running)
-        route = captured.route if is_sought else Route((), ())
+        route = captured.route if is_sought or captured.route.exit else Route((), ())  # no forward may follow an exit
         self._seeker = Seeker(route, self, self._fence, is_loose=settings.failures > 0)
         with self._part("the program's loop"):
             if captured.has_graph:  # older states have a tracer of their own
@@ -187,15 +189,20 @@ class WayBack:
 
     def is_lost(self, site: Site) -> None:
         with self._failing():
-            if not self._is_past(1 if self._writer is not None and not self._writer.has_written else 0):
+            if self._is_past(1 if self._writer is not None and not self._writer.has_written else 0):
+                if self._engine.ending is not None and self._engine.ending.refusal is not None:
+                    self._engine.ending.refusal()
+                return
+            if not (self._captured.route.exit and self.starts_by_itself):  # else its loop had no round left
                 raise self._not_arrived(f"has left its loop {site}")
+            self._arrive(stack(sys._getframe())[-1], None)
 
     # -- called by the engine ------------------------------------------------------------------------------------------
 
     def starts_at_step(self) -> None:
         """Note that the program has said that it starts its loop at the step by itself."""
         self.starts_by_itself = True
-        if self._engine.phase == "setup":
+        if self._engine.phase == "setup" and not self._captured.route.exit:
             self._seeker.drop_route()
 
     def before_module(self) -> None:
@@ -268,6 +275,7 @@ class WayBack:
                     is_last_try=self._settings.direct,
                     names_of_rank_0=ranks.told_names() if self._asks_rank_0() else (),
                 )
+                self._compare_jobs(changes, self._writer)
             else:
                 self._writer = OldWriter(engine, captured, contents, frame, *rest, is_shared=self._shares_state)
         step = told or self._own_step(fresh.objects)
@@ -278,6 +286,21 @@ class WayBack:
                 )
         if step > captured.step:
             self._use_own_checkpoint(step)
+
+    def _compare_jobs(self, changes: Changes, writer: ProgramWriter) -> None:
+        settings, step = self._settings, self._captured.step
+        if not settings.is_new_job or self._resharding is not None:  # which says what changes
+            return
+        data = changes.other_data(writer.at_set_up, settings.job_began_s)
+        if data and ranks.decides():
+            say(f"lmres: this job has other data than the one that has made step {step}: {sentence(data)}")
+        if settings.is_finished and (data or writer.has_new_settings) and self._engine.ending is not None:
+            others = [each for each in writer.at_set_up if each.is_settled and changes.sort(each) == "setting"]
+            error = StateMismatch(
+                f"the run has finished at step {step}, and this job would make no step with its other data or"
+                f" settings: {sentence([*data, *others] or changes.typed)}"
+            )
+            self._engine.ending.refusal = functools.partial(self._fail, error)
 
     def _asks_rank_0(self) -> bool:
         """Return whether rank 0 tells where the program begins. Often only that rank loads the program's checkpoint."""

@@ -63,6 +63,7 @@ class WorkerSession:
         self.named_modules: list[str] = []
         """The modules of lmres that this worker has imported because its agent named them."""
         self.watch: Any = None
+        self.signals: Any = None
         self.environment = dict(os.environ)
         """The environment with which the program began."""
         self.events = itertools.count(1)

@@ -25,12 +25,12 @@ def _raised_by_handler(error: BaseException) -> BaseException | None:
     current: BaseException | None = error
     while current is not None and current not in seen:
         seen.append(current)
-        trace, outer = current.__traceback__, None
+        trace, outer = current.__traceback__, list[FrameType]()
         while trace is not None:
             frame = trace.tb_frame
-            if outer is not None and _is_handler(frame, outer):
+            if any(_is_handler(frame, each) for each in outer):
                 return current
-            trace, outer = trace.tb_next, frame
+            trace, outer = trace.tb_next, [*outer[: len(outer) * _holds_signal(frame)], frame]
         current = current.__cause__ or current.__context__
     return None
 
@@ -43,3 +43,8 @@ def _is_handler(frame: FrameType, interrupted: FrameType) -> bool:
         value for values in frame.f_locals.values() for value in (values if type(values) is tuple else (values,))
     ]
     return any(value is interrupted for value in objects)
+
+
+def _holds_signal(frame: FrameType) -> bool:
+    """Return whether this frame stands between an interrupted one and the program's handler."""
+    return frame.f_globals.get("__name__") in ("lmres.adapters.runtime.signals", "lmres.adapters.resume.handlers")

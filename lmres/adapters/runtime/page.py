@@ -1,6 +1,6 @@
 """The layout of a worker's progress page in shared memory.
 
-The agent reads it in ``lmres.rendezvous.workers.progress``. Only the worker writes, except for one word.
+The agent reads it in ``lmres.rendezvous.workers.progress``. Only the worker writes, except for three words.
 All values are native whole words, and times are ns of CLOCK_MONOTONIC.
 
 ========= ==========================================================================================================
@@ -20,6 +20,7 @@ at        content
 160       once the main module has ended: the completed steps at that time, plus 1
 168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
 176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
+208       written by the agent: a number that rises when workers may get their signals; 1 once the worker is being stopped
 256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
           of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held
 512       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
@@ -59,6 +60,7 @@ IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT, RETURNED_AT = 128, 136, 144, 152
 QUEUED_AT = 168
 DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
 DEVICE_AT = 176
+DELIVERY_AT, STOPPED_AT = 208, 216
 PACE = struct.Struct("@18Q")
 PACE_AT = 256
 

@@ -64,6 +64,17 @@ class Reporter:
         """Report where the program begins by itself."""
         self._send({"kind": "began", "step": step, "loaded": loaded})
 
+    def loop_ended(self, step: int) -> None:
+        """Report that the program has left its training loop, and that the state at that moment is captured."""
+        self._send({"kind": "loop_ended", "step": step})
+
+    def saves(self, path: str) -> None:
+        self._send({"kind": "saves", "path": path})
+
+    def loads(self, path: str, *, is_new: bool) -> None:
+        """Report what the set-up begins to load. ``is_new``: it was written in this job."""
+        self._send({"kind": "loads", "path": path, "is_new": is_new})
+
     def nonfinite(self, step: int) -> None:
         """Report once that parameters are not finite: they do not recover by themselves."""
         if not self._nonfinite_reported:

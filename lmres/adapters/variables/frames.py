@@ -8,13 +8,14 @@ in it is followed.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import gc
 import io
 import os
 import sys
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from types import CellType, CodeType, FrameType
 from typing import Any, BinaryIO, cast
 
@@ -27,6 +28,7 @@ _WORD = ctypes.sizeof(ctypes.c_void_p)
 _VERSION = sys.version_info[:2]
 _BORROWED = int(_VERSION >= (3, 14))
 """The bit that marks a pointer which owns no reference."""
+_shown: dict[int, tuple[int, Mapping[int, Any]]] = {}
 
 
 def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str, Any]:
@@ -69,8 +71,28 @@ def assign(frame: FrameType, name: str, value: Any) -> None:
         frame.f_locals[name] = value
 
 
+@contextlib.contextmanager
+def shown_at(frame: FrameType, offset: int, stack: Mapping[int, Any]) -> Iterator[None]:
+    """Let ``offset`` and ``on_stack`` show the frame before this instruction, with these values by slot."""
+    outer, _shown[id(frame)] = _shown.get(id(frame)), (offset, stack)
+    try:
+        yield
+    finally:
+        _shown.pop(id(frame)) if outer is None else _shown.update({id(frame): outer})
+
+
+def is_shown(frame: FrameType) -> bool:
+    return id(frame) in _shown
+
+
+def offset(frame: FrameType) -> int:
+    return _shown[id(frame)][0] if is_shown(frame) else frame.f_lasti
+
+
 def on_stack(frame: FrameType, slot: int) -> Any:
     """Return the value in a slot that is in use."""
+    if is_shown(frame) and slot in _shown[id(frame)][1]:
+        return _shown[id(frame)][1][slot]
     return _read(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD)
 
 

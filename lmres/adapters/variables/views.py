@@ -338,12 +338,12 @@ def _frame(kind: Kind, label: str, scope: Scope) -> Node:
         found = {name: each for name, each in found.items() if _may_hold(name, each)}
     if frame is None:
         return _with(label, found, kind)
-    code, flow = frame.f_code, flow_of(frame.f_code)
-    assigned, unread = flow.variables(frame.f_lasti)
+    code, flow, offset = frame.f_code, flow_of(frame.f_code), frames.offset(frame)
+    assigned, unread = flow.variables(offset)
     kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if kind is Kind.GENERATOR else ()
     dead = {name for name in unread if name not in kept and not isinstance(found.get(name), (str, int, os.PathLike))}
     node = _with(label, {name: each for name, each in found.items() if name not in dead}, kind)
-    node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti) if frames.has_known_layout()]
+    node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(offset) if frames.has_known_layout()]
     node.data = sorted(assigned)
     return node
 

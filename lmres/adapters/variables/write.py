@@ -498,11 +498,8 @@ class Writer:
             is_stale = name in assigned and name in unread and name not in node.names
             if is_stale and issubclass(type(each), torch.Tensor) and each.is_cuda:
                 scope.assign(name, None)
-        slots = flow.iterators(frame.f_lasti)
-        is_asked = node.kind is Kind.SCOPE and flow.instructions[flow.index(frame.f_lasti)].opname in (
-            "FOR_ITER",
-            "SEND",
-        )
+        slots, running = flow.iterators(frames.offset(frame)), flow.instructions[flow.index(frame.f_lasti)].opname
+        is_asked = node.kind is Kind.SCOPE and running in ("FOR_ITER", "SEND") and not frames.is_shown(frame)
         for slot, part in (
             list(zip(slots, node.items, strict=False))[: len(slots) - is_asked] if len(slots) == len(node.items) else ()
         ):

@@ -24,11 +24,10 @@ from lmres.system import linux
 INTERVAL_S = 0.25
 SIGN = b"."
 _POLL_S = 0.02
-_END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def main(listener: socket.socket, pid: int) -> None:
-    for number in _END_SIGNALS:  # the job's processes all get them
+    for number in linux.JOB_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     listener.setblocking(False)
     poller = select.poll()

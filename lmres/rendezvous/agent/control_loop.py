@@ -46,9 +46,10 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
+from lmres.rendezvous.protocol.planner import signals
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE, Notice, heard
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Declined, Lease, Member, ProgramImports, RollbackDeclined
+from lmres.rendezvous.protocol.records import Declined, Delivery, Lease, Member, ProgramImports, RollbackDeclined
 from lmres.rendezvous.protocol.rounds import (
     End,
     Freeze,
@@ -484,12 +485,18 @@ class ControlLoop:
         if self._forks is not None:
             self._reporter.report_warm(outcome, self.workers, self._local_world_size * self._forks.ready)
             self._warm_standby(self._forks, is_parked=outcome.standing == "standby" and outcome.plan is not None)
+        self._deliver_signals()  # before the workers leave their pause, so that all get them at one step
         for order in outcome.orders:
             self._carry_out(order)
         self._watch.follow(self._agent)
         with self._changed:
             self.outcome = outcome
             self._changed.notify_all()
+
+    def _deliver_signals(self) -> None:
+        view, own = self._agent.view, self.workers.signalled
+        if (delivery := view.get(Delivery)) is not None and (own is None or signals.is_delivered(view, own)):
+            self.workers.deliver_signals(delivery.revision)
 
     def _program_imports(self) -> tuple[ProgramImports, ...]:
         """Return what the workers of slot 0 have reported, for the standbys."""

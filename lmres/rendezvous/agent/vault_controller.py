@@ -59,6 +59,7 @@ class VaultController:
         step: Callable[[], int | None] = lambda: None,
     ) -> None:
         self._step = step
+        self._began_s = time.time()
         self._context = context
         self._on_event = on_event
         self._supervisor = VaultSupervisor(
@@ -217,6 +218,8 @@ class VaultController:
             direct=plan.fallback.direct,
             distrusts_log=traits_of(plan.failure_class).voids_state or plan.repeats_abandoned_steps,
             is_new_job=plan.is_new_job,
+            is_finished=bool(plan.is_finished),
+            job_began_s=self._began_s,
             failures=plan.fallback.failures,
             is_managed=self._context.is_replica and self._context.policy.quorum.world == "dynamic",
         )
@@ -395,7 +398,9 @@ class VaultController:
             vault = self._supervisor.vault
             if vault is None:
                 raise VaultError("the vault is gone and its snapshots are lost")
-            vault.save(order.step, order.origin, order.ranks, order.sharing, order.shared_by)
+            vault.save(
+                order.step, order.origin, order.ranks, order.sharing, order.shared_by, is_finished=order.is_finished
+            )
         except LmresError as error:
             self._report_saved(str(error))
 

@@ -6,6 +6,7 @@ decided:
 - A failure is shown to torch only on the node that the plan charges with it, where it uses up one of
   ``--max-restarts``. On all other nodes the workers restart as after a change of membership, which uses up nothing.
 - A success is shown when all slots have succeeded. Until then a crash on another node can still restart this one.
+- Exit code 0 after a signal is no success, unless the training has reached its end since.
 
 If the thread that decides dies, the workers are stopped and the agent ends.
 """
@@ -29,7 +30,7 @@ from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica
-from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused
+from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, OwnCheckpoint, Paused, Signalled
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
 from lmres.rendezvous.workers.device_memory import DeviceMemory
@@ -40,6 +41,7 @@ from lmres.rendezvous.workers.proctree import read_process, wait_gone
 from lmres.rendezvous.workers.saving import await_saves
 from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
 from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
+from lmres.rendezvous.workers.torn import move_torn
 from lmres.rendezvous.workers.warm_fit import is_from_torchrun
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.evidence import (
@@ -116,6 +118,13 @@ class WorkerGroup:
         self.succeeded = 0
         self.faults: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
+        self.signalled: Signalled | None = None
+        self._delivered = 0
+        self._own_checkpoints: frozenset[OwnCheckpoint] = frozenset()
+        self._began_s = 0.0
+        """In Unix seconds, when the workers were started."""
+        self._has_moved_load = False
+        """Whether a checkpoint was moved for a failed set-up, and no step has been made since."""
         self._output: LastOutput | None = None
         self._output_generation = 0
         self._restored: tuple[int, int] | None = None
@@ -138,7 +147,8 @@ class WorkerGroup:
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
         failure."""
-        return (*self.banned, *self.faults, *(fact for fact in (self.paused, self._output) if fact is not None))
+        others = (fact for fact in (self.signalled, self.paused, self._output) if fact is not None)
+        return (*self.banned, *self._own_checkpoints, *self.faults, *others)
 
     @property
     def paused(self) -> Paused | None:
@@ -189,7 +199,7 @@ class WorkerGroup:
             self.started_ms = self.stopped_ms = self._killed_s = None
             self._muted, self._cleaned, self._unsettled = set(), set(), set()
             self._stopping = self._open = self._success_shown = False
-            self._stopper, self._saves_end_s = None, math.inf
+            self._stopper, self._saves_end_s, self.signalled, self._began_s = None, math.inf, None, time.time()
             self._pause_coordinator.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
             # The number is set last: a thread that reads the new number must not find data of the old generation.
             self._expected, self._launched = expected, 0
@@ -283,6 +293,7 @@ class WorkerGroup:
                 spare=spare,
                 wrapped=[w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended],
                 on_told=lambda: self._release_pause(workers),
+                on_late=lambda: await_saves(workers, lambda: min(self._saves_end_s, self._last_saves_end_s)),
             )
             if report.killed and not at_once:
                 log.warning(
@@ -297,6 +308,7 @@ class WorkerGroup:
                 self._killed_s = self._killed_s or time.monotonic()
             for worker in workers:
                 self._keep_output(worker)  # before torch renames the logs
+            self._move_torn(workers)
             self._await_release(report)
         except BaseException as error:
             self._on_error(error)
@@ -306,6 +318,18 @@ class WorkerGroup:
         if self._stopping:  # torch may have started another worker meanwhile
             self.stop(generation=generation, at_once=at_once)
         self._context.poke()
+
+    def _move_torn(self, workers: tuple[WorkerProcess, ...]) -> None:
+        """Clear the way for the next start. A folder is complete when rank 0 is done with it, and other replicas may
+        still write."""
+        moved, is_alone = [], not self._context.is_replica
+        for worker in workers:
+            moved += move_torn(worker.reported.saves, moves_folders=is_alone and worker.place.rank == 0)
+        failed = [w.reported.loads for w in workers if w.reported.loads and not w.reported.seeks and w.exit_status()]
+        if not self._has_moved_load and (found := move_torn(failed, unchanged_since=self._began_s)):
+            self._has_moved_load, moved = True, moved + found
+        for path in moved:
+            self._context.events.emit("own_checkpoint_torn", workers[0].place.generation, moved_to=path)
 
     def _await_release(self, report: StopReport) -> None:
         """Wait until the next workers can have the GPUs. A killed process below a wrapper may outlast its wrapper."""
@@ -349,6 +373,13 @@ class WorkerGroup:
         """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``PauseCoordinator``."""
         self._pause_coordinator.request(step, generation=generation, ahead=ahead)
 
+    def deliver_signals(self, revision: int) -> None:
+        """Let the programs have the signals that the workers hold back. ``revision``: that of the ``Delivery``."""
+        if revision > self._delivered:
+            self._delivered = revision
+            for worker in self.monitor.workers(self.generation):
+                worker.progress.deliver(revision)
+
     # -- reports and exits of workers ----------------------------------------------------------------------------------
 
     def _started(self, worker: WorkerProcess) -> None:
@@ -383,7 +414,7 @@ class WorkerGroup:
                 if self._forks.learn(unpack(message.get("names"))):
                     self._forks.refill()
             case "first_step":
-                reported.stepped = True
+                reported.stepped, reported.loads, self._has_moved_load = True, "", False
                 self.is_wrapped |= worker.attached is not None
                 if self._forks is not None and not self.is_wrapped:  # the processor is free for imports now
                     self._forks.refill()
@@ -396,6 +427,14 @@ class WorkerGroup:
                     log.info("if rank %d aborts, its message will not be known: %s", worker.place.rank, error)
             case "watch":
                 _note_watch(worker, message)
+            case "signal":
+                self._signalled(worker, str(message.get("name"))[:20], is_held=message.get("is_held") is True)
+            case "trained":
+                reported.signal = ""
+            case "loop_ended" if isinstance(step := message.get("step"), int):
+                reported.loop_ended_at = step
+            case "saves" | "loads" if isinstance(path := message.get("path"), str):
+                self._own_checkpoint(worker, path, message)
             case "seeks":
                 reported.seeks = True
             case "loaded" if isinstance(size := message.get("bytes"), int) and 0 <= size < 1 << 63:
@@ -415,6 +454,25 @@ class WorkerGroup:
             case "differs":
                 self._differs(worker, message)
         self._on_note(worker, message)
+
+    def _signalled(self, worker: WorkerProcess, name: str, *, is_held: bool) -> None:
+        if self._stopping or worker.place.generation != self.generation:
+            return
+        worker.reported.signal = name
+        if is_held:
+            me, number = self._context.me, self.signalled.number + 1 if self.signalled is not None else 1
+            self.signalled = Signalled(
+                generation=self.generation, node_id=me.node_id, incarnation=me.incarnation, number=number, name=name
+            )
+            self._context.poke()
+
+    def _own_checkpoint(self, worker: WorkerProcess, path: str, message: dict[str, Any]) -> None:
+        if message["kind"] == "saves":
+            worker.reported.saves.append(path)
+            self._own_checkpoints |= {OwnCheckpoint(use="saved")}
+        else:
+            worker.reported.loads = path
+            self._own_checkpoints |= {OwnCheckpoint(use="loaded")} if message.get("is_new") is True else set()
 
     def _differs(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
         place = worker.place
@@ -474,6 +532,7 @@ class WorkerGroup:
     def _exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
         if worker.place.generation != self.generation:
             return
+        worker.reported.has_exited = True
         if status != 0 and not worker.reported.failed and (message := _abort_message(worker, status)):
             info = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
             self._add_fault(worker, classify_exception(type_name=ABORT_TYPE, message=message), status, at_ms, info)
@@ -483,13 +542,19 @@ class WorkerGroup:
             if not why and (failed := worker.failed_process()) is not None and failed.is_signal_hidden:
                 finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
             self._add_fault(worker, finding, status, at_ms, last_lines(worker.logs))
+        elif status == 0 and worker.reported.signal and not worker.reported.failed:
+            detail = f"{worker.reported.signal} has interrupted the training (exit code 0)"
+            finding = FaultFinding(failure_class="process_crash", weight="primary", detail=detail)
+            self._add_fault(worker, finding, status, at_ms, last_lines(worker.logs))
         if status == 0 and worker in self._unsettled and not (worker.reported.attached or self._stopping):
             self._reported(worker, not_attached(worker, f"the worker has ended without one. {WHO_ATTACHES}"))
         self._note_started(worker)
         if status != 0:
             self._keep_output(worker)
-        statuses = [w.exit_status() for w in self.monitor.workers(self.generation)]
-        if statuses == [0] * self._expected and not self._stopping:
+        ends = [
+            (w.exit_status(), w.reported.signal, w.reported.has_exited) for w in self.monitor.workers(self.generation)
+        ]
+        if ends == [(0, "", True)] * self._expected and not self._stopping:
             self.succeeded = self.generation
         self._context.poke()
 
@@ -540,6 +605,7 @@ class WorkerGroup:
             detect_ms=max(0, now_ms() - at_ms),
             on_way_back=self._restored is not None and not worker.reported.stepped,
             in_set_up=status > 0 and self._is_in_set_up(worker),
+            after_loop=worker.reported.loop_ended_at == worker.progress.step,
         )
         self.add_evidence(cause, finding.weight, at_ms)
 

@@ -374,7 +374,8 @@ class Agent:
         if slot == 0 and group_view(self.view, head.group).formed(generation) is None:
             yield from self._say_formed(head)
         if inputs.succeeded == generation:
-            yield from self.cache.publish(Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation))
+            done = Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation, step=inputs.lease.step)
+            yield from self.cache.publish(done)
 
     def _clear_epoch(self, head: Plan) -> Asked:
         """Remove what the last workers of the groups that this plan starts have left. Return whether that is done."""
@@ -448,7 +449,7 @@ class Agent:
             case Wait():
                 if decision.abandoned:
                     timing.note_abandoned(decision.abandoned, now_ms)
-                if (record := decision.declined or decision.growth) is not None:
+                if (record := decision.declined or decision.growth or decision.delivery) is not None:
                     yield from self.cache.create(self.keys.of_record(record), encode(record), unless_changed=next_plan)
                 if decision.leave is not None and (epoch := self.view.get(Epoch)) is not None:
                     asked = asked_to_leave(epoch, decision.leave.group)
@@ -464,7 +465,7 @@ class Agent:
                     yield from self.cache.create(key, self.cache.text(decision.plan), unless_changed=over)
             case Finish():
                 key = self.keys.of_record(decision.record)
-                yield from self.cache.create(key, encode(decision.record), unless_changed=next_plan)
+                yield from self.cache.create(key, self.cache.text(decision.record), unless_changed=next_plan)
 
     def _observed(self, now_ms: int, leaving: Phase, group: int | None) -> Observed:
         return self._timing_of(group).observed(now_ms, leaving)

@@ -29,6 +29,7 @@ from lmres.rendezvous.protocol.records import (
     HostHealth,
     LeaveRequest,
     Member,
+    OwnCheckpoint,
     PreemptionNotice,
     Removed,
     RunConfig,
@@ -38,7 +39,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import Stored, View
 
-_OF_ALL = (RunConfig, Finished, Removed, StopRequest)
+_OF_ALL = (RunConfig, Finished, Removed, StopRequest, OwnCheckpoint)
 _OF_NODE = (Member, Gone, Hold, PreemptionNotice, HostHealth)
 _Entries = list[tuple[str, Stored]]
 

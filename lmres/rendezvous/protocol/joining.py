@@ -222,7 +222,8 @@ def end_of_run(view: View) -> End:
     """Return how every agent of a finished or stopped run ends."""
     finished, head = view.finished, view.head()
     if finished is not None:
-        return End(exit_code=finished.exit_code, reason=finished.reason, run_over=True)
+        result = files_result(view, finished.files) if finished.files is not None else ""
+        return End(exit_code=finished.exit_code, reason=finished.reason + result, run_over=True)
     assert head is not None and head.action == "stop"
     stop = view.stop_request()
     return End(

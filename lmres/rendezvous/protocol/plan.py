@@ -43,7 +43,7 @@ class ExceptionInfo:
 class Cause:
     """The first cause of a failure.
 
-    - ``exit_status``: as in ``Popen.returncode``, negative for a signal.
+    - ``exit_status``: as in ``Popen.returncode``, negative for a signal. 0: a signal has interrupted the training.
     - ``step``: optimizer steps completed by that rank, None if not known.
     - ``least_step``: after a hang of workers with GPUs, the lowest step of their hosts. A host that is further has only
       queued its steps.
@@ -52,6 +52,7 @@ class Cause:
     - ``suspects``: the ranks that ``detail`` names, where all ranks were compared.
     - ``on_way_back``: the worker had restored a captured state and had not yet completed a new step.
     - ``in_set_up``: the program has raised an exception or exited before its first forward.
+    - ``after_loop``: it had left its training loop, and the state at that moment is captured.
     - ``output``: the last lines that it printed, if torchrun writes them to a file.
     """
 
@@ -71,6 +72,7 @@ class Cause:
     suspects: tuple[Suspect, ...] = ()
     on_way_back: bool = False
     in_set_up: bool = False
+    after_loop: bool = False
     output: tuple[str, ...] = ()
 
     def headline(self) -> str:
@@ -169,6 +171,7 @@ class Plan:
     - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
     - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
+    - ``is_finished``: a job has ended well at ``recovery_step``. With ``writers``, the files get a mark that says so.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank. ``shared_by``: that rank for
       each of them, if readers need to be told (``inventory.named_writers``).
@@ -182,7 +185,10 @@ class Plan:
     - ``generations``: for each group of the run, the newest plan that concerns it.
     """
 
-    OPTIONAL_IN_PARTS = ("recovery_topology", "reshard_refused", "growth_refused", "newcomers", "rollback", "shared_by")
+    OPTIONAL_IN_PARTS = (
+        *("recovery_topology", "reshard_refused", "growth_refused"),
+        *("newcomers", "rollback", "shared_by", "is_finished"),
+    )
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
     plan_id: str
@@ -214,6 +220,7 @@ class Plan:
     is_new_job: bool = False
     rehearsal: bool = False
     rollback: bool | None = None
+    is_finished: bool | None = None
     writers: dict[str, str] = field(default_factory=dict)
     sharing: tuple[int, ...] = ()
     shared_by: tuple[int, ...] = ()

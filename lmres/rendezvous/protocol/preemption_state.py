@@ -15,7 +15,7 @@ from lmres.gemini.protocol.limits import write_limit_s
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
 from lmres.rendezvous.protocol.plan import Plan, some_names
-from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, store_request, unsaved
+from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, last_orders, store_request, unsaved
 from lmres.rendezvous.protocol.records import Call, Paused, PreemptionNotice, StopRequest
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
 from lmres.rendezvous.protocol.store_cache import StoreCache
@@ -50,10 +50,18 @@ class PreemptionState:
             )
         if self.ends_store and (notice is not None or self.dismissal):
             yield from self._ask_to_stop(inputs)
+        head = self._part(head)
         if head is None or saved is None or me.node_id not in head.writers.values():
             return
         if (saved.step, saved.origin) == (head.recovery_step, head.recovery_origin):
             yield from cache.publish(cache.signed(replace(saved, generation=head.generation)))
+
+    def _part(self, head: Plan | None) -> Plan | None:
+        """Return the plan that may order this node to write. ``head``: the newest plan of its group."""
+        finished = self.cache.view.finished
+        if finished is None or finished.files is None or head is None:
+            return head
+        return next((part for part in finished.files.parts if part.group == head.group), finished.files)
 
     def _ask_to_stop(self, inputs: Inputs) -> Requests:
         """Ask the run to stop before the store ends. The operator's request is never replaced."""
@@ -72,7 +80,7 @@ class PreemptionState:
         self.save, self.reason = None, ""
         is_late = notice is not None and notice.is_over(inputs.now_ms)
         if run_is_over(view):
-            return self._after_the_run(view.head(), head, inputs, is_late=is_late)
+            return self._after_the_run(last_orders(view), self._part(head), inputs, is_late=is_late)
         if self.ends_store and not is_late:
             return None
         if notice is None or head is None or slot is None:
@@ -91,7 +99,7 @@ class PreemptionState:
 
     def _after_the_run(self, head: Plan | None, part: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
         view, me = self.cache.view, self.cache.me.node_id
-        left = unsaved(view, head) if head is not None and view.finished is None else ()
+        left = unsaved(view, head) if head is not None else ()
         if self._over_ms is None:
             self._over_ms = inputs.now_ms
         # In a large run an agent sees only some leases, and perhaps none of those that still write.
@@ -110,8 +118,9 @@ class PreemptionState:
                 ranks=ranks,
                 sharing=sharing,
                 shared_by=tuple(named[rank] for rank in sharing if rank in named),
+                is_finished=bool(part.is_finished),
             )
-        self.reason = f"{head.reason}; still writing: {some_names(left)}"
+        self.reason = f"{(view.finished or head).reason}; still writing: {some_names(left)}"
         return None
 
     def _own_images(self, head: Plan, slot: int, step: int) -> Save | None:

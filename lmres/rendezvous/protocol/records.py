@@ -226,12 +226,18 @@ class Call:
 @stored("ctl/finished")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finished:
-    """The result of the run. Written once, by one agent."""
+    """The result of the run. Written once, by one agent.
+
+    ``files``: a last plan, of which only the orders to write the final state count. Agents end when that is done.
+    """
+
+    OPTIONAL = ("files",)
 
     outcome: Literal["succeeded", "failed"]
     exit_code: int
     reason: str
     generation: int
+    files: Plan | None = None
 
 
 @stored("ctl/removed")
@@ -248,11 +254,25 @@ class Removed:
 @stored("reg/stop")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequest:
-    """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``."""
+    """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``.
+
+    ``discard``: without a durable directory, the state is dropped instead of set aside.
+    """
+
+    OPTIONAL = ("discard",)
 
     reason: str
     store_host: str = ""
     within_ms: int = 0
+    discard: bool | None = None
+
+
+@stored("reg/own-checkpoint/{use}")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OwnCheckpoint:
+    """The program has ``saved`` a file of its own, or its set-up has ``loaded`` one that was written in this job."""
+
+    use: Literal["saved", "loaded"]
 
 
 @stored("reg/rehearsal")
@@ -531,11 +551,14 @@ class Ready:
 @stored("reg/done/{generation}/{node_id}", is_report=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """All workers of the node ended with exit code 0."""
+    """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known."""
+
+    OPTIONAL = ("step",)
 
     generation: int
     node_id: str
     incarnation: str
+    step: int | None = None
 
 
 @stored("reg/recovered/{generation}/{node_id}", is_lasting=True, is_report=True)
@@ -660,6 +683,27 @@ class Paused:
     reach: int
     step: int | None = None
     problem: str = ""
+
+
+@stored("reg/signalled/{generation}/{node_id}", is_report=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Signalled:
+    """A worker of this node holds a signal back until the step is captured (``planner/signals.py``). ``number`` counts
+    such signals from 1."""
+
+    generation: int
+    node_id: str
+    incarnation: str
+    number: int
+    name: str
+
+
+@stored("ctl/delivery")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Delivery:
+    """The programs may get the signals that were reported up to this revision."""
+
+    revision: int
 
 
 @stored("reg/growth/{generation}/{number}")

@@ -146,7 +146,7 @@ class Pause:
 class Save:
     """Let the vault save the state of one step and these ranks outside this host, before the agent ends.
 
-    ``sharing``: ranks whose shared part is in the file of another rank. ``shared_by``: see ``Plan``.
+    ``sharing``: ranks whose shared part is in the file of another rank. ``shared_by``, ``is_finished``: see ``Plan``.
     """
 
     step: int
@@ -154,6 +154,7 @@ class Save:
     ranks: tuple[int, ...]
     sharing: tuple[int, ...] = ()
     shared_by: tuple[int, ...] = ()
+    is_finished: bool = False
 
 
 Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | InspectWorkers | Pause | Save

@@ -131,7 +131,7 @@ def watch_agent(poller: select.poll, agent: int) -> None:
 
 def main() -> None:
     channel, agent = int(sys.argv[1]), int(sys.argv[2])
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGPIPE):
+    for signum in (*linux.JOB_SIGNALS, signal.SIGPIPE):
         signal.signal(signum, signal.SIG_IGN)
     os.set_blocking(channel, False)
     poller = select.poll()
@@ -152,4 +152,5 @@ if __name__ == "__main__":
     try:
         main()
     finally:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(2)  # the process must end even if nothing reads its traceback

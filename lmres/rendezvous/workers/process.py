@@ -269,7 +269,8 @@ class WorkerProcess:
         self.send_signal(signal.SIGKILL)
 
     def release(self) -> None:
-        """Allow a worker that waits after an exception to exit."""
+        """Allow a worker to exit that waits after an exception, or holds a signal back."""
+        self.progress.stop()
         with contextlib.suppress(OSError):  # the worker is gone or never used the channel, so it does not wait
             self.channel.send(_RELEASE, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
@@ -364,8 +365,8 @@ def _die_with_parent() -> Callable[[], None]:
     prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
     handle.argtypes, handle.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
     arguments = (_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
-    # A scheduler may send SIGUSR1 to all processes. Only the agent reacts to it; the program must go on.
-    handlers = [(int(signal.SIGUSR1), int(signal.SIG_IGN))]
+    # A scheduler may send a warning to all processes. A program without a handler for it must go on.
+    handlers = [(int(number), int(signal.SIG_IGN)) for number in linux.USER_SIGNALS]
     handlers += [(int(number), int(signal.SIG_DFL)) for number in handled_by_torch()]
     parent, getppid, leave = os.getpid(), os.getppid, os._exit
 

@@ -108,9 +108,20 @@ class ProgressPage:
 
     def pause(self, step: int) -> None:
         """Ask the worker to pause at the first step boundary from this step on. 0 withdraws the request."""
+        self._write(page.PAUSE_AT, step)
+
+    def deliver(self, revision: int) -> None:
+        """Let the program have the signals that the worker holds back. ``revision``: that of the ``Delivery``."""
+        self._write(page.DELIVERY_AT, revision)
+
+    def stop(self) -> None:
+        """Let the program have all signals at once from now on."""
+        self._write(page.STOPPED_AT, 1)
+
+    def _write(self, at: int, word: int) -> None:
         with self._lock, contextlib.suppress(OSError):
             if self._fd >= 0:
-                os.pwrite(self._fd, page.PAUSE.pack(step), page.PAUSE_AT)
+                os.pwrite(self._fd, page.NOTE.pack(word), at)
 
     def clear(self, writer: int) -> None:
         """Empty the page for this process, 0 for any. A request to pause stays."""

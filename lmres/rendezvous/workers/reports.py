@@ -7,12 +7,14 @@ object is skipped and counted. The caller logs only the first such line of a wor
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 from typing import Any
 
 from lmres.rendezvous.workers.output import LastWords
 
 LINE_BYTES = 64 * 1024
+MAX_SAVES = 8
 
 
 @dataclass(slots=True)
@@ -28,6 +30,10 @@ class Reported:
     - ``lasting``: checksums of the files that it keeps open for writing. None before its first step.
     - ``last_words``: what its compiled code has printed last. ``restore_bytes``: the size of the state it restores.
     - ``seeks``: it restores a state, and its set-up has ended.
+    - ``has_exited``: its exit was noticed, so all of its reports are read.
+    - ``signal``: the last one that it has received, unless its training has reached its end since.
+    - ``loop_ended_at``: the step after which it has left its training loop, with its state captured.
+    - ``saves``: the paths of its last own checkpoints. ``loads``: the last one that its set-up has begun to load.
     """
 
     attached: bool = False
@@ -42,6 +48,11 @@ class Reported:
     last_words: LastWords | None = None
     restore_bytes: int = 0
     seeks: bool = False
+    has_exited: bool = False
+    signal: str = ""
+    loop_ended_at: int | None = None
+    saves: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
+    loads: str = ""
 
 
 class ReportReader:

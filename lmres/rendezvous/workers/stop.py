@@ -58,17 +58,21 @@ def stop_workers(
     spare: Collection[int] = (),
     wrapped: Collection[int] = (),
     on_told: Callable[[], None] = lambda: None,
+    on_late: Callable[[], None] = lambda: None,
 ) -> StopReport:
     """Stop all workers together, within ``grace_s`` + 5 s.
 
     ``spare``: processes that are left alone with their sessions and descendants, even if they have the workers' token.
     ``wrapped``: the attached processes below wrappers. ``on_told`` is called after SIGTERM was sent.
+    ``on_late`` is called if a worker has outlasted a grace period, and may give it more time.
     """
     family = _family(workers, spare)
     members = family.members()
     _terminate(workers, members, {reader for pid in wrapped for reader in output_readers(pid, members)})
     on_told()
     _wait(workers, members, time.monotonic() + grace_s)
+    if grace_s and any(worker.exit_status() is None for worker in workers):
+        on_late()
     stopped = {worker.pid for worker in workers if worker.exit_status() is not None}
     end = time.monotonic() + KILL_S
     killed, left = family.kill(end)

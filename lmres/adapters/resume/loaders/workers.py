@@ -20,6 +20,7 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.resume.loaders import streams
+from lmres.adapters.resume.loaders.signals import outlive_signals
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.frames import MISSING
@@ -208,6 +209,7 @@ def _patch_worker() -> _Reader:
     from torch.utils.data._utils import fetch
 
     reader = _Reader()
+    outlive_signals()
 
     def answering(original: Any) -> Any:
         def fetch_batch(fetcher: Any, indices: Any) -> Any:

@@ -167,7 +167,7 @@ def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_
     is_comparable = bool(step) or first.cause.in_set_up or generation_ms <= SOON_MS
     no_progress = resume_step <= head.recovery_step or bool(step and (before.after_restore or head.fallback.reason))
     after_restore = head.recovery_step > 0 and signature != head.fallback.own_failure
-    if _is_again(signature, step, head) and is_comparable and no_progress:
+    if _is_again(signature, step, head) and is_comparable and (no_progress or first.cause.after_loop):
         is_late = before.is_late or new_steps > 0
         return replace(before, count=before.count + 1, after_restore=after_restore, is_late=is_late)
     after_restore = after_restore and new_steps <= NEAR_STEPS
@@ -206,6 +206,8 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
         return ""  # a leak ends every generation after the same number of steps
     if device_origin(cause) in ("program", "unclear"):
         return f"{_ON_DEVICE}{_STEP}{cause.step}"  # which call, library or thread meets the error first is chance
+    if cause.after_loop:
+        return f"after the loop{_STEP}"  # an upload may fail in another way each time
     if not clear:
         what = "several workers, no clear cause"
     elif cause.exception is not None:
@@ -228,6 +230,8 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
 def charged_node(first: FaultWitness | None, head: Plan, missing: frozenset[str]) -> ActiveNode | None:
     """Return the node whose worker was at fault, None if no worker was."""
     if first is None or first.weight == "secondary" or first.cause.rank is None:
+        return None
+    if first.cause.after_loop or first.cause.exit_status == 0:
         return None
     for node in head.active:
         if node.node_id == first.cause.node_id and node.node_id not in missing:

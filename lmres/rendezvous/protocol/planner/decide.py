@@ -36,6 +36,7 @@ from lmres.rendezvous.protocol.planner import (
     rehearsal,
     restarts,
     rollback,
+    signals,
 )
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Facts, Finish, Observed, Wait
 from lmres.rendezvous.protocol.planner.planning import (
@@ -68,7 +69,7 @@ from lmres.rendezvous.protocol.planner.vacancies import (
     struck,
     without_cleared,
 )
-from lmres.rendezvous.protocol.records import Done, Finished, Member
+from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpoint
 from lmres.rendezvous.protocol.view import View
 
 __all__ = ["Commit", "Decision", "Finish", "Observed", "Rules", "Wait", "decide"]
@@ -96,7 +97,7 @@ def decide(
     if config is None:
         return Wait(reason="the run has no configuration yet")
     if view.finished is not None:
-        return Wait(reason="the run is over")
+        return Wait(reason="the run is over", freeze=view.finished.files is not None)
     stop = view.stop_request()
     if head is None and stop is not None:
         return _never_started(*preemption.before_start(stop))
@@ -122,7 +123,11 @@ def decide(
     done = view.by_node(Done, head.generation)
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in head.active):
         reason = f"all {len(head.active)} nodes of generation {head.generation} ended with exit code 0"
-        return Finish(record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=head.generation))
+        files = final_files(rules, head)
+        return files if isinstance(files, Wait) else succeeded(head, reason, files)
+    if (found := signals.due(view)) is not None:
+        (delivery, why), pause = found, checkpointing.enabled and pausing.is_possible(view, head)
+        return (rules.wait_for_pause(head, why) if pause else None) or Wait(reason=why, pause=pause, delivery=delivery)
     return recover(rules, head, frozenset(done))
 
 
@@ -157,9 +162,38 @@ class Rules(Facts):
             return None
         return self.wait_for_holdings(head) or (self.wait_for_state(head) if has_failed else None)
 
+    @property
+    def has_last_state(self) -> bool:
+        """Whether the training is lost with the state of this group."""
+        return True
+
     def fill(self, head: Plan, case: Case) -> Decision:
         """Decide what happens to the vacant slots, and wait for what the plan needs."""
         return _fill(self, head, case)
+
+
+def final_files(rules: Rules, head: Plan) -> Wait | Plan | None:
+    """Return the orders that write the state of workers that have ended well. None: there is no directory or no state.
+
+    The files are marked as finished only if they have the last step.
+    """
+    if rules.checkpointing.directory is None:
+        return None
+    if (waits := rules.wait_for_holdings(head, rules.observed.silent)) is not None:
+        return waits
+    state = rules.resume(head, head.active)
+    if state is None or not state.step:
+        return None
+    made = max([state.step, *(done.step or 0 for done in rules.view.by_node(Done, head.generation).values())])
+    plan = _with_files(rules, head, stop_plan(head, "", ExitCode.SUCCEEDED, None, Streak()), state, made)
+    return replace(plan, is_finished=plan.recovery_step == made or None)
+
+
+def succeeded(head: Plan, reason: str, files: Plan | None) -> Finish:
+    reason += files.reason if files is not None else ""
+    return Finish(
+        record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=head.generation, files=files)
+    )
 
 
 def _never_started(reason: str, code: ExitCode) -> Finish:
@@ -261,7 +295,7 @@ def _shut_down(rules: Rules, head: Plan, shutdown: preemption.Shutdown) -> Decis
         return Wait(reason=shutdown.reason)
     view, observed, kept = rules.view, rules.observed, rules.checkpointing
     made = max(observed.step, head.recovery_step)
-    has_use = made > head.recovery_step and (kept.directory is not None if shutdown.whole else kept.enabled)
+    has_use = made > head.recovery_step and shutdown.keeps_state(kept)
     broken = bool(blame.witnesses(view, head, frozenset(view.by_node(Done, head.generation))))
     pause = has_use and not broken and observed.leaving in ("gather", "pause") and pausing.is_possible(view, head)
     moving = rules.wait_for_pause(head, shutdown.reason) if pause else None
@@ -278,12 +312,14 @@ def last_plan(rules: Rules, head: Plan, shutdown: preemption.Shutdown, *, pause:
     """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
     observed, kept, made = rules.observed, rules.checkpointing, rules.made(head, None)
     plan = stop_plan(head, shutdown.reason, shutdown.exit_code, None, head.streak)
-    if kept.directory is None:
+    if not shutdown.keeps_state(kept):
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
     waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None
     if waits is not None:
         return replace(waits, pause=pause)
     plan = _keeping(rules, head, plan, rules.resume(head, head.active), made, is_asked=True)
+    if kept.directory is None and plan.set_aside is None:
+        plan = named(replace(plan, reason=plan.reason + preemption.loss_notice(made)))
     return Commit(plan=plan, settle="now", pause=pause)
 
 
@@ -543,15 +579,28 @@ def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed:
     is_new_job = not is_by_policy and is_inherited(rules.view, head, made)
     exact = rules.checkpointing.exact
     code = fallback.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
+    reason = case.fallback.reason
+    if code is None and _would_lose_all(rules, head, case, made, has_set_up=has_failed and not is_by_policy):
+        code = fallback.code_with_state(cause if has_failed else None)
+        reason += "; the run ends rather than train again from step 0"
     if code is None:
         return None
-    reason = case.fallback.reason
     if code == ExitCode.TRAINING_FAILED:
         reason += f"; the run is ended after step {made}, because workers.resume is exact"
-    elif code == ExitCode.BAD_CONFIGURATION:
+    elif code == ExitCode.BAD_CONFIGURATION and is_new_job:
         reason = _refusal(rules, reason)
     plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
     return Commit(plan=_keeping(rules, head, plan, case.state, made), settle="window")
+
+
+def _would_lose_all(rules: Rules, head: Plan, case: Case, made: int, *, has_set_up: bool) -> bool:
+    """Return whether a run that has trained still has its state, and its program would begin at step 0 without that.
+
+    ``has_set_up``: the program has started again, so it has shown whether it loads what it saves.
+    """
+    is_held = case.state is not None and case.state.step > 0 and rules.has_last_state
+    has_own = rules.view.get(OwnCheckpoint, "loaded" if has_set_up else "saved") is not None
+    return is_held and not has_own and not is_inherited(rules.view, head, made)
 
 
 def no_standby(head: Plan, rules: Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:

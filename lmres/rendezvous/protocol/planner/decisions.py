@@ -22,6 +22,7 @@ from lmres.rendezvous.protocol.planner.resume import (
 )
 from lmres.rendezvous.protocol.records import (
     Declined,
+    Delivery,
     Finished,
     Growth,
     GrowthDeclined,
@@ -83,7 +84,8 @@ class Wait:
     - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
     - ``unseen``: nodes that have not reported what their workers are doing.
     - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
-    - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. Both are to be written.
+    - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. ``delivery``: workers
+      may get their signals. All three are to be written.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
     - ``going``: nodes that were told to end, and may end now.
     - ``takes``: the nodes without a slot that this group will get. ``leave``: this record is to be written.
@@ -100,6 +102,7 @@ class Wait:
     pause_at: int | None = None
     declined: Declined | GrowthDeclined | RollbackDeclined | None = None
     growth: Growth | None = None
+    delivery: Delivery | None = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
     takes: tuple[str, ...] = ()

@@ -6,8 +6,8 @@ failures what the workers do                                       when
 0        seek the state's step in their loops, and restore it      after every failure
 1        the same, but match the call sites loosely                the way back has failed once
 2        restore the same state at the first forward (``direct``)  it has failed twice: the loop could not be found
-3        start as under plain torchrun, from the program's own     ``direct`` has failed too, or the state does not fit
-         checkpoint if it has one; the state is set aside in files the program
+3        start from the program's own checkpoint; without one the  ``direct`` has failed too, or the state does not fit
+         run ends. Either way the state goes to files              the program
 ======== ========================================================= ====================================================
 
 A way back has failed if the workers fail before their first new step. That spends no restart. A new step sets the count
@@ -17,7 +17,7 @@ reshard; the run then never asks them again.
 
 A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
 restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
-an error in the program's set-up. Before an own failure ends the run with "no progress" (exit code 76), one attempt runs
+an error in the program's set-up or after its loop. Before an own failure ends the run with "no progress" (exit code 76), one attempt runs
 with nothing captured or watched in the workers (``hands_off``). Failures from outside (SIGKILL, a lost host, a stopped
 process) blame neither the program nor the way back, unless they keep coming. A broken GPU never does.
 """
@@ -52,7 +52,7 @@ MAX_FAILURES = 3
 OUTSIDE_FACTOR = 5
 """The limit for equal failures is this many times higher for failures from outside. They still count, because the
 kernel may kill a program that needs too much memory, and this can not always be detected."""
-_SIGNALS_FROM_OUTSIDE = frozenset({-signal.SIGKILL, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
+_SIGNALS_FROM_OUTSIDE = frozenset({0, -signal.SIGKILL, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,8 +79,8 @@ def next_fallback(
     has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > head.recovery_step
     failures = 0 if has_stepped else before.failures
     same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
-    if cause is None or (cause.in_set_up and head.recovery_step and not _is_ours(cause)):
-        return FallbackChoice(fallback=same, streak=streak)  # no state has been touched
+    if cause is None or ((cause.after_loop or (cause.in_set_up and head.recovery_step)) and not _is_ours(cause)):
+        return FallbackChoice(fallback=same, streak=streak)  # another way back would not help
     if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
         # The agent has banned that state. The older one gets all attempts.
         return uncounted(head)
@@ -175,6 +175,13 @@ def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job:
     if cause is not None and (not _is_ours(cause) if is_new_job else came_back(cause, streak)):
         return code_for(cause, ExitCode.NO_PROGRESS)
     return ExitCode.BAD_CONFIGURATION if is_new_job else ExitCode.TRAINING_FAILED
+
+
+def code_with_state(cause: Cause | None) -> ExitCode:
+    """Return the exit code of a run that has trained, and can not go on with the state that it holds."""
+    if _has_raised(cause, MISMATCH):
+        return ExitCode.BAD_CONFIGURATION
+    return code_for(cause, ExitCode.NO_PROGRESS) if cause is not None else ExitCode.INFRASTRUCTURE_LOST
 
 
 def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:

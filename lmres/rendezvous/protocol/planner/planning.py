@@ -274,6 +274,8 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         ]
     else:
         parts.append(state.words)
+        if state.is_finished:
+            parts.append("the run has finished there, so only what follows its loop runs, unless the loop goes further")
         if back.failures and state.step:
             how = "at the first forward, without seeking" if back.direct else "with a looser search for the loop"
             parts.append(f"the way back has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
@@ -288,6 +290,7 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         recovery_source=state.source,
         recovery_topology=state.topology or None,
         holders=state.holders,
+        is_finished=state.is_finished or None,
         trust=state.trust,
         origin=state.origin,
         doubts=state.doubts,

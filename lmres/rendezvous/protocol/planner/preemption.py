@@ -26,7 +26,7 @@ from typing import Literal
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import PART_NAMES, Holdings, Key, StatePart, named_writers, sharing_ranks
 from lmres.rendezvous.protocol.plan import Plan, some_names
-from lmres.rendezvous.protocol.planner.resume import Resume
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.records import Saved, StopRequest
 from lmres.rendezvous.protocol.view import View
 
@@ -160,13 +160,17 @@ def before_start(stop: StopRequest) -> tuple[str, ExitCode]:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shutdown:
     """Nodes leave and no standby can take over. ``whole``: the run ends with them. ``gathering``: this is not known
-    yet."""
+    yet. ``sets_aside``: the state goes to files even without a durable directory."""
 
     reason: str
     nodes: tuple[str, ...] = ()
     whole: bool = False
     gathering: bool = False
     exit_code: ExitCode = ExitCode.TRAINING_FAILED
+    sets_aside: bool = False
+
+    def keeps_state(self, kept: Checkpointing) -> bool:
+        return kept.enabled and (kept.directory is not None or self.sets_aside or not self.whole)
 
 
 def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Shutdown | None:
@@ -179,7 +183,7 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
     if stop is not None and stop.store_host:
         return _without_store(view, stop, phase)
     if stop is not None:
-        return Shutdown(reason=f"stopped by the operator: {stop.reason}", whole=True)
+        return Shutdown(reason=f"stopped by the operator: {stop.reason}", whole=True, sets_aside=not stop.discard)
     nodes = told_to_leave(view, head)
     if not nodes:
         return None
@@ -293,6 +297,11 @@ def loss_notice(made: int) -> str:
 # -- after the last plan ----------------------------------------------------------------------------------------------
 
 
+def last_orders(view: View) -> Plan | None:
+    """Return the plan that may have ``writers``: the newest one, or that of a run that has succeeded."""
+    return view.finished.files if view.finished is not None else view.head()
+
+
 def unsaved(view: View, head: Plan) -> tuple[str, ...]:
     """Return the live nodes that have not yet reported whether they wrote their files."""
     saved = view.by_node(Saved, head.generation)
@@ -308,6 +317,8 @@ def files_result(view: View, head: Plan) -> str:
     writers = sorted({*head.writers.values()})
     problems = [f"{n}: {saved[n].problem}" for n in writers if n in saved and saved[n].problem]
     unfinished = some_names([n for n in writers if n not in saved])
+    if not problems and not unfinished and head.exit_code == ExitCode.SUCCEEDED:
+        return "; all files are written"
     if not problems and not unfinished:
         return f"; all files are written, and the next run with this --rdzv-id continues from them{_if_few(view, head)}"
     older = _newest_in_files(view, head)

@@ -7,7 +7,8 @@
 - A slot may stay empty. The wait for a standby has a limit only while the training needs that slot.
 - A group that fails for good gives up its node. That ends the run only if too few others train.
 - The run succeeds with one result. A group that comes after the others have finished does not train. If it had work to
-  do at the end, because it has rank 0 or has failed by its own fault, all groups start again together.
+  do at the end, because it has rank 0 or has failed by its own fault, all groups start again together. If
+  rank 0 can not come back, the run ends with its state in files, and asks for a new job.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from lmres.errors import ExitCode
 from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
-from lmres.rendezvous.protocol.planner import blame, fallback, preemption, rehearsal
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, some_names
+from lmres.rendezvous.protocol.planner import blame, fallback, preemption, rehearsal, signals
 from lmres.rendezvous.protocol.planner.decide import (
     Commit,
     Decision,
@@ -30,17 +31,19 @@ from lmres.rendezvous.protocol.planner.decide import (
     Rules,
     Wait,
     decide,
+    final_files,
     first_nodes,
     first_plan,
     last_plan,
     no_standby,
     recover,
     restart,
+    succeeded,
 )
 from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
-from lmres.rendezvous.protocol.records import Begun, Declined, Done, Epoch, Finished, LeaveRequest, Stepped
+from lmres.rendezvous.protocol.records import Begun, Declined, Done, Epoch, LeaveRequest, Stepped
 from lmres.rendezvous.protocol.view import View
 
 Decisions: TypeAlias = dict[int | None, Decision]
@@ -72,7 +75,7 @@ def decide_run(
         return _start(run)
     if not all(own.head() for own in group_views(view)) or any(n.node_id in seen.unreadable for n in head.active):
         return {None: Wait(reason="a plan or a registration can not be read; waiting for an agent to repair it")}
-    return _shut_down(run, head) or _finish(run, head) or _recover(run, head)
+    return _shut_down(run, head) or _finish(run, head) or _deliver_signals(run, head) or _recover(run, head)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +132,10 @@ class _GroupRules(Rules):
     def donors(self) -> tuple[int, ...]:
         """The other groups that can give this one the training state."""
         return tuple(n for n in self.run.staying() if n != self.group)
+
+    @property
+    def has_last_state(self) -> bool:
+        return not self.donors
 
     @property
     def is_member(self) -> bool:
@@ -286,16 +293,28 @@ def _shut_down(run: _Run, head: Plan) -> Decisions | None:
         return None
     if shutdown.gathering:
         return {None: Wait(reason=shutdown.reason)}
-    has_use = bool(training(view)) and (kept.directory is not None if shutdown.whole else kept.enabled)
+    has_use = bool(training(view)) and shutdown.keeps_state(kept)
     pause = has_use and seen.leaving in ("gather", "pause") and not pausing.problem(view, head)
-    if pause and not all(run.observed(n).pause_overdue for n in training(view)):
-        whole = replace(run.whole, observed=replace(seen, pause_overdue=False))
-        if (moving := whole.wait_for_pause(head, shutdown.reason)) is not None:
-            return {None: moving}
+    if pause and (moving := _wait_for_pause(run, head, shutdown.reason)) is not None:
+        return {None: moving}
     if not shutdown.whole:
         reason = f"{shutdown.reason}; not enough standbys are there to take over"
         return {None: Wait(reason=reason, pause=pause, going=shutdown.nodes)}
     return _together(run, _last_parts(run, head, shutdown), pause=pause)
+
+
+def _wait_for_pause(run: _Run, head: Plan, why: str) -> Wait | None:
+    if all(run.observed(n).pause_overdue for n in training(run.view)):
+        return None
+    return replace(run.whole, observed=replace(run.whole.observed, pause_overdue=False)).wait_for_pause(head, why)
+
+
+def _deliver_signals(run: _Run, head: Plan) -> Decisions | None:
+    if (found := signals.due(run.view)) is None:
+        return None
+    (delivery, why), pause = found, run.whole.checkpointing.enabled and not pausing.problem(run.view, head)
+    moving = _wait_for_pause(run, head, why) if pause else None
+    return {None: moving or Wait(reason=why, pause=pause, delivery=delivery)}
 
 
 def _last_parts(run: _Run, head: Plan, shutdown: preemption.Shutdown) -> dict[int, Decision]:
@@ -318,7 +337,7 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
         if absent == [0] and len(candidates(views[0])) >= run.quorum.replica_nodes:
             return None
         causes = {n: _head(views[n]).cause for n in late}
-        owing = [n for n, cause in causes.items() if n == 0 or (cause and not fallback.is_from_outside(cause))]
+        owing = [n for n, cause in causes.items() if n == 0 or (cause and _has_work_left(cause))]
         if owing and all(map(is_complete, views)):
             why = f"replica {some_names(owing)} came back too late for the end of the program, so all repeat it"
             found, taken = dict[int, Decision](), frozenset[str]()
@@ -331,7 +350,27 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
         reason += (
             f"; replica {some_names(left_out)} was not there at the end, so what only its ranks do then is not done"
         )
-    return {None: Finish(record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=head.generation))}
+        if 0 in left_out:
+            return _without_rank_0(run, head, reason)
+    files = {n: final_files(run.of(n), _head(views[n])) for n in ended if n not in late or not has_result}
+    if waits := [each for each in files.values() if isinstance(each, Wait)]:
+        frozen = {n: each if isinstance(each, Wait) else Wait(reason="", freeze=True) for n, each in files.items()}
+        return {None: Wait(reason=waits[0].reason), **frozen}
+    parts = {n: each for n, each in files.items() if isinstance(each, Plan)}
+    plan = replace(run_plan(run.view, parts, min(parts)), reason=parts[min(parts)].reason) if parts else None
+    return {None: succeeded(head, reason, plan)}
+
+
+def _has_work_left(cause: Cause) -> bool:
+    """Return whether the end of the others may not be that of this replica's program. A signal may have ended all."""
+    return cause.exit_status == 0 or not fallback.is_from_outside(cause)
+
+
+def _without_rank_0(run: _Run, head: Plan, reason: str) -> Decisions:
+    """End a run that has trained to its end without the rank that usually saves the results."""
+    reason += ". It has rank 0, so the job must be started again"
+    end = preemption.Shutdown(reason=reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST, sets_aside=True)
+    return _together(run, _last_parts(run, head, end))
 
 
 def _recover(run: _Run, head: Plan) -> Decisions:

@@ -72,6 +72,7 @@ class Resume:
     - ``refused``: none can be restored because the states are from a group of another shape.
     - ``incomplete``: newer states of which only parts are reported.
     - ``topology``: the shape of the group that has captured the state, "" if it is the new group's.
+    - ``is_finished``: its files say that a job has ended well with it.
     """
 
     step: int
@@ -88,6 +89,7 @@ class Resume:
     holders: dict[str, tuple[str, ...]] = field(default_factory=dict)
     incomplete: tuple[Key, ...] = ()
     topology: str = ""
+    is_finished: bool = False
 
 
 def valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
@@ -264,6 +266,7 @@ def resume(
                 holders={str(s): nodes for s, nodes in found.holders.items()} if view.keys.is_large else {},
                 incomplete=found.incomplete,
                 topology=found.topology,
+                is_finished=any(copy.is_finished for copy in known.stock.copies[Key(found.step, found.origin)]),
             )
         case NothingToRestore():
             began_again = head is not None and not head.recovery_step and bool(known.stock.copies)

@@ -62,7 +62,7 @@ def main(argv: list[str]) -> None:
     claim = begin(int(argv[0]), files=_MAX_FILES)
     settings = msgspec.json.decode(argv[1], type=SidecarSettings)
     signals: list[int] = []
-    for number in (signal.SIGTERM, signal.SIGINT):  # etcd most likely gets them too
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):  # etcd most likely gets them too
         signal.signal(number, lambda number, _: signals.append(number))
     lifetime = MemberLifetime(
         founds=settings.founds,

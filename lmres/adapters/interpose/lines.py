@@ -1,0 +1,126 @@
+"""Follow the lines of one frame for a long time, while the functions that it calls run at full speed.
+
+Since Python 3.12, ``sys.monitoring`` does that. Before, a trace function slows every call. So it takes itself off when
+a function is called, and leaves an object with that frame whose end puts it on again. There a debugger or ``coverage``
+goes first, and the lines are then not followed.
+"""
+
+from __future__ import annotations
+
+import atexit
+import sys
+from collections.abc import Callable
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
+from threading import get_ident
+from types import CodeType, FrameType
+from typing import Any
+
+from lmres.adapters.interpose.untraced import untraced
+
+RETURNS = 0
+"""In place of a line."""
+SUSPENDS = CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR
+_TOOLS = (4, 3)
+"""The ids that Python reserves for no kind of tool."""
+
+
+class _Monitored:
+    def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
+        self._on_line, self._monitoring = on_line, vars(sys)["monitoring"]
+        self._tool: int | None = None
+        self._code: CodeType | None = None
+        self._frame = 0
+
+    def follow(self, frame: FrameType) -> None:
+        """Begin, or go on. No reference to the frame is kept."""
+        self._frame, monitoring = id(frame), self._monitoring
+        if frame.f_code is self._code:
+            return
+        self.stop()
+        if self._tool is None:
+            self._tool = next((tool for tool in _TOOLS if monitoring.get_tool(tool) is None), None)
+            if self._tool is None:
+                return
+            monitoring.use_tool_id(self._tool, "lmres")
+            monitoring.register_callback(self._tool, monitoring.events.LINE, self._at_line)
+            monitoring.register_callback(self._tool, monitoring.events.PY_RETURN, self._at_return)
+        self._code = frame.f_code
+        monitoring.set_local_events(self._tool, self._code, monitoring.events.LINE | monitoring.events.PY_RETURN)
+
+    def renew(self) -> None:
+        """Go on after another tracing has ended."""
+
+    def stop(self) -> None:
+        if self._code is not None:
+            self._monitoring.set_local_events(self._tool, self._code, 0)
+        self._code = None
+
+    def _at_line(self, code: CodeType, line: int) -> None:
+        if id(frame := sys._getframe(1)) == self._frame:
+            self._on_line(frame, line)
+
+    def _at_return(self, code: CodeType, offset: int, value: Any) -> None:
+        if id(frame := sys._getframe(1)) == self._frame:
+            self._on_line(frame, RETURNS)
+
+
+class _Traced:
+    def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
+        self._on_line, self._frame = on_line, 0
+        atexit.register(self.stop)
+
+    def follow(self, frame: FrameType) -> None:
+        self._frame = id(frame)
+        if frame.f_trace is None and sys.gettrace() in (None, self._at_call):
+            frame.f_trace = self._at_event
+        self.renew()
+
+    def renew(self) -> None:
+        if self._frame and sys.gettrace() is None and _is_main_thread():
+            sys.settrace(self._at_call)
+
+    def stop(self) -> None:
+        self._frame = 0
+        if sys.gettrace() == self._at_call:
+            sys.settrace(None)
+
+    def _at_call(self, frame: FrameType, event: str, argument: Any) -> Any:
+        code = frame.f_code
+        if code.co_flags & SUSPENDS or code in _OURS or sys.gettrace() != self._at_call:
+            return None
+        sys.settrace(None)
+        frame.f_trace_lines = False
+        return _Left(self)
+
+    def _at_event(self, frame: FrameType, event: str, argument: Any) -> None:
+        if id(frame) == self._frame and event in ("line", "return"):
+            self._on_line(frame, frame.f_lineno if event == "line" else RETURNS)
+
+
+class _Left:
+    """The trace function of a frame that was called."""
+
+    __slots__ = ("_traced",)
+
+    def __init__(self, traced: _Traced) -> None:
+        self._traced = traced
+
+    def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
+        return None
+
+    def __del__(self) -> None:
+        self._traced.renew()
+
+
+def _is_main_thread() -> bool:
+    return get_ident() == _MAIN
+
+
+_MAIN = get_ident()
+_OURS = {_Left.__del__.__code__, _Traced.renew.__code__}
+Lines = _Monitored if sys.version_info >= (3, 12) else _Traced
+"""``on_line(frame, line)`` is called before each line of the frame, and when it returns."""
+
+for _each in (_Monitored._at_line, _Monitored._at_return, _Traced._at_call, _Traced._at_event, _Left.__call__):
+    untraced(_each.__code__, all_below=True)
+untraced(_Left.__del__.__code__, all_below=True)

@@ -1,0 +1,187 @@
+"""See the program leave its outermost training loop, and bring a new process back to that moment.
+
+A loop is left at its header, or by a block that ends with ``break``, ``return`` or ``sys.exit``. The state is captured
+as it was at the header, or at the ``if`` of that block: that statement is the route's ``exit``. A new process arrives
+there, and the statement decides again. So the loop ends at once, unless it now goes further.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+import sys
+import types
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+from typing import Any, NamedTuple
+
+from lmres.adapters.interpose.lines import RETURNS, SUSPENDS, Lines
+from lmres.adapters.resume.source import Function, Loop, Statement, blocks, function_of
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.scopes import scope_of
+
+_EXITS = ("sys.exit(0)", "sys.exit()", "exit(0)", "exit()", "quit()", "raise SystemExit(0)", "raise SystemExit")
+_RANGE = type(iter(range(0)))
+
+
+class Exit(NamedTuple):
+    """The statement that decides to leave, and the frame's offset and iterators then. ``is_counted``: it is the header
+    of a loop that has used up a count."""
+
+    statement: Statement
+    offset: int
+    iterators: dict[int, Any]
+    is_counted: bool = False
+
+
+class LoopEnd:
+    """Calls ``on_left`` in the frame of the loop. Meanwhile that frame shows as it was at the ``Exit``."""
+
+    def __init__(self, on_left: Callable[[FrameType, Exit], None]) -> None:
+        self._on_left, self._lines = on_left, Lines(self._at_line)
+        self._loop: Loop | None = None
+        self._exits: dict[int, Statement] = {}
+        self._deciding: Exit | None = None
+        """Set for one line: if the next one is outside, the loop has ended."""
+        self.renew = self._lines.renew
+
+    def watch(self, frame: FrameType, loop: Loop, *, has_arrived: bool = False) -> None:
+        """``has_arrived``: the frame's present line is about to begin."""
+        if frame.f_code.co_flags & SUSPENDS or not frames.has_known_layout():
+            return
+        self._loop, self._exits, self._deciding = loop, _exits(function_of(frame), loop), None
+        self._lines.follow(frame)
+        if has_arrived:
+            self._at_line(frame, frame.f_lineno)
+
+    def stop(self) -> None:
+        self._loop = self._deciding = None
+        self._lines.stop()
+
+    def _at_line(self, frame: FrameType, line: int) -> None:
+        if (loop := self._loop) is None:
+            return
+        if loop.statement.last < line <= loop.end:
+            self._deciding = None
+            if (statement := self._exits.get(line)) is not None:
+                self._deciding = _in_body(frame, statement)
+                if not _is_one_line(statement):
+                    self._leave(frame, self._deciding)
+        elif loop.has(line):
+            self._deciding = self._deciding or _at_header(frame, loop)
+        elif self._deciding is not None and not _is_raising(frame, line):
+            self._leave(frame, self._deciding)
+        else:
+            self.stop()
+
+    def _leave(self, frame: FrameType, found: Exit) -> None:
+        self.stop()
+        with frames.shown_at(frame, found.offset, found.iterators):
+            self._on_left(frame, found)
+
+
+def _at_header(frame: FrameType, loop: Loop) -> Exit | None:
+    if loop.target is None:
+        return Exit(loop.statement, frame.f_lasti, {}, isinstance(loop.statement.node.test, ast.Compare))
+    if frame.f_lasti not in loop.gates:
+        return None
+    offset, slot = _asking(frame)
+    iterator = frames.on_stack(frame, slot)
+    return Exit(loop.statement, offset, {slot: iterator if _counts(iterator) else iter(())}, _counts(iterator))
+
+
+def _in_body(frame: FrameType, statement: Statement) -> Exit:
+    flow = flow_of(frame.f_code)
+    iterators = {slot: frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti)}
+    before = (
+        at for at in range(flow.index(frame.f_lasti), -1, -1) if statement.first <= flow.lines[at] <= statement.last
+    )
+    return Exit(statement, flow.instructions[next(before, flow.index(frame.f_lasti))].offset, iterators)
+
+
+def _asking(frame: FrameType) -> tuple[int, int]:
+    """Return the offset of the ``FOR_ITER`` that the frame is about to run, after its prefixes, and its slot."""
+    flow = flow_of(frame.f_code)
+    offset = next(each.offset for each in flow.instructions[flow.index(frame.f_lasti) :] if each.opname == "FOR_ITER")
+    return offset, flow.iterators(offset)[-1]
+
+
+def _counts(iterator: Any) -> bool:
+    """Return whether a range ends this iterator. Any other one is captured as empty."""
+    parts = iterator.__reduce__()[1] if type(iterator) in (zip, enumerate) else ()
+    return type(iterator) is _RANGE or any(map(_counts, parts))
+
+
+def _is_raising(frame: FrameType, line: int) -> bool:
+    flow = flow_of(frame.f_code)
+    name = flow.instructions[flow.index(frame.f_lasti)].opname
+    return "RETURN" not in name if line == RETURNS else name == "PUSH_EXC_INFO" or sys.exc_info()[0] is not None
+
+
+def _is_one_line(statement: Statement) -> bool:
+    """Return whether it is like ``if done: break``, whose line begins before the decision."""
+    node = statement.node
+    return isinstance(node, ast.If) and node.body[0].lineno == node.test.end_lineno
+
+
+@functools.lru_cache(maxsize=16)
+def _exits(function: Function, loop: Loop) -> dict[int, Statement]:
+    """Return for the first line of each block that leaves the loop the statement that decides it."""
+    by_node = {id(each.node): each for each in function.statements}
+    found = {}
+
+    def search(owner: Any, block: Sequence[Any], *, may_break: bool) -> None:
+        last = block[-1]
+        is_exit = isinstance(last, (ast.Expr, ast.Raise)) and ast.unparse(last) in _EXITS
+        if is_exit or isinstance(last, ast.Return) or (may_break and isinstance(last, ast.Break)):
+            first, deciding = (block[0], owner) if isinstance(owner, ast.If) else (last, last)
+            found[first.lineno] = by_node[id(deciding)]
+        for node in block:
+            is_loop = isinstance(node, (ast.For, ast.While))
+            for inner in blocks(node):
+                search(node, inner, may_break=may_break and not (is_loop and inner is node.body))
+
+    search(None, loop.statement.node.body, may_break=True)
+    return found
+
+
+# -- a new process -----------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def at_header(frame: FrameType, loop: Loop) -> Iterator[None]:
+    """Let the state be written into a frame that is about to ask its loop's header for the first time."""
+    if loop.target is None:
+        yield
+        return
+    offset, slot = _asking(frame)
+    if not _counts(fresh := frames.on_stack(frame, slot)):
+        frames.put_on_stack(frame, slot, iter(()))
+    with frames.shown_at(frame, offset, {}):
+        yield
+    last = scope_of(frame).variables().get(getattr(loop.target, "id", ""))
+    if type(fresh) is types.GeneratorType and type(last) is int and _counts_up_to(fresh, last):
+        frames.put_on_stack(frame, slot, fresh)
+
+
+def _counts_up_to(numbers: Iterator[Any], last: int) -> bool:
+    """Take numbers while they rise, as from a progress bar around a range. Return whether ``last`` was among them."""
+    before = None
+    for number in numbers:
+        if type(number) is not int or number >= last or (before is not None and number <= before):
+            return type(number) is int and number == last
+        before = number
+    return False
+
+
+def jump_to(frame: FrameType, loop: Loop, statement: Statement | None) -> bool:
+    """Jump from the head of the loop to this statement, or else out of the loop. Return whether Python allows it."""
+    for line in (*([statement.first] if statement is not None else []), *loop.exits()):
+        with contextlib.suppress(ValueError), warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # of variables that are not assigned yet
+            frame.f_lineno = line  # type: ignore[misc]
+            return True
+    return False

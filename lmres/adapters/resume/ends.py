@@ -1,0 +1,58 @@
+"""Tell the end of the training from an interruption, and capture the last step.
+
+A loop that ends after a signal has been interrupted, and nothing more is captured. Only one that has used up its count
+is complete all the same. An outer loop may do that because each inner one ends at once, so there no flag that a handler
+has set may be left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import FrameType
+
+from lmres.adapters.resume.checkpointer import Checkpointer
+from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.resume.ending import Exit
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.handlers import HandlerChanges
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.runtime.signals import Signals
+
+
+class TrainingEnd:
+    """``signals``: None without an agent. ``refusal`` is called if the loop ends without a step in this process."""
+
+    def __init__(
+        self,
+        engine: ResumeEngine,
+        checkpointer: Checkpointer,
+        contents: ProgramContents,
+        report: Reporter,
+        signals: Signals | None,
+    ) -> None:
+        self.refusal: Callable[[], None] | None = None
+        self._engine, self._checkpointer, self._report, self._signals = engine, checkpointer, report, signals
+        self._handlers = HandlerChanges(engine, contents)
+        contents.edit = self._handlers.hide
+        if signals is not None:
+            signals.program = self._handlers
+
+    def at_forward(self, frame: FrameType) -> None:
+        if self._signals is not None:
+            self._signals.at_forward(frame)
+
+    def left_loop(self, frame: FrameType, found: Exit) -> None:
+        engine, checkpointer, signals = self._engine, self._checkpointer, self._signals
+        step, is_idle = engine.steps, engine.steps == engine.started_at
+        if signals is not None and signals.is_interrupted:
+            if not found.is_counted or (engine.loops.depth > 1 and self._handlers.has_flag(frame)):
+                if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
+                    checkpointer.before_step([step])
+                return
+            signals.forget()
+        if is_idle and self.refusal is not None:
+            self.refusal()
+        if is_idle or checkpointer.capture_last(step, (frame, None)):
+            self._report.loop_ended(step)
+        if signals is not None:
+            signals.deliver(frame)

@@ -1,0 +1,110 @@
+"""Keep what the program's signal handlers change out of its state. A restored ``should_stop`` would end the next job.
+
+The program is walked before and after a handler. Later captures get the earlier value of each plain variable that
+differs, until the program itself changes that again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import Kind, Node, is_node, same
+from lmres.adapters.variables.scopes import Scope, scopes
+from lmres.adapters.variables.walk import Walk
+
+_ITEMS = None
+"""The place of all items of a list or a set."""
+MAX_ITEMS = 256
+
+
+class HandlerChanges:
+    """The ``Program`` of ``runtime.signals``."""
+
+    def __init__(self, engine: ResumeEngine, contents: ProgramContents) -> None:
+        self._engine, self._contents = engine, contents
+        self._changes: dict[tuple[int, str], dict[Any, tuple[Any, Any]]] = {}
+        """By object and place, the values before and after."""
+
+    @property
+    def is_protected(self) -> bool:
+        return self._engine.is_protected
+
+    @property
+    def is_training(self) -> bool:
+        return self.is_protected and self._engine.phase == "live" and not self._engine.has_left_loop
+
+    def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None:
+        before = self._walk(frame)
+        try:
+            call()
+        finally:
+            if before is not None and (after := self._walk(frame)) is not None:
+                self._note(dict(_by_object(before)), after)
+
+    def has_flag(self, frame: FrameType) -> bool:
+        """Return whether a variable is still set that was false or None before a handler."""
+        if self._changes and (found := self._walk(frame)) is not None:
+            self.hide(found)
+        return any(
+            old in (False, None, []) and type(old) is not int
+            for each in self._changes.values()
+            for old, _ in each.values()
+        )
+
+    def hide(self, found: Walk) -> None:
+        """Put the earlier values into a graph."""
+        for key, node in _by_object(found) if self._changes else ():
+            if (changes := self._changes.get(key)) is not None:
+                now = _places(node)
+                self._changes[key] = {at: pair for at, pair in changes.items() if _is(now.get(at, MISSING), pair[1])}
+                _put(node, now | {at: old for at, (old, _) in self._changes[key].items()})
+
+    def _walk(self, frame: FrameType | None) -> Walk | None:
+        if not (self.is_protected and self._contents.set_up):
+            return None
+        found: Walk | None = self._engine.tried("its variables cannot be read", self._contents.walk, scopes(frame))
+        return found
+
+    def _note(self, before: dict[tuple[int, str], Node], after: Walk) -> None:
+        for key, node in _by_object(after):
+            then = _places(before[key]) if key in before else {}
+            for at, new in _places(node).items() if key in before else ():
+                old = then.get(at, MISSING)
+                is_plain = not any(map(is_node, old if at is _ITEMS and old is not MISSING else [old]))
+                if is_plain and not same(old, new):
+                    changes = self._changes.setdefault(key, {})
+                    changes[at] = changes.get(at, (old,))[0], new
+
+
+def _by_object(found: Walk) -> Iterator[tuple[tuple[int, str], Node]]:
+    for each, node in zip(found.objects[1:], found.graph[1:], strict=True):
+        if node.kind in (Kind.SCOPE, Kind.OBJECT) and len(node.items) <= MAX_ITEMS:
+            owner = (each.frame if each.names is None else each.names) if type(each) is Scope else each
+            yield (id(owner), node.label), node
+
+
+def _places(node: Node) -> dict[Any, Any]:
+    found: dict[Any, Any] = dict(zip(node.names, node.values, strict=True))
+    if node.keys is not None and not any(map(is_node, node.keys)):
+        return found | {(key,): item for key, item in zip(node.keys, node.items, strict=True)}
+    return found | ({_ITEMS: list(node.items)} if node.keys is None and node.kind is Kind.OBJECT else {})
+
+
+def _put(node: Node, places: dict[Any, Any]) -> None:
+    places = {at: value for at, value in places.items() if value is not MISSING}
+    node.names = [at for at in places if type(at) is str]
+    node.values = [places[at] for at in node.names]
+    if node.keys is not None and not any(map(is_node, node.keys)):
+        node.keys = [at[0] for at in places if type(at) is tuple]
+        node.items = [places[key,] for key in node.keys]
+    node.items = places.get(_ITEMS, node.items)
+
+
+def _is(now: Any, then: Any) -> bool:
+    """Return whether a place is unchanged. The numbers of nodes differ between walks, so lists count by length."""
+    return len(now) == len(then) if type(now) is type(then) is list else same(now, then)

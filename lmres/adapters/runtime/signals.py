@@ -1,0 +1,232 @@
+"""Tell the agent of each signal that may end the program, and hold it back until the step is captured.
+
+While the program trains under protection, a ``_Holder`` stands in for its handler, or for the default action. A held
+signal is delivered once: after the agents have paused all ranks at a captured step (``planner/signals.py``), when the
+worker is being stopped, or after ``HOLD_S``. At any other time the program gets its signals at once.
+
+Python runs a handler only in the main thread, which may wait in a collective. So a thread reads the wakeup descriptor
+of ``signal``. It reports the signals that are not held, and ends a stopped worker that has no handler.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import os
+import select
+import signal
+import threading
+import time
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, Protocol
+
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.page import DELIVERY_AT, NOTE, STOPPED_AT
+from lmres.system.linux import END_SIGNALS, USER_SIGNALS
+
+HOLD_S = 150.0
+"""Longer than the agents wait for a pause."""
+FORWARD_S = 0.5
+"""How long a signal that is due waits for the next forward, at which all ranks get theirs."""
+FORGOTTEN_AFTER = 100
+"""Without protection the end of the loop is not seen. There a user signal counts for so many steps, and so does
+the signal of another rank everywhere."""
+_DUE = int(signal.SIGRTMAX) - 5
+_POLL_S = 0.005
+_WATCHED = (*END_SIGNALS, *USER_SIGNALS)
+
+
+class Program(Protocol):
+    @property
+    def is_protected(self) -> bool: ...
+
+    @property
+    def is_training(self) -> bool: ...
+
+    def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None: ...
+
+
+class _Holder:
+    """A program that has kept one as its "previous handler" gets what it stands for."""
+
+    def __init__(self, signals: Signals, action: Any) -> None:
+        self.signals, self.action = signals, action
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if signal.getsignal(number) is self:
+            self.signals.receive(number, self.action, frame)
+        elif callable(self.action):
+            self.action(number, frame)
+
+
+class Signals:
+    """Create it in the main thread. ``program``: set if its state is captured."""
+
+    def __init__(self, session: WorkerSession) -> None:
+        self.program: Program | None = None
+        self._session = session
+        self._held: dict[int, Any] = {}
+        self._held_s, self._held_word = 0.0, 0
+        self._got: set[int] = set()
+        self._got_at = self._cleared_word = self._steps_since_word = 0
+        self._is_due = self._is_delivering = self._has_handled_stop = False
+        self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        _show_as_default()
+        self._take_wakeups()
+        if signal.getsignal(_DUE) is signal.SIG_DFL:
+            signal.signal(_DUE, lambda _, frame: self.deliver(frame))
+        threading.Thread(target=self._watch, name="lmres-signals", daemon=True).start()
+        os.register_at_fork(after_in_child=self._leave_child)
+        atexit.register(self._report_wakeups)
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether this program or that of another rank has got a signal, which may be why it ends."""
+        return bool(self._got) or self._word(DELIVERY_AT) != self._cleared_word or self._is_stopped
+
+    @property
+    def _is_stopped(self) -> bool:
+        return bool(self._word(STOPPED_AT))
+
+    def _word(self, at: int) -> int:
+        return int(NOTE.unpack_from(self._session.page, at)[0])
+
+    def forget(self) -> None:
+        """Note that the signals so far have not ended the training."""
+        self._got, self._cleared_word = set(), self._word(DELIVERY_AT)
+        self._session.send(b'{"kind": "trained"}')
+
+    # -- the main thread -----------------------------------------------------------------------------------------------
+
+    def at_step(self) -> None:
+        """Stand in for the handlers that the program has now."""
+        self._steps_since_word = self._steps_since_word + 1 if self._word(DELIVERY_AT) != self._cleared_word else 0
+        if self._steps_since_word > FORGOTTEN_AFTER:
+            self._cleared_word = self._word(DELIVERY_AT)
+        if self.program is None or not self.program.is_protected:
+            if self._got and self._got <= set(USER_SIGNALS) and self._session.step - self._got_at > FORGOTTEN_AFTER:
+                self.forget()
+        elif threading.current_thread() is threading.main_thread() and self._session.attached:
+            for number in _WATCHED:
+                action = _getsignal(number)
+                is_default = action == signal.SIG_DFL and number in END_SIGNALS
+                if type(action) is not _Holder and (callable(action) or is_default):
+                    signal.signal(number, _Holder(self, action))
+
+    def at_forward(self, frame: FrameType) -> None:
+        if self._held and self._word(DELIVERY_AT) != self._held_word:
+            self.deliver(frame)
+
+    def receive(self, number: int, action: Any, frame: FrameType | None) -> None:
+        is_training = self.program is not None and self.program.is_training and not self._session.crashing
+        is_held = is_training and not self._is_stopped
+        if not self._held:
+            self._held_s, self._held_word, self._is_due = time.monotonic(), self._word(DELIVERY_AT), False
+        self._held.setdefault(number, action)
+        if is_held:
+            self._report(number, is_held=True)
+            os.write(self._write, b"\0")
+        else:
+            self.deliver(frame)
+
+    def deliver(self, frame: FrameType | None) -> None:
+        """Let the program have the held signals, one after the other. Raises what its handlers raise."""
+        if self._is_delivering:
+            return
+        self._is_delivering = True
+        try:
+            while self._held:
+                number = next((n for n, action in self._held.items() if callable(action)), next(iter(self._held)))
+                self._act(number, self._held.pop(number), frame)
+        finally:
+            self._is_delivering = False
+
+    def _act(self, number: int, action: Any, frame: FrameType | None) -> None:
+        self._report(number)
+        if not callable(action):
+            if not self._has_handled_stop:  # else that handler has its time, and the agent kills
+                _die(number)
+        elif self._is_stopped or self.program is None:
+            self._has_handled_stop = self._is_stopped
+            action(number, frame)
+        else:
+            self.program.run_handler(lambda: action(number, frame), frame)
+
+    def _take_wakeups(self) -> None:
+        if (theirs := signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)) != -1:
+            signal.set_wakeup_fd(theirs)
+
+    def _leave_child(self) -> None:
+        self.program, self._held = None, {}
+        atexit.unregister(self._report_wakeups)
+        if (descriptor := signal.set_wakeup_fd(-1)) != self._write:
+            signal.set_wakeup_fd(descriptor)
+        for number in _WATCHED:
+            if type(holder := signal.getsignal(number)) is _Holder:
+                signal.signal(number, holder.action)
+
+    # -- any thread ----------------------------------------------------------------------------------------------------
+
+    def _report(self, number: int, *, is_held: bool = False) -> None:
+        self._got, self._got_at = self._got if is_held else self._got | {number}, self._session.step
+        name, held = signal.Signals(number).name.encode(), b"true" if is_held else b"false"
+        self._session.send(b'{"kind": "signal", "name": "%s", "is_held": %s}' % (name, held))
+
+    def _report_wakeups(self) -> bytes:
+        """Report the signals that have gone to the program's own handlers. Return all that have come."""
+        numbers = b""
+        with contextlib.suppress(OSError):
+            numbers = os.read(self._read, 4096)
+        for number in set(numbers).intersection(_WATCHED):
+            if type(signal.getsignal(number)) is not _Holder:
+                self._report(number)
+        return numbers
+
+    def _watch(self) -> None:
+        poller, due_s = select.poll(), 0.0
+        poller.register(self._read, select.POLLIN)
+        while not any(event != select.POLLIN for _, event in poller.poll(_POLL_S * 1000 if self._held else None)):
+            numbers, held, now_s = self._report_wakeups(), list(self._held.values()), time.monotonic()
+            holder = signal.getsignal(signal.SIGTERM)
+            is_fatal = signal.SIGTERM in numbers and type(holder) is _Holder and not callable(holder.action)
+            if is_fatal and self._is_stopped and not (any(map(callable, held)) or self._is_delivering):
+                self._act(signal.SIGTERM, signal.SIG_DFL, None)
+            if not held or self._word(DELIVERY_AT) == self._held_word:
+                due_s = now_s + FORWARD_S
+            is_over = now_s >= min(due_s, self._held_s + HOLD_S) or self._is_stopped
+            if held and is_over and not self._is_due:
+                self._is_due = True
+                signal.pthread_kill(threading.main_thread().ident or 0, _DUE)
+
+
+def install(session: WorkerSession) -> Signals | None:
+    """Return None if another thread imports torch, since only the main thread may set handlers."""
+    return Signals(session) if threading.current_thread() is threading.main_thread() else None
+
+
+_getsignal: Callable[[int], Any] = vars(signal)["_signal"].getsignal
+"""``signal.getsignal`` takes microseconds, since it tries to find each handler in an enumeration."""
+
+
+def _set_in_libc(number: int, action: int) -> None:
+    """Set what the kernel does, from any thread, without a change of what Python shows."""
+    handle = ctypes.CDLL(None).signal
+    handle.argtypes, handle.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
+    handle(number, int(action))
+
+
+def _die(number: int) -> None:
+    _set_in_libc(number, signal.SIG_DFL)
+    os.kill(os.getpid(), number)
+
+
+def _show_as_default() -> None:
+    """A worker begins with the user signals ignored. Lightning would take that for a handler, and not set its own."""
+    ignored = [number for number in USER_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ignored)
+    for number in ignored:
+        signal.signal(number, signal.SIG_DFL)
+        _set_in_libc(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
