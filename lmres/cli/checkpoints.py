@@ -140,6 +140,7 @@ def _facts(step: KeptStep) -> dict[str, Any]:
         "verified": step.is_complete and all(copy.trust == "verified" for copy in copies),
         "set_aside": any(copy.is_aside for copy in copies),
         "banned": any(copy.is_banned for copy in copies),
+        "finished": any(copy.is_finished for copy in copies),
     }
 
 
@@ -159,6 +160,7 @@ def _remarks(facts: dict[str, Any]) -> list[str]:
         "replicas agree": facts["verified"],
         "set aside": facts["set_aside"],
         "banned": facts["banned"],
+        "finished": facts["finished"],
         "default": facts["default"],
     }
     return [text for text, holds in said.items() if holds]

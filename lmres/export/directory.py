@@ -126,7 +126,7 @@ def _read_step(storage: Storage[Any], folder: Place) -> KeptStep | None:
         elif wrong := list(_wrong_sizes(storage, folder, copy)):
             damaged += wrong
         else:
-            copies.append(replace(copy, is_aside=layout.SET_ASIDE in names, is_banned=layout.BANNED in names))
+            copies.append(layout.with_marks(copy, names))
     if key is None and damaged:
         raise DurableError(f"{damaged[0].file} {damaged[0].problem}")
     if key is None or not entries:

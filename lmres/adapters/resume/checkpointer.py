@@ -11,7 +11,7 @@ import contextlib
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from types import FrameType
 from typing import Any
@@ -35,7 +35,7 @@ from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.outputs import places
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints, step_of_optimizers
 from lmres.adapters.resume.pace import CapturePace
-from lmres.adapters.resume.pause import CanNotSave, WorkerPause
+from lmres.adapters.resume.pause import MAX_PAUSE_S, PAUSE_ROUNDS, CanNotSave, WorkerPause
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.runtime.interrupts import pass_on
@@ -117,7 +117,7 @@ class Checkpointer(ReleasedState):
         self._steps = 0
         self._intervals = (0, 0)
         self._reserved: tuple[int, int] | None = None
-        self._reservations = self._shared_growths = 0
+        self._reservations = self._shared_growths = self._seals = 0
         self._pending: _Capture | None = None
         self._first_guesses: list[Guess] | None = None
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
@@ -332,6 +332,55 @@ class Checkpointer(ReleasedState):
         wanted, replays = (pace.wanted, pace.replays_wanted) if pace.is_measured else (0, 0)
         self._vault.pace(interval=pace.interval, wanted=wanted, replay_interval=replays, overhead=pace.overhead)
 
+    def capture_last(self, step: int, moment: Moment) -> bool:
+        """Capture exactly this step now, whatever the interval. All ranks must call this at the same step.
+
+        Return True when the vault has the step and has sent its copies. Return False if the state is not finite or not
+        protected, or if the vault takes longer than a pause may. Training may go on afterwards.
+        """
+        if self._engine.is_protected and not self._contents.set_up:
+            self._guarded(lambda: self._end_set_up(moment[0]))
+        return self._insist(step, moment, flushes=True)
+
+    def _insist(self, step: int, moment: Moment, *, flushes: bool) -> bool:
+        """Wait until this step is sealed, and return whether it is. ``flushes``: also wait for its copies."""
+        is_done, attempt = False, None
+
+        def go_on() -> None:
+            nonlocal is_done, attempt
+            running, attempt = attempt or self._attempt(step, moment, flushes=flushes), None
+            is_done = next(running)
+            attempt = running  # not after an error: the next vault is asked from the beginning
+
+        end_s = time.monotonic() + MAX_PAUSE_S
+        while self._engine.is_protected and self._nonfinite_step != step:
+            self._guarded(go_on)
+            if is_done or time.monotonic() >= end_s + PAUSE_ROUNDS * self._vault.round_s:
+                break
+            self._report.alive()
+            time.sleep(_POLL_S)
+        return is_done
+
+    def _attempt(self, step: int, moment: Moment, *, flushes: bool) -> Iterator[bool]:
+        """Hand this step to the present vault. Yield False for each wait, and at last True."""
+        if self._pending is not None:
+            self._seal()
+        self._vault.insist(step)
+        while (opened := self._vault.poll_opened()) is None:
+            yield False
+        is_sealed, seals = opened.is_sealed, self._seals
+        while not is_sealed:
+            self._capture(step, moment)  # it may seal at once
+            if self._pending is not None:
+                self._seal()
+            is_sealed = self._seals > seals
+            if not is_sealed:
+                self._vault.need_slot(step)
+                yield False
+        while flushes and not self._vault.poll_flushed(step):
+            yield False
+        yield True
+
     def _save(self, step: int, moment: Moment) -> bool:
         """Capture exactly this step. Return False until the vault is done with it. Raises CanNotSave."""
         flushing, self._flushing_step = self._flushing_step, -1  # if the vault has died, the step is captured again
@@ -508,6 +557,7 @@ class Checkpointer(ReleasedState):
             checksum=copied.checksum,
         )
         self._saved_step = pending.step
+        self._seals += 1
         self._sealed.append(pending.step)
         self._meter.capture_s += blocking_ms / 1000
         self._meter.copy_s += copied.beside_s

@@ -154,14 +154,24 @@ class Vault:
         self._call(messages.Load(prepare), CALL_S)
 
     def save(
-        self, step: int, origin: int, ranks: Sequence[int], sharing: Sequence[int] = (), shared_by: Sequence[int] = ()
+        self,
+        step: int,
+        origin: int,
+        ranks: Sequence[int],
+        sharing: Sequence[int] = (),
+        shared_by: Sequence[int] = (),
+        is_finished: bool = False,
     ) -> None:
         """Start to write these snapshots to files, or to wait for copies on other hosts. ``saved`` reports the result.
 
-        ``sharing``, ``shared_by``: see ``messages.SetAside``.
+        See ``messages.SaveSnapshots`` for the other arguments.
         """
         order = messages.SaveSnapshots(
-            key=Key(step, origin), ranks=tuple(ranks), sharing=tuple(sharing), shared_by=tuple(shared_by)
+            key=Key(step, origin),
+            ranks=tuple(ranks),
+            sharing=tuple(sharing),
+            shared_by=tuple(shared_by),
+            is_finished=is_finished,
         )
         self._call(order, CALL_S)
 

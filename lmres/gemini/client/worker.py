@@ -76,7 +76,8 @@ class WorkerVault:
         """Steps between two replays, likewise."""
         self.round_s = 0.0
         """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
-        self._flush_step = self._flushed_step = self._needed_step = -1
+        self._flush_step = self._flushed_step = self._needed_step = self._insisted_step = -1
+        self._opened: messages.Opened | None = None
         self._loadings = 0
         self._paced: messages.Pace | None = None
         self._wanted: messages.Reserve | None = None
@@ -198,6 +199,18 @@ class WorkerVault:
             self._send(messages.Flush(step))
             self._flush_step = step
         return self._flushed_step == step
+
+    def insist(self, step: int) -> None:
+        """Ask the group to keep this step whatever its gate says. All ranks must. Raises VaultAway."""
+        self._opened, self._insisted_step = None, step
+        self._send(messages.Insist(step))
+
+    def poll_opened(self) -> messages.Opened | None:
+        """Return the answer to ``insist`` once it is there. Raises VaultAway if the vault that was asked is gone."""
+        self._check()
+        if self._insisted_step < 0:
+            raise VaultAway("the vault was replaced")
+        return self._opened
 
     def need_slot(self, step: int) -> None:
         """Say that the training is paused until this step is captured, so that no reader keeps a slot from it."""
@@ -390,7 +403,7 @@ class WorkerVault:
         """Forget the vault. If it has died, return its memory to the system once this worker no longer writes to it."""
         with self._changed:
             self._disconnected = why
-            self._grant = None
+            self._grant, self._insisted_step = None, -1
             left, self._slots = self._slots, {}
             self._changed.notify_all()
         end_s = time.monotonic() + _LEFT_S
@@ -427,6 +440,8 @@ class WorkerVault:
                 self._end(message.why)
             case messages.Flushed():
                 self._flushed_step = message.step
+            case messages.Opened():
+                self._opened = message if message.step == self._insisted_step else self._opened
             case messages.Loading():
                 with self._changed:
                     self._loadings += 1

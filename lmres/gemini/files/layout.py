@@ -19,7 +19,8 @@ Rules:
 6. What cannot be read is never taken for absent: a scan says so (``Scanned``).
 7. A step is removed only by its own history, and only if all its files are understood. A step that is set aside has a
    file ``set-aside`` in its folder and is never removed. If a job has ended with an older step, it also has a file
-   ``banned``, and is restored only if there is no other. Both files are empty.
+   ``banned``, and is restored only if there is no other. A step at which the training has reached its end has a file
+   ``finished``. These marks are empty.
 8. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
    begins with a dot belongs to something incomplete or removed. Where nothing can be renamed, the manifests go first.
 9. A manifest that is not valid is damage, unless its hidden draft is beside it. Then its writer has not finished, and
@@ -59,6 +60,8 @@ from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, 
 MAX_PROBLEMS = 50
 SET_ASIDE = "set-aside"
 BANNED = "banned"
+FINISHED = "finished"
+_MARKS = (SET_ASIDE, BANNED, FINISHED)
 DRAFT = ".draft-"
 _VERSIONS = (1, 2, 3, 4)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
@@ -312,7 +315,7 @@ class _Reader:
             name = _RANK.fullmatch(path.name)
             if name is not None:
                 found[int(name[1])] = found.get(int(name[1]), False) or name[2] == "json"
-            elif path.name not in (SET_ASIDE, BANNED):
+            elif path.name not in _MARKS:
                 self.problems.append(f"{path} was not written by lmres: skipped")
         return found
 
@@ -346,7 +349,12 @@ def _reader(directory: str | Place, run_id: str) -> tuple[_Reader, Place]:
 
 
 def _names_in(folder: Place, ranks: Collection[int]) -> list[Place]:
-    return [folder / name for name in (SET_ASIDE, BANNED, *map(manifest_name, ranks))]
+    return [folder / name for name in (*_MARKS, *map(manifest_name, ranks))]
+
+
+def with_marks(image: Copy, names: Collection[str]) -> Copy:
+    """Return the snapshot with the marks that are among these names in the folder of its step."""
+    return replace(image, is_aside=SET_ASIDE in names, is_banned=BANNED in names, is_finished=FINISHED in names)
 
 
 def _is_manifest(name: str) -> bool:
@@ -373,9 +381,9 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     reader.read_ahead(path for entries in listed.values() for path in entries)
     for key, entries in listed.items():
         folder = steps[key]
-        is_aside, is_banned = folder / SET_ASIDE in entries, folder / BANNED in entries
+        names = {path.name for path in entries}
         found = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
-        images += [replace(image, is_aside=is_aside, is_banned=is_banned) for image in found if image is not None]
+        images += [with_marks(image, names) for image in found if image is not None]
     return Scanned(
         images=tuple(sorted(images, key=lambda found: (-found.step, -found.origin, found.rank))),
         problems=tuple(reader.problems[:MAX_PROBLEMS]),

@@ -30,6 +30,7 @@ from lmres.gemini.files.bucket import Bucket
 from lmres.gemini.files.layout import (
     BANNED,
     DRAFT,
+    FINISHED,
     SET_ASIDE,
     data_files,
     encode_manifest,
@@ -100,13 +101,22 @@ def mark_set_aside(directory: str | Place, run_id: str, key: Key) -> None:
 
 def mark_banned(directory: str | Place, run_id: str, key: Key) -> None:
     """Let the next job prefer all other steps to this one, also if its files come only later. Raises DurableError."""
+    _mark(directory, run_id, key, BANNED)
+
+
+def mark_finished(directory: str | Place, run_id: str, key: Key) -> None:
+    """Record that the training has reached its end at this step. Raises DurableError."""
+    _mark(directory, run_id, key, FINISHED)
+
+
+def _mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
     folder = step_folder(run_folder(directory, run_id), key)
     try:
         if isinstance(folder, Path):
             make_folder(folder)
-        storage_of(folder).put(folder / BANNED)
+        storage_of(folder).put(folder / name)
     except OSError as error:
-        raise DurableError(f"{folder} cannot be marked as banned: {error.strerror or error}") from error
+        raise DurableError(f"{folder} cannot be marked as {name}: {error.strerror or error}") from error
 
 
 def ban_after(directory: str | Place, run_id: str, image: Copy) -> None:

@@ -98,6 +98,7 @@ class Copy:
     ``finite``: no NaN or infinity was found in its floating-point tensors. ``history``: 0 if its files do not name
     one. ``for_all``: the files of this key are complete, and this copy stands for those of all ranks. ``is_aside``: its
     files are never removed. ``is_banned``: a job has ended with an older state, from which the next one continues.
+    ``is_finished``: its files say that the training has reached its end at this step.
     """
 
     rank: int
@@ -115,6 +116,7 @@ class Copy:
     for_all: bool = False
     is_aside: bool = False
     is_banned: bool = False
+    is_finished: bool = False
 
     def __post_init__(self) -> None:
         if min(self.rank, self.step, self.origin) < 0:

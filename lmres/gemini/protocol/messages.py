@@ -222,6 +222,12 @@ class NeedSlot(_Message):
     """The worker is paused, and waits for a slot to capture its step."""
 
 
+class Insist(_Message):
+    """Every worker waits at this step until it is captured, whatever the gate says. The answer is ``Opened``."""
+
+    step: Count
+
+
 # -- to a worker
 
 
@@ -262,6 +268,13 @@ class Flushed(_Message):
     """The digests of this step are computed, and other vaults hold its copies or have had their time for that."""
 
     step: Count
+
+
+class Opened(_Message):
+    """The group keeps a snapshot of this step. ``is_sealed``: the vault has that of this rank already."""
+
+    step: Count
+    is_sealed: bool
 
 
 class Loading(_Message):
@@ -321,12 +334,13 @@ class FreezeSnapshots(_Message):
 
 
 class SaveSnapshots(_Message):
-    """``sharing``, ``shared_by``: see ``SetAside``."""
+    """``sharing``, ``shared_by``: see ``SetAside``. ``is_finished``: mark the files as the end of the training."""
 
     key: Key
     ranks: tuple[Count, ...]
     sharing: tuple[Count, ...]
     shared_by: tuple[Count, ...] = ()
+    is_finished: bool = False
 
 
 class GetSnapshots(_Message):
@@ -539,9 +553,11 @@ class NoPart(_Message):
 
 
 FromWorker: TypeAlias = (
-    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | ReplayReport | Pace | Await | Flush | NeedSlot
+    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | ReplayReport | Pace | Await | Flush | NeedSlot | Insist
 )
-ToWorker: TypeAlias = WorkerWelcome | SlotMemory | GrantSlot | Gate | RoundLimit | Flushed | Loading | Found | NotFound
+ToWorker: TypeAlias = (
+    WorkerWelcome | SlotMemory | GrantSlot | Gate | RoundLimit | Flushed | Opened | Loading | Found | NotFound
+)
 WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
 WithVault: TypeAlias = (
     VaultHello | VaultWelcome | Ping | Pong | Manifest | Held | NotHeld | Report | Verdict | WhoHas | Holders

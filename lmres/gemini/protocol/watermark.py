@@ -8,7 +8,7 @@ order.
 - A key is *whole* in a vault if it is sealed for all ranks of the vault, and all vaults that must hold copies have
   them.
 - A key is *safe* if it is whole in every vault. The newest safe key never goes back to an older one.
-- A key is *dead* if some vault will never have it. That is final.
+- A key is *dead* if some vault will never have it. That is final, unless the workers insist on its step.
 - A buffer may be overwritten only if ``GroupVerdict.reusable`` allows it. So every vault always has the newest safe
   key. This holds for copies of other nodes' snapshots too, so each of them needs two buffers. A vault that dropped its
   copy of the safe key for a newer one would lose both if the owner failed before the newer key was safe.
@@ -17,6 +17,10 @@ order.
 then hear of it at different steps, the next keys are dead too, and a fast training would never be protected. So the hub
 names a step in the near future, the gate, and no vault captures before it. The distance to the gate doubles each
 time this fails and shrinks after successes. There is no gate while captures succeed.
+
+*Insisting.* Some steps must be captured, such as the last one. All workers wait there, and their vaults report it. The
+hub then *opens* that step: it takes back the gate, and the floors that the gate had raised. Workers capture the step
+only after that verdict, so no older verdict can call it dead.
 
 If ranks are replicas of each other, their snapshots are compared before the key becomes safe (``certify``).
 The rules for files are in ``durable``.
@@ -55,6 +59,7 @@ class VaultReport:
     - ``interval``, ``replay_interval``: steps between two captures or replays that the workers ask for, 0 for none.
     - ``safe``: the newest safe key that a hub has named to this vault.
     - ``not_finite``: the first step at which the parameters of one of its ranks were not finite.
+    - ``insisted``: the newest step on which a worker has insisted. ``opened``: that of the last verdict.
     - ``writing``: None without a directory for files.
     """
 
@@ -73,6 +78,8 @@ class VaultReport:
     replay_interval: int = 0
     safe: Key | None = None
     not_finite: int | None = None
+    insisted: int = -1
+    opened: int = -1
     writing: Writing | None = None
 
 
@@ -82,6 +89,7 @@ class GroupVerdict:
 
     - ``dead``, ``dead_up_to`` (a step): keys newer than the safe one that will never be complete.
     - ``gate``: no earlier step is captured.
+    - ``opened``: the newest step on which workers have insisted.
     - ``interval``, ``replay_interval``: steps between two captures or replays. The longest that any rank asks for, so
       that all ranks use the same steps.
     - ``persist``: the last two keys to write to files; two, because a vault may be that far behind. They stay in memory
@@ -102,6 +110,7 @@ class GroupVerdict:
     dead: tuple[Key, ...] = ()
     dead_up_to: int = -1
     gate: int = 0
+    opened: int = -1
     interval: int = 0
     replay_interval: int = 0
     persist: tuple[Key, ...] = ()
@@ -158,6 +167,7 @@ class Hub:
     _behind: int = -1
     _newest: int = -1
     _gate: int = 0
+    _opened: int = -1
     _margin: int = 0
     _misses: int = 0
     _successes: int = 0
@@ -199,6 +209,7 @@ class Hub:
             dead=tuple(sorted(self._dead)),
             dead_up_to=self._behind,
             gate=self._gate,
+            opened=self._opened,
             interval=max((captures for captures, _ in self._intervals.values()), default=0),
             replay_interval=max((replays for _, replays in self._intervals.values()), default=0),
             persist=self.files.persist,
@@ -224,21 +235,36 @@ class Hub:
         node_id = report.node_id
         if report.safe is not None and (self.safe is None or report.safe > self.safe):
             self._succeed(report.safe)
+        if report.insisted > self._opened:
+            self._open(report.insisted)
+        floor = report.floor if report.opened >= self._opened else min(report.floor, self._opened - 1)
         known = {k for k in report.whole | report.seen if self._is_open(k)}
         self._seen |= known
         self._unstored |= report.unstored
         self._whole.setdefault(node_id, set()).update(known & report.whole)
         self._digested[node_id] = frozenset(filter(self._is_open, report.digested | self._digested.get(node_id, set())))
-        self._floor[node_id] = max(self._floor.get(node_id, -1), report.floor)
+        self._floor[node_id] = max(self._floor.get(node_id, -1), floor)
         self.files.take(node_id, report.durable, report.writing)
         self._intervals[node_id] = report.interval, report.replay_interval
         if report.not_finite is not None:
             self._not_finite[node_id] = report.not_finite
-        self._newest = max([self._newest, report.floor, *(k.step for k in known)])
+        self._newest = max([self._newest, floor, *(k.step for k in known)])
         if self.certifier is not None:
             self.certifier.take(
                 node_id, ranks=report.ranks, room=report.room, prints=report.prints, replays=report.replays
             )
+
+    def _open(self, step: int) -> None:
+        """Take back all that stands against this step."""
+        self._opened = step
+        if self._awaits_opened:
+            self._gate, self._newest, self._behind = min(self._gate, step), step, min(self._behind, step - 1)
+            self._floor = {member: min(floor, step - 1) for member, floor in self._floor.items()}
+            self._dead = {key for key in self._dead if key.step != step}
+
+    @property
+    def _awaits_opened(self) -> bool:
+        return self.safe is None or self.safe.step < self._opened
 
     def _is_open(self, key: Key) -> bool:
         passed = key in self._dead or key.step <= self._behind
@@ -336,7 +362,7 @@ class Hub:
         self._shut()
 
     def _shut(self) -> None:
-        if self._margin:
+        if self._margin and not (self._awaits_opened and self._newest <= self._opened):
             self._gate = max(self._gate, self._newest + 1 + self._margin)
 
     def _deletable(self) -> tuple[Key, ...]:

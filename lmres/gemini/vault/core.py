@@ -71,6 +71,7 @@ class VaultCore:
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
         self._reported_safe = False
+        self._opened = -1
         self.lag = LagMeter()
         self.receiver = CopyReceiver(
             services, local_parts=self._local_parts, on_need=self._copies_need_memory, on_change=self.changed
@@ -341,7 +342,7 @@ class VaultCore:
         self.changed()
 
     def _new_generation(self, assignment: Assignment, safe: Key | None, history: int) -> None:
-        self.lag = LagMeter()
+        self.lag, self._opened = LagMeter(), -1
         keep = (lambda _: False) if safe is None else self._is_past_of(safe)
         if safe is not None:
             self._bases.setdefault(assignment.generation, safe)
@@ -402,6 +403,21 @@ class VaultCore:
             if rank.busy or (self.announcer.verdict(rank.rank, key) is False and time.monotonic() < end_s):
                 return False
             answer()
+            return True
+
+        self._conditions.until(ready)
+
+    def insist(self, rank: LocalRank, step: int, answer: Callable[[messages.Opened], None]) -> None:
+        """Ask the hub to open this step, and call ``answer`` when it has."""
+        rank.insisted, key, worker = step, Key(step, self.generation), rank.worker
+        rank.skip_before(step)
+
+        def ready() -> bool:
+            if self._opened < step:
+                return rank.worker is not worker
+            is_safe = self.coordinator.safe is not None and self.coordinator.safe.step == step  # also a restored one
+            is_sealed = is_safe or (rank.table.find(key) is not None and not rank.unwanted(key))
+            answer(messages.Opened(step=step, is_sealed=is_sealed))
             return True
 
         self._conditions.until(ready)
@@ -498,6 +514,8 @@ class VaultCore:
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
             room=comparing and all(rank.memory.has_room for rank in ranks),
             safe=self.coordinator.safe,
+            insisted=max((rank.insisted for rank in ranks), default=-1),
+            opened=self._opened,
             writing=self.persister.report(ranks, whole, self.coordinator.safe),
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
@@ -531,6 +549,11 @@ class VaultCore:
         if verdict.safe is not None and verdict.safe.origin == self.generation:
             self.lag.became_safe(verdict.safe.step, time.monotonic())
             self._retired.close()
+        is_opened, self._opened = verdict.opened > self._opened, max(self._opened, verdict.opened)
+        if is_opened and (verdict.safe is None or verdict.safe.step < verdict.opened):
+            for rank in self.ranks.values():
+                rank.reopen(verdict.opened)
+            self.announcer.announce_anew(Key(verdict.opened, self.generation))
         if gate_moved:
             for rank in self.ranks.values():
                 rank.skip_before(verdict.gate)
@@ -538,6 +561,8 @@ class VaultCore:
         if verdict.delete:
             self.persister.delete(verdict.delete, verdict.in_files)
         self.changed()
+        if is_opened:
+            self._conditions.check()
 
     def _holds(self, key: Key) -> bool:
         """Return whether this vault has the key. A vault that was started late lacks the earlier ones."""

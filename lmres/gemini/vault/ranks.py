@@ -39,7 +39,7 @@ class LocalRank:
         self.generation = 0
         self.topology = ""
         self._history = 0
-        self.last_step = -1
+        self.last_step = self.insisted = -1
         self.restoring = False
         self.replayed: tuple[Replayed, ...] = ()
         """The last few replays."""
@@ -245,6 +245,7 @@ class LocalRank:
         self.topology = topology
         self._history = history
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
+        self.insisted = -1
         self.memory.forget_sizes()
         if safe is None:
             self.journal.forget()
@@ -254,6 +255,12 @@ class LocalRank:
     def skip_before(self, step: int) -> None:
         """Keep no snapshot before this step, not even one that is being captured: the other vaults rely on that."""
         self.last_step = max(self.last_step, step - 1)
+
+    def reopen(self, step: int) -> None:
+        """Accept a snapshot of this step, although it was skipped or has been overwritten."""
+        keys = (self.table.key(index) for index in range(len(self.table)))
+        steps = [key.step for key in keys if key is not None and key.origin == self.generation]
+        self.last_step = min(self.last_step, max([step - 1, *steps]))
 
     def close(self) -> None:
         self.memory.close()

@@ -269,7 +269,7 @@ class Reception:
             case messages.Load():
                 core.prepare(order.prepare)
             case messages.SaveSnapshots():
-                core.saver.save(order.key, order.ranks, order.sharing, order.shared_by)
+                core.saver.save(order.key, order.ranks, order.sharing, order.shared_by, order.is_finished)
             case messages.SetAside():
                 core.set_aside(order)
             case messages.GetSnapshots():

@@ -8,7 +8,8 @@
 3. Several snapshots are written at once, and parts that ranks share only once. If the disk is full, older steps of the
    same history are removed, but never the newest complete one.
 4. Without a directory for files, the vault waits until other hosts hold copies.
-5. The event ``saved`` reports the result, with a problem if there was one.
+5. The last step of a training is marked as finished once its files are written, also if they were there before.
+6. The event ``saved`` reports the result, with a problem if there was one.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from functools import partial
 
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
-from lmres.gemini.files.write import ban_after, write_image
+from lmres.gemini.files.write import ban_after, mark_finished, write_image
 from lmres.gemini.protocol.inventory import Copy, Key, newest_first, writers_by_rank
 from lmres.gemini.vault.persisting import WRITERS
 from lmres.gemini.vault.services import Services
@@ -68,21 +69,26 @@ class Saver:
         self._until = until
         self._cancel = threading.Event()
         self._threads: Threads | None = None
-        self._begun: tuple[Key, frozenset[int]] | None = None
+        self._begun: tuple[Key, frozenset[int], bool] | None = None
         self._shared_by: dict[int, int] = {}
         self._lock = threading.Lock()
         self._has_made_room: bool | None = None
 
     def save(
-        self, key: Key, ranks: Collection[int], sharing: Sequence[int] = (), shared_by: Sequence[int] = ()
+        self,
+        key: Key,
+        ranks: Collection[int],
+        sharing: Sequence[int] = (),
+        shared_by: Sequence[int] = (),
+        is_finished: bool = False,
     ) -> None:
         """Start to save, and return at once. Repeating the same request does nothing.
 
-        ``sharing``, ``shared_by``: see ``messages.SetAside``.
+        See ``messages.SaveSnapshots`` for the other arguments.
         """
-        if self._begun == (key, frozenset(ranks)):
+        if self._begun == (key, frozenset(ranks), is_finished):
             return
-        self._begun = key, frozenset(ranks)
+        self._begun = key, frozenset(ranks), is_finished
         self._shared_by = writers_by_rank(sharing, shared_by)
         directory = self._services.options.durable_directory
         wanted = frozenset(ranks) - frozenset(self._on_disk(key) if directory is not None else ())
@@ -98,7 +104,7 @@ class Saver:
             if missing:
                 self._tell(key, f"this vault has no snapshot of {key} for rank {missing}")
             elif directory is not None:
-                self._write(directory, key, [copy.for_files(sharing) for copy in images.values()])
+                self._write(directory, key, [copy.for_files(sharing) for copy in images.values()], is_finished)
             elif all(self._is_held(rank, key) for rank in images):
                 self._tell(key, "")
             elif late:
@@ -122,10 +128,19 @@ class Saver:
 
     # -- files
 
-    def _write(self, directory: str, key: Key, images: list[Copy]) -> None:
+    def _write(self, directory: str, key: Key, images: list[Copy], is_finished: bool) -> None:
         self._threads = threads = Threads(self._services.loop, "save", WRITERS)
         self._has_made_room = None
         left, problems = len(images), list[str]()
+
+        def marked(_: None, error: Exception | None) -> None:
+            self._tell(key, problems[0] if problems else "" if error is None else str(error))
+
+        def end() -> None:
+            if is_finished:
+                threads.run(partial(mark_finished, directory, self._services.options.run_id, key), marked)
+            else:
+                marked(None, None)
 
         def written(done: layout.Place | None, error: Exception | None) -> None:
             nonlocal left
@@ -133,14 +148,16 @@ class Saver:
             if done is None:
                 problems.append(str(error) if error is not None else "it was cancelled")
             if left <= 0:
-                self._tell(key, problems[0] if problems else "")
+                end()
 
         def discarded(problem: str | None, error: Exception | None) -> None:
-            if error is not None or not images:
-                self._tell(key, str(error) if error is not None else problem or "")
+            if error is not None:
+                self._tell(key, str(error))
                 return
             if problem:
                 problems.append(problem)
+            if not images:
+                end()
             for image in images:
                 threads.run(partial(self._write_image, directory, image), written)
 

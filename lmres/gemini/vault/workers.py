@@ -72,6 +72,8 @@ class WorkerLink:
                     return
                 case messages.NeedSlot():
                     self._core.holds.give_way()
+                case messages.Insist():
+                    self._core.insist(self.rank, message.step, self.send)
                 case messages.Await():
                     self.awaits = True
                     self._core.answer_worker(self.rank)

@@ -99,6 +99,13 @@ class CopyAnnouncer:
         for copy in self._sealed_copies():
             self.announce(copy)
 
+    def announce_anew(self, key: Key) -> None:
+        """Forget the answers about this key, since peers drop the copies of a key while it is dead."""
+        for holder in self._holders.values():
+            for keys in (*holder.held.values(), *holder.never.values()):
+                keys.discard(key)
+        self.announce_all()
+
     def withdrawn(self, copy: Copy) -> None:
         """Tell every peer that holds this snapshot that it must not be used."""
         for holder in self._holders.values():

@@ -1,0 +1,72 @@
+"""Real vaults keep a step on which the workers insist, and mark the last step in files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.files import layout
+from tests.contract.test_checkpoints import lmres, main
+from tests.contract.test_saving import SIZE, on_disk, saved, writing
+from tests.contract.vault_kit import RUN, Group, capture, until, wait_grant
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def insist(worker: WorkerVault, step: int) -> bool:
+    worker.insist(step)
+    return bool(until(worker.poll_opened, f"step {step} is opened for rank {worker.rank}").is_sealed)
+
+
+def test_a_step_behind_the_gate_becomes_safe_and_training_goes_on(stack: ExitStack, tmp_path: Path) -> None:
+    group = Group(tmp_path, 2)
+    stack.callback(group.close)
+    group.assign(1, world_size=2)
+    workers = group.workers(1)
+    for worker in workers:
+        stack.callback(worker.close)
+    step = 0
+    while (gate := max(worker.gate for worker in workers)) < step + 4:  # the ranks never capture the same step
+        step = max(step + 1, gate)
+        assert step < 200, "the hub has not shut the gate"
+        capture(workers[step % 2], step)
+        wait_grant(workers[1 - step % 2])
+    last = step + 1
+    for worker in workers:
+        assert not insist(worker, last)
+        capture(worker, last, grant=wait_grant(worker, last))
+    group.until_safe(last)
+    assert [insist(worker, last) for worker in workers] == [True, True]
+    for worker in workers:
+        capture(worker, last + 1000)
+    group.until_safe(last + 1000)
+
+
+@pytest.mark.parametrize("last", [2, 3], ids=["in files already", "only in memory"])
+def test_the_last_step_is_marked_as_finished(
+    stack: ExitStack, tmp_path: Path, last: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = tmp_path / "files"
+    node, worker = writing(stack, tmp_path, files, steps=2)
+    if last == 3:
+        grant = wait_grant(worker)
+        node.vault.freeze(1)
+        capture(worker, 3, size=SIZE, grant=grant)
+    node.vault.save(last, 1, (0,), is_finished=True)
+    assert saved(node) == ""
+    for lists_all in (True, False):
+        marked = {(c.step, c.place) for c in node.vault.freeze(1, lists_all=lists_all) if c.is_finished}
+        assert marked == {(last, "durable")} and node.vault.problem == ""
+    assert [step["step"] for step in lmres("list", files)["steps"] if step["finished"]] == [last]
+    assert main(["checkpoints", "list", str(files)]) == 0
+    assert capsys.readouterr().out.count("finished") == 1
+    layout.prune(files, RUN, [(9, 1)])
+    assert on_disk(files) == []
