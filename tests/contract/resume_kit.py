@@ -405,6 +405,9 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         armed=note("armed"),
         replays=note("replays"),
         unsought=note("unsought"),
+        loop_ended=note("loop_ended"),
+        saves=lambda path: None,
+        loads=lambda path, is_new: None,
         pause_at=lambda: 0,
     )
     settings = ResumeSettings(
@@ -516,6 +519,18 @@ class FileVault:
             ("hashes", self.log[-HASHES_BYTES:]),
         ):
             (self._images / f"{step}-{name}{self._rank}").write_bytes(data)
+
+    def insist(self, step: int) -> None:
+        pass
+
+    def poll_opened(self) -> Any:
+        return SimpleNamespace(is_sealed=False)
+
+    def need_slot(self, step: int) -> None:
+        pass
+
+    def poll_flushed(self, step: int) -> bool:
+        return True
 
     def withdraw(self, step: int) -> None:
         for name in ("shared", "own", "log"):

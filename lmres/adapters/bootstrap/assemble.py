@@ -43,6 +43,7 @@ class Attachment:
     saves: OwnCheckpoints
     evidence: Evidence
     verdict: Verdict
+    end: TrainingEnd
     way_back: Return | None = None
 
     def settle(self) -> None:
@@ -111,8 +112,8 @@ def build(
     checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, evidence, verdict)
     engine.protect_with(checkpointer)
     session = agent_link.current()
-    engine.ending = TrainingEnd(engine, checkpointer, contents, report, session and session.signals)
-    attachment = Attachment(engine, checkpointer, contents, saves, evidence, verdict)
+    engine.ending = end = TrainingEnd(engine, checkpointer, contents, report, session.signals if session else None)
+    attachment = Attachment(engine, checkpointer, contents, saves, evidence, verdict, end)
     if restored is not None:
         attachment.way_back = WayBack(
             *(engine, contents, saves, verdict, evidence, settings, restored, report),

@@ -10,7 +10,8 @@ format release     differs from the next line in
 4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
 5                  no extra state of modules, and no tensor subclasses (``subclasses``)
 6                  the parts of Grain's iterators, not their states
-7
+7                  no state at the exit of a loop (``resume.ending``)
+8
 ====== =========== ===================================================================================================
 
 Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from lmres.adapters.frameworks.transformers_config import configurations
-from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.engine import Engine, Forwards, Released
 from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.variables.scopes import module_of, scope_of, stack
 
@@ -18,7 +18,7 @@ class Transformers(Framework):
     versions = ("4.57", "5.27")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        engine.hooks.restored.append(_go_further)
+        cast(Released, engine).hooks.restored.append(_go_further)
 
     def move_to(self, step: int, running: Running) -> Counters:
         loop = next((each for _, each in running if "update_step" in each and "batch_samples" in each), None)

@@ -72,8 +72,8 @@ class LoopEnd:
                     self._leave(frame, self._deciding)
         elif loop.has(line):
             self._deciding = self._deciding or _at_header(frame, loop)
-        elif self._deciding is not None and not _is_raising(frame, line):
-            self._leave(frame, self._deciding)
+        elif (found := self._deciding or _by_handler(frame, loop, line)) and not _is_raising(frame, line):
+            self._leave(frame, found)
         else:
             self.stop()
 
@@ -100,6 +100,15 @@ def _in_body(frame: FrameType, statement: Statement) -> Exit:
         at for at in range(flow.index(frame.f_lasti), -1, -1) if statement.first <= flow.lines[at] <= statement.last
     )
     return Exit(statement, flow.instructions[next(before, flow.index(frame.f_lasti))].offset, iterators)
+
+
+def _by_handler(frame: FrameType, loop: Loop, line: int) -> Exit | None:
+    """Return the exit by ``except StopIteration: break``. Before Python 3.12 the lines of a handler are not seen."""
+    function, node = function_of(frame), loop.statement.node
+    ends = {id(each.body[-1]) for each in ast.walk(node) if isinstance(each, ast.ExceptHandler)}
+    found = [each for each in _exits(function, loop).values() if id(each.node) in ends]
+    is_next = line == loop.statement.after and (line or node.col_offset == function.statements[0].node.col_offset)
+    return Exit(found[0], frame.f_lasti, {}) if found and is_next else None
 
 
 def _asking(frame: FrameType) -> tuple[int, int]:

@@ -31,6 +31,7 @@ class TrainingEnd:
         signals: Signals | None,
     ) -> None:
         self.refusal: Callable[[], None] | None = None
+        self.has_vault = True
         self._engine, self._checkpointer, self._report, self._signals = engine, checkpointer, report, signals
         self._handlers = HandlerChanges(engine, contents)
         contents.edit = self._handlers.hide
@@ -45,14 +46,14 @@ class TrainingEnd:
         engine, checkpointer, signals = self._engine, self._checkpointer, self._signals
         step, is_idle = engine.steps, engine.steps == engine.started_at
         if signals is not None and signals.is_interrupted:
-            if not found.is_counted or (engine.loops.depth > 1 and self._handlers.has_flag(frame)):
+            if not found.is_counted or (engine.loops.may_cut_rounds() and self._handlers.has_flag(frame)):
                 if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
                     checkpointer.before_step([step])
                 return
             signals.forget()
         if is_idle and self.refusal is not None:
             self.refusal()
-        if is_idle or checkpointer.capture_last(step, (frame, None)):
+        if self.has_vault and (is_idle or checkpointer.capture_last(step, (frame, None))):
             self._report.loop_ended(step)
         if signals is not None:
             signals.deliver(frame)

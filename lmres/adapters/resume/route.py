@@ -137,8 +137,7 @@ class LoopWatch:
     def __init__(self, on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None) -> None:
         self.problem = ""
         """Why the last step has no head."""
-        self.depth = 0
-        """In how many loops the last step was."""
+        self._training: Sequence[Running] = ()
         self.end = LoopEnd(self._left)
         self._on_left = on_left
         self._exit: Statement | None = None
@@ -187,10 +186,19 @@ class LoopWatch:
                 frame = frame.f_back  # type: ignore[assignment]
             depth, left = each.depth, left if each.code is inner else _left_by_loops(frame)
             self._stepped[each.site], inner = left, each.code
-        self.depth = len(training)
+        self._training = training
         if training and watches_end and not self.problem:
             self.end.watch(frame, training[0].loop)
         return bool(training)
+
+    def may_cut_rounds(self) -> bool:
+        """Return whether an inner loop of the last step can end early while the outermost one goes on."""
+        return any(
+            isinstance(node, (ast.While, ast.Break)) or (isinstance(node, ast.Return) and each.code is not outer.code)
+            for outer in self._training[:1]
+            for each in self._training[1:]
+            for node in ast.walk(each.loop.statement.node)
+        )
 
     def watch_end(self) -> None:
         """Watch the loop in which a new process has just arrived. It may end before its next step."""
@@ -214,7 +222,7 @@ class LoopWatch:
             calls = tuple(statement.text for _, statement in calls_to(frame))
             running = [Site(calls, loop.statement.text) for loop in function_of(frame).loops if loop.has(leaving.first)]
         ended = [site for site in self._stepped if site not in running]
-        return Route(running, ended, leaving and leaving.text), [self._stepped[site] for site in ended]
+        return Route(running, ended, leaving.text if leaving else None), [self._stepped[site] for site in ended]
 
     def recall(self, ended: Sequence[Site], left: Sequence[Mapping[str, Any]]) -> None:
         """Take over the ended loops of the earlier process."""

@@ -20,7 +20,7 @@ at        content
 160       once the main module has ended: the completed steps at that time, plus 1
 168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
 176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
-208       written by the agent: a number that rises when workers may get their signals; 1 once the worker is being stopped
+208       written by the agent: a number that rises when held signals are due; then 1 once the worker is stopped
 256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
           of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held
 512       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the

@@ -55,7 +55,7 @@ class _Holder:
         self.signals, self.action = signals, action
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if signal.getsignal(number) is self:
+        if _getsignal(number) is self:
             self.signals.receive(number, self.action, frame)
         elif callable(self.action):
             self.action(number, frame)

@@ -98,7 +98,7 @@ class HealSender:
     def _tell_route(self, *, is_asked: bool) -> None:
         assert self._moment is not None
         frame, arguments = self._moment
-        running, ended = self._engine.loops.route(frame)[0] if arguments is None else ((), ())
+        running, ended = self._engine.loops.route(frame)[0][:2] if arguments is None else ((), ())
         key = tuple(running), tuple(ended)
         if is_asked or key not in self._told:  # two loops may take turns
             self._told.add(key)

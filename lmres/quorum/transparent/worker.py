@@ -164,6 +164,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
     attachment = build(replace(resume, resume="auto"), vault, None, reporter, on_step, on_failure=on_failure)
     session.attachment, engine = attachment, attachment.engine
+    attachment.end.has_vault = not isinstance(vault, NoVault)
     replicas.first_results = FirstResults(program, rank, ranks, is_new=is_new)
     before: list[Callable[[int], None]] = []
     averaged = None

@@ -27,10 +27,11 @@ import msgspec
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.adapters.runtime.modules import unpack
 from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.own_checkpoints import OwnCheckpoints
 from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica
-from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, OwnCheckpoint, Paused, Signalled
+from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused, Signalled
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
 from lmres.rendezvous.workers.device_memory import DeviceMemory
@@ -41,7 +42,6 @@ from lmres.rendezvous.workers.proctree import read_process, wait_gone
 from lmres.rendezvous.workers.saving import await_saves
 from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
 from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
-from lmres.rendezvous.workers.torn import move_torn
 from lmres.rendezvous.workers.warm_fit import is_from_torchrun
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.evidence import (
@@ -120,11 +120,7 @@ class WorkerGroup:
         self.banned: tuple[Banned, ...] = ()
         self.signalled: Signalled | None = None
         self._delivered = 0
-        self._own_checkpoints: frozenset[OwnCheckpoint] = frozenset()
-        self._began_s = 0.0
-        """In Unix seconds, when the workers were started."""
-        self._has_moved_load = False
-        """Whether a checkpoint was moved for a failed set-up, and no step has been made since."""
+        self._own_checkpoints = OwnCheckpoints(context)
         self._output: LastOutput | None = None
         self._output_generation = 0
         self._restored: tuple[int, int] | None = None
@@ -148,7 +144,7 @@ class WorkerGroup:
         """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
         failure."""
         others = (fact for fact in (self.signalled, self.paused, self._output) if fact is not None)
-        return (*self.banned, *self._own_checkpoints, *self.faults, *others)
+        return (*self.banned, *self._own_checkpoints.facts, *self.faults, *others)
 
     @property
     def paused(self) -> Paused | None:
@@ -193,13 +189,14 @@ class WorkerGroup:
         of the states that they capture.
         """
         self._oom.renew()
+        self._own_checkpoints.begin()
         with self._lock:
             for worker in self.monitor.workers():
                 self._context.guardian.unregister(worker.pid)
             self.started_ms = self.stopped_ms = self._killed_s = None
             self._muted, self._cleaned, self._unsettled = set(), set(), set()
             self._stopping = self._open = self._success_shown = False
-            self._stopper, self._saves_end_s, self.signalled, self._began_s = None, math.inf, None, time.time()
+            self._stopper, self._saves_end_s, self.signalled = None, math.inf, None
             self._pause_coordinator.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
             # The number is set last: a thread that reads the new number must not find data of the old generation.
             self._expected, self._launched = expected, 0
@@ -308,7 +305,7 @@ class WorkerGroup:
                 self._killed_s = self._killed_s or time.monotonic()
             for worker in workers:
                 self._keep_output(worker)  # before torch renames the logs
-            self._move_torn(workers)
+            self._own_checkpoints.move_torn(workers)
             self._await_release(report)
         except BaseException as error:
             self._on_error(error)
@@ -318,18 +315,6 @@ class WorkerGroup:
         if self._stopping:  # torch may have started another worker meanwhile
             self.stop(generation=generation, at_once=at_once)
         self._context.poke()
-
-    def _move_torn(self, workers: tuple[WorkerProcess, ...]) -> None:
-        """Clear the way for the next start. A folder is complete when rank 0 is done with it, and other replicas may
-        still write."""
-        moved, is_alone = [], not self._context.is_replica
-        for worker in workers:
-            moved += move_torn(worker.reported.saves, moves_folders=is_alone and worker.place.rank == 0)
-        failed = [w.reported.loads for w in workers if w.reported.loads and not w.reported.seeks and w.exit_status()]
-        if not self._has_moved_load and (found := move_torn(failed, unchanged_since=self._began_s)):
-            self._has_moved_load, moved = True, moved + found
-        for path in moved:
-            self._context.events.emit("own_checkpoint_torn", workers[0].place.generation, moved_to=path)
 
     def _await_release(self, report: StopReport) -> None:
         """Wait until the next workers can have the GPUs. A killed process below a wrapper may outlast its wrapper."""
@@ -414,7 +399,7 @@ class WorkerGroup:
                 if self._forks.learn(unpack(message.get("names"))):
                     self._forks.refill()
             case "first_step":
-                reported.stepped, reported.loads, self._has_moved_load = True, "", False
+                reported.stepped = True
                 self.is_wrapped |= worker.attached is not None
                 if self._forks is not None and not self.is_wrapped:  # the processor is free for imports now
                     self._forks.refill()
@@ -427,14 +412,6 @@ class WorkerGroup:
                     log.info("if rank %d aborts, its message will not be known: %s", worker.place.rank, error)
             case "watch":
                 _note_watch(worker, message)
-            case "signal":
-                self._signalled(worker, str(message.get("name"))[:20], is_held=message.get("is_held") is True)
-            case "trained":
-                reported.signal = ""
-            case "loop_ended" if isinstance(step := message.get("step"), int):
-                reported.loop_ended_at = step
-            case "saves" | "loads" if isinstance(path := message.get("path"), str):
-                self._own_checkpoint(worker, path, message)
             case "seeks":
                 reported.seeks = True
             case "loaded" if isinstance(size := message.get("bytes"), int) and 0 <= size < 1 << 63:
@@ -453,7 +430,18 @@ class WorkerGroup:
                 self._ban_nonfinite(worker, message)
             case "differs":
                 self._differs(worker, message)
+        self._note_ending(worker, message)
+        self._own_checkpoints.reported(worker, message)
         self._on_note(worker, message)
+
+    def _note_ending(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        match message.get("kind"):
+            case "signal":
+                self._signalled(worker, str(message.get("name"))[:20], is_held=message.get("is_held") is True)
+            case "trained":
+                worker.reported.signal = ""
+            case "loop_ended" if isinstance(step := message.get("step"), int):
+                worker.reported.loop_ended_at = step
 
     def _signalled(self, worker: WorkerProcess, name: str, *, is_held: bool) -> None:
         if self._stopping or worker.place.generation != self.generation:
@@ -465,14 +453,6 @@ class WorkerGroup:
                 generation=self.generation, node_id=me.node_id, incarnation=me.incarnation, number=number, name=name
             )
             self._context.poke()
-
-    def _own_checkpoint(self, worker: WorkerProcess, path: str, message: dict[str, Any]) -> None:
-        if message["kind"] == "saves":
-            worker.reported.saves.append(path)
-            self._own_checkpoints |= {OwnCheckpoint(use="saved")}
-        else:
-            worker.reported.loads = path
-            self._own_checkpoints |= {OwnCheckpoint(use="loaded")} if message.get("is_new") is True else set()
 
     def _differs(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
         place = worker.place

@@ -80,7 +80,8 @@ def _ends_early(path: Path) -> bool:
 
 
 def _changed(path: Path) -> float:
-    return max(each.stat().st_mtime for each in (path, *(path.rglob("*") if path.is_dir() else ())))
+    paths: list[Path] = [path, *(path.rglob("*") if path.is_dir() else ())]
+    return max(each.stat().st_mtime for each in paths)
 
 
 def _move(path: Path) -> Path:

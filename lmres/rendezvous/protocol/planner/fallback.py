@@ -17,9 +17,10 @@ reshard; the run then never asks them again.
 
 A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
 restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
-an error in the program's set-up or after its loop. Before an own failure ends the run with "no progress" (exit code 76), one attempt runs
-with nothing captured or watched in the workers (``hands_off``). Failures from outside (SIGKILL, a lost host, a stopped
-process) blame neither the program nor the way back, unless they keep coming. A broken GPU never does.
+an error in the program's set-up or after its loop. Before an own failure ends the run with "no progress" (exit code
+76), one attempt runs with nothing captured or watched in the workers (``hands_off``). Failures from outside (a signal,
+a lost host, a stopped process) blame neither the program nor the way back, unless they keep coming. A broken GPU never
+does.
 """
 
 from __future__ import annotations

@@ -354,8 +354,9 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
             return _without_rank_0(run, head, reason)
     files = {n: final_files(run.of(n), _head(views[n])) for n in ended if n not in late or not has_result}
     if waits := [each for each in files.values() if isinstance(each, Wait)]:
-        frozen = {n: each if isinstance(each, Wait) else Wait(reason="", freeze=True) for n, each in files.items()}
-        return {None: Wait(reason=waits[0].reason), **frozen}
+        frozen = Wait(reason="", freeze=True)
+        asked: Decisions = {n: each if isinstance(each, Wait) else frozen for n, each in files.items()}
+        return {None: Wait(reason=waits[0].reason), **asked}
     parts = {n: each for n, each in files.items() if isinstance(each, Plan)}
     plan = replace(run_plan(run.view, parts, min(parts)), reason=parts[min(parts)].reason) if parts else None
     return {None: succeeded(head, reason, plan)}

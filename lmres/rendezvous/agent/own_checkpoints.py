@@ -1,0 +1,49 @@
+"""What this node's workers report of the program's own checkpoints, and the torn ones that must go before a start."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.protocol.records import OwnCheckpoint
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.torn import move_torn
+
+
+class OwnCheckpoints:
+    """Owned by ``WorkerGroup``."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self.facts: frozenset[OwnCheckpoint] = frozenset()
+        self._context = context
+        self._began_s = 0.0
+        self._has_moved_load = False
+        """A set-up is tried only once without a checkpoint, or a wrong program would lose them all in turn."""
+
+    def begin(self) -> None:
+        """Note that workers start."""
+        self._began_s = time.time()
+
+    def reported(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+        match message.get("kind"), message.get("path"):
+            case "saves", str(path):
+                worker.reported.saves.append(path)
+                self.facts |= {OwnCheckpoint(use="saved")}
+            case "loads", str(path):
+                worker.reported.loads = path
+                self.facts |= {OwnCheckpoint(use="loaded")} if message.get("is_new") is True else set()
+            case "first_step" | "seeks", _:
+                worker.reported.loads, self._has_moved_load = "", False
+
+    def move_torn(self, stopped: Sequence[WorkerProcess]) -> None:
+        """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""
+        moved, is_alone = [], not self._context.is_replica
+        for worker in stopped:
+            moved += move_torn(worker.reported.saves, moves_folders=is_alone and worker.place.rank == 0)
+        failed = [w.reported.loads for w in stopped if w.reported.loads and (w.reported.failed or w.exit_status())]
+        if not self._has_moved_load and (found := move_torn(failed, unchanged_since=self._began_s)):
+            self._has_moved_load, moved = True, moved + found
+        for path in moved:
+            self._context.events.emit("own_checkpoint_torn", stopped[0].place.generation, moved_to=path)

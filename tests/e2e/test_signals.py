@@ -1,0 +1,95 @@
+"""Each signal of a scheduler, to each part of a job: no success before the end, and at most one step is made again."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from lmres.system.linux import END_SIGNALS, USER_SIGNALS
+from tests.e2e.running import Run, clean_end, ends, running
+from tests.e2e.test_leaving import signal_all
+
+PROGRAM = ("endings.py", "--workers", "1")
+STEPS = 24
+TARGETS, HANDLERS = ("worker", "agent", "all"), ("none", "flag", "exits")
+TABLE = [
+    *itertools.product(["restart"], (*END_SIGNALS, *USER_SIGNALS), TARGETS, HANDLERS),
+    *itertools.product(["quorum"], (signal.SIGTERM, signal.SIGUSR2), TARGETS, HANDLERS),
+]
+
+
+def steps(run: Run, rank: int = 0) -> list[int]:
+    logs = "".join(node.log for node in run.cluster.nodes.values())
+    return sorted(map(int, re.findall(rf"^rank {rank} step (\d+)$", logs, re.MULTILINE)))
+
+
+def job(folder: Path, name: str, mode: str, handler: str, **more):
+    """Captures are 50 steps apart, so each one is made for the signal."""
+    policy = f"mode: {mode}\ncheckpoint: {{interval_steps: 50, durable: {{directory: {folder / 'files'}}}}}\n"
+    return running(folder / name, *PROGRAM, "--handler", handler, nnodes="2:3", policy=policy, run_id="again", **more)
+
+
+def send(run: Run, number: signal.Signals, target: str) -> None:
+    run.cluster.form("a", "b", *"s" * (target == "agent"))
+    run.wait_step(3)
+    node = run.cluster.active(1)[1]
+    if target == "all":
+        signal_all(run.cluster.living(), number)
+    else:
+        os.kill(node.worker_pids(1)[0] if target == "worker" else node.process.pid, number)
+
+
+def is_told_to_end(number: signal.Signals, target: str) -> bool:
+    return target != "worker" and number != signal.SIGUSR2
+
+
+def check(tmp_path: Path, mode: str, number: signal.Signals, target: str, handler: str) -> None:
+    with job(tmp_path, "first", mode, handler, env={"STEP_S": "0.25"}) as run:
+        send(run, number, target)
+        codes = sorted(node.wait_exit() for node in run.cluster.nodes.values())
+        made, logs = steps(run), run.logs()
+        assert not run.cluster.all_events("protection_off"), logs
+        if handler != "none" and target != "agent":
+            assert any(f"handles {number.name}" in node.log for node in run.cluster.nodes.values()), logs
+    if is_told_to_end(number, target) and target == "all":
+        assert codes == [1, 1] and not ends(run.folder), logs
+        with job(tmp_path, "next", mode, handler) as run:
+            codes = [node.wait_exit() for node in run.cluster.form("a", "b")]
+            made, logs = made + steps(run), run.logs()
+        assert codes == [0, 0], logs
+    else:
+        assert codes == [0, 0] + [int(is_told_to_end(number, target))] * (target == "agent"), logs
+    if mode == "restart":
+        assert set(made) == set(range(1, STEPS + 1)) and len(made) <= STEPS + 1, (made, logs)
+        assert ends(run.folder) == clean_end(PROGRAM, 2), logs
+    else:  # a replica that is away leaves its batches out
+        assert max(made) == STEPS and len(made) <= STEPS + 1 and 0 in ends(run.folder), (made, logs)
+
+
+@pytest.mark.parametrize(("mode", "number", "target", "handler"), TABLE, ids=lambda each: getattr(each, "name", each))
+def test_any_signal_to_any_process(tmp_path: Path, mode: str, number: signal.Signals, target: str, handler: str):
+    check(tmp_path, mode, number, target, handler)
+
+
+@pytest.mark.parametrize("target", ["worker", "all"])
+def test_a_handler_that_ends_the_loop_is_no_success(tmp_path: Path, target: str) -> None:
+    check(tmp_path, "restart", signal.SIGTERM, target, "flag")
+
+
+def test_a_signal_that_is_only_for_the_program_changes_nothing(tmp_path: Path) -> None:
+    with job(tmp_path, "run", "restart", "counts") as run:
+        run.cluster.form("a", "b", "s")
+        run.wait_step(3)
+        ours = {process.pid for process in run.cluster.processes() if "endings.py" not in " ".join(process.cmdline())}
+        signal_all(run.cluster.living(), signal.SIGUSR2)
+        run.wait_steps(4)
+        assert ours <= {process.pid for process in run.cluster.processes()}
+        run.reference = PROGRAM
+        run.assert_bitwise()
+        assert all("handles SIGUSR2" in node.log for node in run.cluster.active(1).values())
+        assert run.generation() == 1 and steps(run) == list(range(1, STEPS + 1))
