@@ -28,6 +28,7 @@ from lmres.rendezvous.protocol.records import (
     HostHealth,
     Keys,
     Member,
+    OwnCheckpoint,
     Paused,
     PreemptionNotice,
     Ready,
@@ -173,11 +174,17 @@ class Story:
         boot: str = "",
         on_way_back: bool = False,
         in_set_up: bool = False,
+        after_loop: bool = False,
     ) -> Story:
         finding = classify_exception(type_name=type_name, message=message)
         exception = ExceptionInfo(type_name=type_name, message=message)
         what = {"status": 1, "exception": exception, "on_way_back": on_way_back, "in_set_up": in_set_up}
-        return self._fails(node, finding, step=step, at_ms=at_ms, boot=boot, **what)
+        return self._fails(node, finding, step=step, at_ms=at_ms, boot=boot, after_loop=after_loop, **what)
+
+    def has_own_checkpoint(self, use: Any = "loaded") -> Story:
+        self.put(self.keys.of(OwnCheckpoint, use), OwnCheckpoint(use=use))
+        self.lines.append(f"the program has {use} a checkpoint of its own")
+        return self
 
     def _fails(self, node: str, finding: Any, **what: Any) -> Story:
         plan = self.head()

@@ -50,10 +50,20 @@ def _from_files(times: int, *exception: str, **more: Any) -> Story:
 
 
 def way_back_fails_and_the_program_starts_by_itself() -> Story:
-    story = _fails(_restored(), 3, *WAY_BACK)
+    story = _fails(_restored().has_own_checkpoint(), 3, *WAY_BACK)
     # What is captured from now on is used again, with all attempts; what was captured before is not.
     story.exits("a", -9, step=4).holds("a", "0@7/1", "0@4/5").holds("b", "1@7/1", "1@4/5").commits()
     return _fails(story.forms(), 1, *WAY_BACK, step=4, key="4/5")
+
+
+def way_back_fails_and_the_program_would_begin_at_step_0() -> Story:
+    return _fails(_restored().has_own_checkpoint("saved"), 3, *WAY_BACK)
+
+
+def failure_after_the_loop_is_tried_again_from_the_last_step() -> Story:
+    story, failure = _restored(directory="/files"), ("OSError", "the upload has failed")
+    _fails(story, 1, *failure, step=40, key="40/2", after_loop=True)
+    return _fails(story, 2, *failure, step=40, key="40/2", after_loop=True, on_way_back=True)
 
 
 def way_back_has_failed_twice_and_the_group_shrinks() -> Story:
@@ -87,7 +97,7 @@ def way_back_meets_another_model() -> Story:
 
 
 def failure_after_the_state_was_set_aside() -> Story:
-    story = _fails(_restored(), 1, *WIDER).exits("a", -9, step=2)
+    story = _fails(_restored().has_own_checkpoint(), 1, *WIDER).exits("a", -9, step=2)
     story.holds("a", ever=True).holds("b", ever=True).commits()
     return story
 
@@ -104,7 +114,7 @@ def failure_of_the_program_is_seen_without_us_before_the_run_ends() -> Story:
 
 
 def failure_first_seen_after_a_restore_is_not_taken_for_the_program() -> Story:
-    return _fails(_restored(), 4, "ValueError", "bad sample")
+    return _fails(_restored().has_own_checkpoint(), 4, "ValueError", "bad sample")
 
 
 def failure_at_the_end_follows_each_restore() -> Story:
@@ -128,7 +138,7 @@ def failure_in_the_set_up_never_leads_down() -> Story:
 
 
 def failure_of_the_program_and_of_the_way_back_take_turns() -> Story:
-    story = started(checkpointing=True)
+    story = started(checkpointing=True).has_own_checkpoint()
     for origin in (1, 5):
         _fails(story, 1, "ValueError", "bad sample", step=503, key=f"500/{origin}")
         _fails(story, 3, *WAY_BACK, step=500, key=f"500/{origin}", on_way_back=True)
@@ -236,7 +246,7 @@ def rehearsal_by_the_policy_comes_once() -> Story:
     story.waits(step=3)
     story.stands("a", 7).waits(step=3)
     _held(story.stands("b", 7)).commits(step=7)
-    _fails(story.forms(), 3, *WAY_BACK).waits(step=7)
+    _fails(story.forms().has_own_checkpoint(), 3, *WAY_BACK).waits(step=7)
     return story
 
 

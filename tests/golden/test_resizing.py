@@ -43,7 +43,7 @@ def resharding_is_refused_to_a_new_job_that_may_shrink() -> Story:
 
 
 def resharding_is_refused_after_a_shrink_and_not_tried_again() -> Story:
-    story = _shrunk()
+    story = _shrunk().has_own_checkpoint("saved")
     _old(story.raises("b", *ZERO, on_way_back=True)).commits()
     story.forms().goes("b").holds("a", "0@4/3", "1@4/3", nodes=2).commits(step=4)
     return story

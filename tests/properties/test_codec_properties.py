@@ -43,6 +43,9 @@ SIMPLE: tuple[type, ...] = (
     records.PeerLoss,
     records.HostHealth,
     records.Paused,
+    records.Signalled,
+    records.Delivery,
+    records.OwnCheckpoint,
     records.VaultAddress,
     records.Removed,
     records.Call,
@@ -58,6 +61,8 @@ PHASES = st.tuples(*[NUMBER] * len(WORK_PHASES))
 def values(hint: Any) -> st.SearchStrategy[Any]:
     """Values of a field's type, from its annotation."""
     origin, args = typing.get_origin(hint), typing.get_args(hint)
+    if hint is Plan:
+        return st.sampled_from([each for each in RECORDS if type(each) is Plan])
     if origin is typing.Literal:
         return st.sampled_from(args)
     if origin is tuple:

@@ -112,7 +112,8 @@ def build(
     checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, evidence, verdict)
     engine.protect_with(checkpointer)
     session = agent_link.current()
-    engine.ending = end = TrainingEnd(engine, checkpointer, contents, report, session.signals if session else None)
+    end = TrainingEnd(engine, checkpointer, contents, report, session.signals if session else None)
+    engine.end_with(end)
     attachment = Attachment(engine, checkpointer, contents, saves, evidence, verdict, end)
     if restored is not None:
         attachment.way_back = WayBack(

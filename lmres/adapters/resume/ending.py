@@ -1,8 +1,8 @@
 """See the program leave its outermost training loop, and bring a new process back to that moment.
 
 A loop is left at its header, or by a block that ends with ``break``, ``return`` or ``sys.exit``. The state is captured
-as it was at the header, or at the ``if`` of that block: that statement is the route's ``exit``. A new process arrives
-there, and the statement decides again. So the loop ends at once, unless it now goes further.
+as it was at the header, or at the ``if`` or ``try`` of that block: that statement is the route's ``exit``. A new
+process arrives there, and the statement decides again. So the loop ends at once, unless it now goes further.
 """
 
 from __future__ import annotations
@@ -104,11 +104,13 @@ def _in_body(frame: FrameType, statement: Statement) -> Exit:
 
 def _by_handler(frame: FrameType, loop: Loop, line: int) -> Exit | None:
     """Return the exit by ``except StopIteration: break``. Before Python 3.12 the lines of a handler are not seen."""
-    function, node = function_of(frame), loop.statement.node
-    ends = {id(each.body[-1]) for each in ast.walk(node) if isinstance(each, ast.ExceptHandler)}
-    found = [each for each in _exits(function, loop).values() if id(each.node) in ends]
-    is_next = line == loop.statement.after and (line or node.col_offset == function.statements[0].node.col_offset)
-    return Exit(found[0], frame.f_lasti, {}) if found and is_next else None
+    function, flow = function_of(frame), flow_of(frame.f_code)
+    is_outermost = loop.statement.node.col_offset == function.statements[0].node.col_offset
+    for each in _exits(function, loop).values() if line == loop.statement.after and (line or is_outermost) else ():
+        if isinstance(each.node, ast.Try) and each.node.body[0].lineno in flow.lines:
+            offset = flow.instructions[flow.lines.index(each.node.body[0].lineno)].offset
+            return None if flow.iterators(offset) else Exit(each, offset, {})
+    return None
 
 
 def _asking(frame: FrameType) -> tuple[int, int]:
@@ -146,7 +148,9 @@ def _exits(function: Function, loop: Loop) -> dict[int, Statement]:
         last = block[-1]
         is_exit = isinstance(last, (ast.Expr, ast.Raise)) and ast.unparse(last) in _EXITS
         if is_exit or isinstance(last, ast.Return) or (may_break and isinstance(last, ast.Break)):
-            first, deciding = (block[0], owner) if isinstance(owner, ast.If) else (last, last)
+            caught = (each.type for each in getattr(owner, "handlers", ()) if each.body is block)
+            decides = isinstance(owner, ast.If) or any(getattr(each, "id", "") == "StopIteration" for each in caught)
+            first, deciding = (block[0], owner) if decides else (last, last)
             found[first.lineno] = by_node[id(deciding)]
         for node in block:
             is_loop = isinstance(node, (ast.For, ast.While))

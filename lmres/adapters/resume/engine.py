@@ -171,6 +171,9 @@ class ResumeEngine(Released):
         """Tell ``way_back`` what the program does until it has arrived. None: it has given up."""
         self.way_back = way_back
 
+    def end_with(self, ending: Ending) -> None:
+        self.ending = ending
+
     def follow_with(self, replica: Replica) -> None:
         self.replica = replica
 

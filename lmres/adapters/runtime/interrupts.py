@@ -47,4 +47,4 @@ def _is_handler(frame: FrameType, interrupted: FrameType) -> bool:
 
 def _holds_signal(frame: FrameType) -> bool:
     """Return whether this frame stands between an interrupted one and the program's handler."""
-    return frame.f_globals.get("__name__") in ("lmres.adapters.runtime.signals", "lmres.adapters.resume.handlers")
+    return frame.f_code.co_filename.endswith(("/runtime/signals.py", "/resume/handlers.py"))

@@ -12,6 +12,7 @@ from tests.sim.invariants.honest_success import HonestSuccess
 from tests.sim.invariants.leaves_files import LeavesFiles
 from tests.sim.invariants.liveness import Liveness
 from tests.sim.invariants.names_are_owned import NamesAreOwned
+from tests.sim.invariants.never_step_0 import NeverStep0
 from tests.sim.invariants.no_false_loss import NoFalseLoss
 from tests.sim.invariants.no_step_lost import NoStepLost
 from tests.sim.invariants.nobody_forgotten import NobodyForgotten
@@ -65,6 +66,7 @@ ALL: tuple[type[Invariant], ...] = (
     NoStepLost,
     WayBackEndsNothing,
     NothingDropped,
+    NeverStep0,
     GrowsWithoutLoss,
     OtherHistoriesStay,
     LeavesFiles,

@@ -14,10 +14,10 @@ class NothingDropped(Invariant):
         if not self.world.states.on or plan.action == "stop" or plan.recovery_step:
             return
         read, age = self.oracle.read(plan), self.world.states.age
-        newest = self._newest(plan, previous, read.told)
+        newest = newest_state(self, plan, previous, read.told)
         if newest is None:
             unheard = [m.node_id for m in read.members if m.node_id not in read.told]
-            hidden = self._newest(plan, previous, (*read.told, *unheard))
+            hidden = newest_state(self, plan, previous, (*read.told, *unheard))
             if hidden is not None and (previous is None or read.step):
                 self.fail(f"{plan.plan_id} restores nothing without a report from {unheard}, but {hidden} is there")
         elif previous is None or not (_is_refused(plan, previous) or _is_exhausted(plan, previous)):
@@ -25,13 +25,14 @@ class NothingDropped(Invariant):
         elif "set aside" not in plan.reason or age(Key(*plan.set_aside or (0, 0))) < age(newest):
             self.fail(f"{plan.plan_id} gives up {newest}, and sets aside {plan.set_aside}")
 
-    def _newest(self, plan: Plan, previous: Plan | None, nodes: tuple[str, ...]) -> Key | None:
-        """The newest state that the group before this plan could have restored from these nodes."""
-        states, doubts, vaults = self.world.states, self.world.doubts, truth.vaults_of(self.world, nodes)
-        keys = states.keys(vaults) - self.oracle.read(plan).banned if vaults else set()
-        group = previous or plan
-        good = (k for k in keys if not doubts.is_distrusted(k, before=plan) and states.is_whole(k, group, vaults))
-        return max(good, key=states.age, default=None)
+
+def newest_state(judge: Invariant, plan: Plan, previous: Plan | None, nodes: tuple[str, ...]) -> Key | None:
+    """The newest state that the group before this plan could have restored from these nodes."""
+    states, doubts, vaults = judge.world.states, judge.world.doubts, truth.vaults_of(judge.world, nodes)
+    keys = states.keys(vaults) - judge.oracle.read(plan).banned if vaults else set()
+    group = previous or plan
+    good = (k for k in keys if not doubts.is_distrusted(k, before=plan) and states.is_whole(k, group, vaults))
+    return max(good, key=states.age, default=None)
 
 
 def _is_refused(plan: Plan, previous: Plan) -> bool:

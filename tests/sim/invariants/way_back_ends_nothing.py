@@ -1,4 +1,4 @@
-"""A way back that fails never ends a run that has trained, spends no restart, and is not taken for ever."""
+"""A way back that fails spends no restart and is not taken for ever. It ends a run only when no attempt is left."""
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Plan
@@ -12,7 +12,8 @@ class WayBackEndsNothing(Invariant):
         if previous is None or exception is None or exception.type_name not in (NO_WAY_BACK, MISMATCH, REFUSED):
             return
         is_refused = plan.exit_code == ExitCode.BAD_CONFIGURATION and self.oracle.is_new_job()
-        if plan.action == "stop" and "no standby" not in plan.reason and not is_refused:
+        is_last = previous.fallback.direct or exception.type_name != NO_WAY_BACK
+        if plan.action == "stop" and "no standby" not in plan.reason and not (is_refused or is_last):
             self.fail(f"{plan.plan_id} ends the run, because its way back has failed")
         if plan.charged:
             self.fail(f"{plan.plan_id} charges {plan.charged} for a way back that has failed")

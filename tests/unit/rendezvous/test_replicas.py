@@ -6,7 +6,6 @@ from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Quorum
 from lmres.rendezvous.protocol.groups import group_view
-from lmres.rendezvous.protocol.planner.decide import Finish
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Banned, Epoch, EpochMember, Stepped
 from lmres.rendezvous.protocol.rounds import Freeze, ShowSuccess, StopWorkers
@@ -98,8 +97,8 @@ def test_the_end_does_not_wait_for_a_node_that_replica_0_has_dismissed() -> None
     story.trains(0, 1).epoch(1).of(0).forms(restarts_left={"a": 0}).exits("a", -9, step=9).holds("a")
     assert list(story.commits().dismissed) == ["a"]
     story.of(1).exits("b", -9, step=9).holds("b").commits()
-    story.trains(1).epoch(finished=(1,)).succeeds("b")
-    assert isinstance(story.decides(), Finish)
+    story.trains(1).epoch(finished=(1,)).succeeds("b").holds("b", "0@9/2").of(0).holds("a")
+    assert story.commits().exit_code == 75  # it has rank 0
 
 
 def test_a_damaged_state_is_banned_only_for_its_replica() -> None:
